@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftplug_primitives import barrier, contender, keepalive, lease
+from raftplug_primitives import barrier, contender, lease
 
 from faulty_world import FakeClient
+from raftplug.kit import keepalive
 
 
 @contextmanager

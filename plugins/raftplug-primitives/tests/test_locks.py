@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-import raftplug_primitives.keepalive
 from raftplug_primitives import (
     AsyncCounter,
     AsyncElection,
@@ -330,4 +329,4 @@ def test_all_locks_of_a_client_are_renewed_by_one_transition(other: Client, monk
     assert all(lock.is_held() for lock in locks)
     for lock in locks:
         assert lock.release()
-    assert raftplug_primitives.keepalive.keepalive(other)._holds == {}
+    assert locks[0]._keepalive._holds == {}

@@ -3,7 +3,7 @@
 machine.py      the state machine "primitives"
 fields.py       what its transitions and queries must be
 items.py        its maps
-keepalive.py    renews the leases of a client
+tickets.py      the client's side of a ticket
 contender.py    what locks, semaphores and elections have in common
 locks.py        Lock, RLock, ReadLock, WriteLock, Semaphore, and their forms for asyncio
 election.py     Election, Group: whose holders others want to know

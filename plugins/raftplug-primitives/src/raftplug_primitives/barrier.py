@@ -8,8 +8,8 @@ from typing import Any
 from raftplug import Client
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.keepalive import clock
 from raftplug_primitives.contender import Contender, end_of, seconds_of
-from raftplug_primitives.keepalive import clock
 from raftplug_primitives.maps import Items
 
 

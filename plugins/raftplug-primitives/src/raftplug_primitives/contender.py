@@ -13,8 +13,9 @@ from typing import Any, Final, NamedTuple
 from raftplug import Client, Future
 from raftplug.errors import ClusterError, InvalidArgument, TransitionFailed
 from raftplug.facade import Steps
+from raftplug.kit.keepalive import clock, keepalive
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
-from raftplug_primitives.keepalive import Hold, clock, keepalive
+from raftplug_primitives.tickets import Ticket, renew_tickets
 
 _logger = logging.getLogger("raftplug.primitives")
 
@@ -77,8 +78,8 @@ class Contender:
         self._renew = renew
         self._holder = holder_of(holder)
         self._value = value
-        self._keepalive = keepalive(client)
-        self._hold: Hold | None = None
+        self._keepalive = keepalive(client, renew_tickets)
+        self._hold: Ticket | None = None
         self._taking = threading.Lock()  # Locked while a thread or task waits with this object.
         self._is_cancelled = False
 
@@ -116,7 +117,7 @@ class Contender:
         if hold is not None and self._keepalive.abandon(hold):
             self._withdraw(hold, None)
 
-    def _held(self) -> Hold:
+    def _held(self) -> Ticket:
         if self._hold is None or not self._hold.token:
             raise NotHeld(self.name)
         return self._hold
@@ -212,7 +213,7 @@ class Contender:
             while answer is None:  # Its ticket has ended, since the lease could not be renewed in time: take another.
                 if self._is_cancelled:
                     return {"holder": None, "since": 0}
-                hold = self._hold = Hold(self._ttl)
+                hold = self._hold = Ticket(self._ttl)
                 try:
                     answer = yield from self._wait(hold, until)
                 finally:
@@ -223,7 +224,7 @@ class Contender:
             if is_free:
                 self._taking.release()
 
-    def _wait(self, hold: Hold, until: float) -> Steps[dict[str, Any] | None]:
+    def _wait(self, hold: Ticket, until: float) -> Steps[dict[str, Any] | None]:
         """Take a ticket, and wait until it is granted.  Returns the last answer about it, or None if it has ended."""
         asked, waits, sent = None, clock() < until, clock()
         try:
@@ -267,7 +268,7 @@ class Contender:
         self._keepalive.remove(hold)
         return bool((yield self._client.propose_async({"op": op, "ticket": hold.id}, hold.ttl)))
 
-    def _withdraw(self, hold: Hold, asked: Future | None) -> None:
+    def _withdraw(self, hold: Ticket, asked: Future | None) -> None:
         """End a ticket, and do not wait for it.
 
         Args:
@@ -282,7 +283,7 @@ class Contender:
         else:
             asked.when_done(lambda _: client.propose_async(transition, hold.ttl))
 
-    def _request(self, hold: Hold, waits: bool) -> dict[str, Any]:
+    def _request(self, hold: Ticket, waits: bool) -> dict[str, Any]:
         return {
             "op": "acquire",
             "kind": self._kind,

@@ -9,9 +9,9 @@ from typing import Any
 from raftplug import Client
 from raftplug.errors import TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.keepalive import BELIEF, clock
 from raftplug_primitives.contender import check_place, holder_of, ttl_of
 from raftplug_primitives.errors import NotHeld
-from raftplug_primitives.keepalive import BELIEF, clock
 
 
 class _Lease:

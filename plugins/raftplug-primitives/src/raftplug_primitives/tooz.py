@@ -20,8 +20,8 @@ from raftplug.errors import ClusterError, InvalidArgument, OutcomeUnknown, Raftp
 from raftplug_primitives.contender import ttl_of
 from raftplug_primitives.election import Election
 from raftplug_primitives.errors import LockLost, NotHeld
-from raftplug_primitives.keepalive import new_ticket
 from raftplug_primitives.locks import Lock, ReadLock, WriteLock
+from raftplug_primitives.tickets import new_ticket
 
 _TIMEOUT_S: Final = 30.0
 

@@ -1,6 +1,14 @@
-"""`Keepalive`: renews the leases of a client's tickets, and says which tickets the client may still believe in.
+"""`Keepalive` renews a client's leases and tells each owner when its lease is lost, for any state machine::
 
-It has no thread: the client's own calls it, at the end of the futures that it asked for.
+    def renew(client, ids, timeout):  # Returns the ids that have expired.
+        return (yield client.propose_async({"op": "renew", "ids": ids}, timeout))
+
+    sent = clock()
+    hold = Hold(client.propose({"op": "grant", "ttl": 10}), ttl=10)
+    keepalive(client, renew).keep(hold, sent)
+    hold.lost.add_done_callback(stop_working)
+
+An owner that is cut off treats its lease as expired before the group does.  Renewal runs in the client's thread.
 """
 
 from __future__ import annotations
@@ -10,11 +18,21 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Iterable
-from typing import Any, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
-from raftplug import Client, Future
+from raftplug.client.client import Client
+from raftplug.core import Future
 from raftplug.errors import RaftplugError
+from raftplug.facade import Steps
+
+__all__ = ["BELIEF", "Hold", "Keepalive", "Renew", "clock", "keepalive"]
+
+Renew = Callable[[Client, list[int], float], Steps[Iterable[int]]]
+"""A generator function `(client, ids, timeout)` that renews leases, yields its futures, and returns the expired ids.
+
+If a future fails or the function raises a RaftplugError, all the leases are retried.  It must not block.
+"""
 
 BELIEF: Final = 0.9
 """A holder believes in its lease for this part of the TTL, since clocks may run at speeds that differ by 10 %."""
@@ -29,37 +47,30 @@ def clock() -> float:
     return time.monotonic() if _BOOT_CLOCK is None else time.clock_gettime(_BOOT_CLOCK)
 
 
-def new_ticket() -> int:
-    """A random number for a ticket, which the client chooses."""
-    return int.from_bytes(os.urandom(8)) >> 1
-
-
 class Hold:
-    """A ticket of this client.  `Keepalive` changes it.
+    """A lease of this client.  `Keepalive` changes it.
 
     Args:
+        id: identifies the lease in the state machine.
         ttl: seconds.
 
     Attributes:
-        id: the ticket's number.
-        token: the fencing token; 0 until the client knows that the ticket is granted.
+        token: the fencing token; 0 until the client knows that the lease is granted.
         deadline: of `clock`: from then on the client must not believe that it holds the resource.
         renews: whether the lease is renewed.
         renew_at: of `clock`: when it is to be renewed; infinity while a renewal is under way.
-        item: of a queue: what the ticket holds.
         lost: ends once the resource is lost, and not if it is released.
     """
 
-    __slots__ = ("deadline", "id", "item", "lost", "pid", "renew_at", "renews", "token", "ttl")
+    __slots__ = ("deadline", "id", "lost", "pid", "renew_at", "renews", "token", "ttl")
 
-    def __init__(self, ttl: float) -> None:
-        self.id = new_ticket()
+    def __init__(self, id: int, ttl: float) -> None:
+        self.id = id
         self.ttl = ttl
         self.token = 0
         self.deadline = 0.0
         self.renews = True
         self.renew_at = math.inf
-        self.item: Any = None
         self.lost = Future()
         self.pid = os.getpid()
 
@@ -78,30 +89,40 @@ class Hold:
 
 
 class Keepalive:
-    """Renews the tickets of one client, many in one transition, until they are removed.  Any thread may call it.
+    """Renews the leases of one client, in batches, until they are removed.  Any thread may call it.
 
-    It holds no reference to the client: when that is garbage, the tickets are lost.
+    It holds no reference to the client: when that is garbage, the leases are lost.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, renew: Renew) -> None:
+        self._renew = renew
         self._client = weakref.ref(client)
         self._mutex = threading.RLock()  # A signal handler may use a lock while its thread does.
         self._holds: dict[int, Hold] = {}
         self._timer = 0  # The number of the last timer, which is the first to end.  The others count for nothing.
         self._wakes_at = math.inf
 
+    def keep(self, hold: Hold, sent: float, renew: bool = True) -> None:
+        """`add` and `grant` in one step, for a lease without a fencing token.  If it is overdue, it is lost at once."""
+        hold.token, hold.renews = 1, renew
+        self.add(hold, sent)
+
+    def find(self, id: int) -> Hold | None:
+        """The lease with this id; None if it was removed, lost or never added."""
+        return self._holds.get(id)
+
     def add(self, hold: Hold, sent: float) -> None:
-        """Keep a ticket alive, which a request made that was sent at `sent`."""
+        """Keep a lease alive, which a request made that was sent at `sent`."""
         with self._mutex:
             hold.renewed(sent)
             self._holds[hold.id] = hold
         self._wake_at(hold.next())
 
     def grant(self, hold: Hold, token: int, renew: bool) -> bool:
-        """The ticket is granted: from now on it can be lost.  Returns False if it may have ended meanwhile.
+        """The lease is granted: from now on it can be lost.  Returns False if it may have ended meanwhile.
 
         Args:
-            hold: the ticket.
+            hold: the lease.
             token: its fencing token.
             renew: whether it is to be renewed further on.
         """
@@ -127,12 +148,12 @@ class Keepalive:
         self._wake_at(hold.next())
 
     def abandon(self, hold: Hold) -> bool:
-        """Remove a ticket unless it is granted, and never grant it.  Returns whether it was removed."""
+        """Remove a lease unless it is granted, and never grant it.  Returns whether it was removed."""
         with self._mutex:
             return not hold.token and self._holds.pop(hold.id, None) is not None
 
     def remove(self, hold: Hold) -> None:
-        """The ticket is given back: it is neither renewed nor lost any more."""
+        """The lease is given back: it is neither renewed nor lost any more."""
         with self._mutex:
             self._holds.pop(hold.id, None)
 
@@ -166,8 +187,8 @@ class Keepalive:
         self._end(lost)
         client = self._client()
         if holds and client is not None:
-            transition = {"op": "renew", "tickets": [hold.id for hold in holds]}
-            asked = client.propose_async(transition, min(hold.ttl for hold in holds) * _PERIOD)
+            asked, timeout = Future(), min(hold.ttl for hold in holds) * _PERIOD
+            _drive(self._renew(client, [hold.id for hold in holds], timeout), None, asked)
             asked.when_done(lambda future: self._renewed(holds, now, future))
         self._plan()
 
@@ -195,7 +216,7 @@ class Keepalive:
         self._wake_at(when)
 
     def _take(self, holds: Iterable[Hold]) -> list[Hold]:
-        """Remove tickets that are lost.  Returns those that were there."""
+        """Remove leases that are lost.  Returns those that were there."""
         return [hold for hold in holds if self._holds.pop(hold.id, None) is not None]
 
     @staticmethod
@@ -205,14 +226,27 @@ class Keepalive:
             hold.lost.set_result(None)
 
 
-_keepalives: weakref.WeakKeyDictionary[Client, Keepalive] = weakref.WeakKeyDictionary()
+def _drive(steps: Steps[Iterable[int]], last: Future | None, outcome: Future) -> None:
+    """Resume a renewal with the result of `last`, without blocking; `outcome` gets what it returns."""
+    try:
+        while last is None or last.done():
+            last = steps.send(None if last is None else last.result(0))
+    except StopIteration as end:
+        outcome.set_result(end.value)
+    except RaftplugError as error:
+        outcome.set_exception(error)
+    else:
+        last.when_done(lambda done: _drive(steps, done, outcome))
+
+
+_keepalives: weakref.WeakKeyDictionary[Client, dict[Renew, Keepalive]] = weakref.WeakKeyDictionary()
 _making = threading.RLock()
 
 
-def keepalive(client: Client) -> Keepalive:
-    """The only `Keepalive` of a client."""
+def keepalive(client: Client, renew: Renew) -> Keepalive:
+    """The shared `Keepalive` for a client and a module-level `renew` function.  It lives as long as the client."""
     with _making:
-        found = _keepalives.get(client)
-        if found is None:
-            found = _keepalives[client] = Keepalive(client)
-        return found
+        known = _keepalives.setdefault(client, {})
+        if renew not in known:
+            known[renew] = Keepalive(client, renew)
+        return known[renew]

@@ -1,0 +1,34 @@
+"""The client's side of a ticket: a lease that `raftplug.kit.keepalive` renews."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from raftplug import Client
+from raftplug.facade import Steps
+from raftplug.kit.keepalive import Hold
+
+
+def new_ticket() -> int:
+    """A random ticket id.  The client chooses it, so it can withdraw a ticket whose request got no reply."""
+    return int.from_bytes(os.urandom(8)) >> 1
+
+
+class Ticket(Hold):
+    """A place in the queue of a resource.
+
+    Attributes:
+        item: the queue item that the ticket holds, if any.
+    """
+
+    __slots__ = ("item",)
+
+    def __init__(self, ttl: float) -> None:
+        super().__init__(new_ticket(), ttl)
+        self.item: Any = None
+
+
+def renew_tickets(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:
+    """Renew tickets in one transition.  Returns those that have ended."""
+    return list((yield client.propose_async({"op": "renew", "tickets": ids}, timeout)))
