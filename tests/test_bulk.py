@@ -267,7 +267,7 @@ def test_a_node_takes_more_than_may_be_pending(tmp_path: Any) -> None:
 
 
 def test_the_example_of_the_page(hub: Any, node: FakeNode) -> None:
-    page = (Path(__file__).parent.parent / "docs" / "deployment.md").read_text()
+    page = (Path(__file__).parent.parent / "docs" / "embedding.md").read_text()
     (example,) = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "propose_many" in each)
     names: dict[str, Any] = {"raftplug": raftplug, "Iterable": Iterable}
     exec(example, names)  # noqa: S102

@@ -1,17 +1,17 @@
-"""The locks of docs/plugins.md, on a fake clock and on real nodes."""
+"""The locks of docs/plugins/, on a fake clock and on real nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import time
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import raftplug
+from pages import DOCS
 from raftplug import codec
 from raftplug.apply_context import ApplyContext, Tick
 from raftplug.core import Future
@@ -19,8 +19,7 @@ from raftplug.testing import ThreeNodes
 from world import World
 
 SECOND = 1_000_000
-PAGE = (Path(__file__).parents[1] / "docs" / "plugins.md").read_text()
-SECTION = PAGE.split("\n## Time, waiting and leases\n")[1].split("\n## ")[0]
+SECTION = (DOCS / "plugins" / "time-and-leases.md").read_text()
 BLOCKS = [text.split("```")[0] for text in SECTION.split("```python\n")[1:]]
 
 

@@ -479,7 +479,7 @@ def test_what_a_state_machine_said_keeps_its_words() -> None:
 ROOT = Path(__file__).parents[1]
 PAGES = (
     "README.md",
-    "docs/plugins.md",
+    "docs/plugins/index.md",
     "docs/groups.md",
     "plugins/raftplug-kv/README.md",
     "plugins/raftplug-primitives/README.md",

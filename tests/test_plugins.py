@@ -21,6 +21,7 @@ import pytest
 from click.testing import CliRunner
 
 import raftplug
+from pages import PLUGIN_GUIDE
 from processes import Running, succeeded
 from processes import raftplug as raftplug_command
 from raftplug import cli, hooks, plugins
@@ -32,7 +33,6 @@ from raftplug.state_machine import StateMachine, TransitionState
 from servers import wait_until
 
 SOURCE = Path(cli.__file__).parents[2]
-DOCUMENT = Path(__file__).parents[1] / "docs" / "plugins.md"
 EVENT = {"group": "g", "node": "n1"}
 
 
@@ -523,19 +523,19 @@ def test_a_raising_observer_is_logged_once_and_the_others_are_called(caplog: pyt
 
 
 def test_every_hook_is_documented_with_all_its_arguments_and_has_a_docstring() -> None:
-    text = DOCUMENT.read_text()
+    text = PLUGIN_GUIDE
     specs = {name: spec for name, spec in vars(hooks).items() if name.startswith("raftplug_")}
     assert len(specs) == 14
     for name, spec in specs.items():
         arguments = ", ".join(inspect.signature(spec).parameters)
-        assert f"### {name}({arguments})\n" in text, f"docs/plugins.md has no section {name}({arguments})"
+        assert f"### {name}({arguments})\n" in text, f"docs/plugins/ has no section {name}({arguments})"
         section = text.split(f"### {name}(")[1].split("\n## ")[0].split("\n### ")[0]
-        assert f"def {name}(" in section, f"docs/plugins.md shows no example of {name}"
+        assert f"def {name}(" in section, f"docs/plugins/ shows no example of {name}"
         assert inspect.getdoc(spec), name
 
 
 def test_every_method_of_a_state_machine_is_documented() -> None:
-    text = DOCUMENT.read_text()
+    text = PLUGIN_GUIDE
     for name, method in vars(StateMachine).items():
         if inspect.isfunction(method):
             arguments = ", ".join(list(inspect.signature(method).parameters)[1:])
@@ -543,7 +543,7 @@ def test_every_method_of_a_state_machine_is_documented() -> None:
 
 
 def test_the_plugin_of_the_documentation_works() -> None:
-    text = DOCUMENT.read_text()
+    text = PLUGIN_GUIDE
     module = SimpleNamespace()
     exec(text.split("```python\n")[1].split("```")[0], module.__dict__)  # noqa: S102
     found = registered(module)
@@ -555,7 +555,7 @@ def test_the_plugin_of_the_documentation_works() -> None:
     assert twin.query(None) == 3
 
 
-EXAMPLES = [text.split("```")[0] for text in DOCUMENT.read_text().split("```python\n")[1:]]
+EXAMPLES = [text.split("```")[0] for text in PLUGIN_GUIDE.split("```python\n")[1:]]
 TRANSPORT = next(text for text in EXAMPLES if "(raftplug.Cluster):" in text)
 
 

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
 import raftplug
+from pages import PLUGIN_GUIDE
 from raftplug import errors
 from raftplug.testing import ThreeNodes
 from raftplug.testing.kits import Check
 from raftplug.testing.kits.machine import checks
-
-DOCUMENT = Path(__file__).parent.parent / "docs" / "plugins.md"
 
 
 class Stock:
@@ -103,7 +101,7 @@ def test_what_cannot_be_replicated_is_refused_when_it_is_written() -> None:
 
 
 def test_the_class_of_the_documentation_works() -> None:
-    section = DOCUMENT.read_text().split("### A plain class\n")[1]
+    section = PLUGIN_GUIDE.split("### A plain class\n")[1]
     code = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
     names: dict[str, Any] = {}
     exec(code, names)  # noqa: S102

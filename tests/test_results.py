@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import raftplug
+from pages import PLUGIN_GUIDE
 from raftplug import codec
 from raftplug.constants import FAILED, LARGEST_RESULT, OK, SESSION_OPEN, TRANSITION, UNDELIVERABLE
 from raftplug.core import Future, encode_open
@@ -40,8 +41,6 @@ from raftplug.transport.cluster import Cluster
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from test_apply import FOREVER, once
 from world import GROUP, IDS, Counter, World
-
-DOCUMENT = Path(__file__).parent.parent / "docs" / "plugins.md"
 
 
 class Sly(OSError):
@@ -810,7 +809,7 @@ def test_a_part_of_a_snapshot_that_is_no_bytes_makes_no_snapshot(core: Any, part
 
 
 def test_the_table_of_what_is_a_result_names_every_kind() -> None:
-    text = DOCUMENT.read_text()
+    text = PLUGIN_GUIDE
     table = text[text.index("### Results, and errors that stop the replica") :]
     for word in ("RecursionError", "MemoryError", "OSError", "errno", "SystemExit", "CancelledError", "apply_batch"):
         assert word in table, word

@@ -22,6 +22,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
+from pages import PLUGIN_GUIDE
 from processes import Running, installed, raftplug, refused, succeeded
 from processes import server as server
 from raftplug import Client, Node, StateMachine, hookimpl
@@ -237,7 +238,7 @@ def test_a_service_that_does_not_end_holds_up_the_stop_of_its_node_for_a_bounded
 
 
 def test_the_service_of_the_documentation_works(tmp_path: Path) -> None:
-    text = (Path(__file__).parents[1] / "docs" / "plugins.md").read_text()
+    text = PLUGIN_GUIDE
     examples = [each.split("```")[0] for each in text.split("```python\n")[1:]]
     plugins = Plugins()
     for name in ("raftplug_state_machines", "raftplug_services"):

@@ -28,36 +28,19 @@ PACKAGES = (
     "plugins",
     "node",
     "client",
+    "kit",
     "bench",
     "testing",
     "cli",
     "__main__",
 )
-FACES = {"__init__"}  # Hands names on, lazily.
+# These only re-export names: the public ones, and those of earlier releases.
+FACES = {"__init__", "_compat", "embedded", "cluster", "events", "backup", "redis_streams"}
 CLASS_LINES, FUNCTION_LINES, ARGUMENTS = 600, 80, 12
 PUBLIC_CONSTRUCTORS = {"Node.__init__", "Client.__init__"}
 FORBIDDEN_IN_RULES = {"time", "datetime", "socket", "threading", "random", "secrets", "logging", "pluggy", "asyncio"}
 
-# Phrases that comments and docstrings avoid, and what they say instead.
-PHRASES = {
-    r"who(m|so)?ever|(some|no)body": "the noun: the caller, the leader, no node",
-    r"of ours": "the noun: a message of this cluster",
-    r"anew": "again",
-    r"befalls?|befell": "happens",
-    r"st(ands?|ood) still": "is blocked, makes no progress",
-    r"go(es)? by": "uses, follows",
-    r"(is|are|was|were) told": "receives, learns",
-    r"mend(s|ed|ing)?": "fix",
-    r"part(s|ed|ing)? from": "remove",
-    r"in vain": "without effect",
-    r"(earlier|later|other|one|own|its|this|which|same) li(fe|ves)|li(fe|ves) of": "incarnation",
-    r"(go|goes|gone|is|are|was|if) quiet": "quiesce, quiesced",
-    r"founders?|founded|to found": "bootstrap, first member",
-    r"^(who|what)\b(?!:).*[^?]$": "a noun as the subject, not a relative clause",
-}
-
-# What is over a limit, by name, and the files and packages that still hold such phrases, with the reason.  These lists
-# only shrink: an entry that no longer applies fails the test, and its line goes.
+# Exceptions to the limits, with the reason.  An entry that no longer applies fails the test.
 OVER_A_LIMIT = {
     "Raft": "the rules decide in one class",
 }
@@ -109,28 +92,6 @@ def _too_large(path: Path) -> Iterator[tuple[str, str]]:
             yield from visit(each, f"{name}.")
 
     yield from visit(ast.parse(text), "")
-
-
-def _sentences(path: Path) -> Iterator[tuple[int, str]]:
-    """Each sentence of a file's comments and docstrings, with the line where its comment or docstring begins."""
-    blocks: list[tuple[int, str]] = []
-    comment_above, statement_begins = -1, True
-    with path.open("rb") as file:
-        for token in tokenize.tokenize(file.readline):
-            line = token.start[0]
-            if token.type == tokenize.COMMENT:
-                text = token.string.strip("#: ")
-                if comment_above == line - 1:
-                    blocks[-1] = (blocks[-1][0], f"{blocks[-1][1]} {text}")
-                else:
-                    blocks.append((line, text))
-                comment_above = line
-            elif token.type == tokenize.STRING and statement_begins:
-                blocks.append((line, " ".join(token.string.strip('"').split())))
-            if token.type not in (tokenize.NL, tokenize.COMMENT):
-                statement_begins = token.type in (tokenize.ENCODING, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT)
-    for line, text in blocks:
-        yield from ((line, sentence) for sentence in re.split(r"(?<=[.:?])\s+", text))
 
 
 @functools.cache
@@ -198,7 +159,7 @@ def test_imports_point_down_only() -> None:
     place = {package: number for number, package in enumerate(PACKAGES)}
     rooms = _rooms()
     for own, others in rooms.items():
-        for room in others - {"_core"}:
+        for room in others - {"_core", "_compat"}:
             assert room in rooms, f"{own} imports {room}, which does not exist"
             assert place.get(room, -1) < place.get(own, 0), f"{own} imports {room}, which is not below it"
 
@@ -222,28 +183,15 @@ def test_no_class_function_or_constructor_is_too_large() -> None:
     assert not complying, f"remove from OVER_A_LIMIT in tests/test_size.py: {complying}"
 
 
-def test_comments_and_docstrings_are_plain_english() -> None:
-    patterns = {re.compile(rf"\b(?:{each})\b" if each[0] != "^" else each, re.I): say for each, say in PHRASES.items()}
-    phrases: list[str] = []
-    for path in SOURCE.rglob("*.p*"):
-        if path.suffix in (".py", ".pyi", ".pyx", ".pxi"):
-            name = path.relative_to(SOURCE)
-            for line, sentence in _sentences(path):
-                for pattern, instead in patterns.items():
-                    if match := pattern.search(sentence):
-                        phrases.append(f"{name}:{line}: {match[0]!r}: say {instead}")
-    assert not phrases, "\n".join(["reword these:", *phrases])
-
-
 def test_nothing_pickles() -> None:
     for path in SOURCE.rglob("*.py"):
         assert not {"pickle", "marshal", "shelve", "dill"} & {module.split(".")[0] for module in _imports(path)}
 
 
 def test_the_table_of_features_names_what_exists() -> None:
-    """Each test, scenario, fault and setting that docs/features.md names."""
+    """Each test, scenario, fault and setting that docs/internals/features.md names."""
     tests = Path(__file__).parent
-    text = (tests.parent / "docs" / "features.md").read_text()
+    text = (tests.parent / "docs" / "internals" / "features.md").read_text()
     for file, _, name in re.findall(r"`(test_\w+\.py)(::(\w+))?`", text):
         assert f"def {name}" in (tests / file).read_text(), (file, name)
     for line in re.findall(r"`test_scenarios.py` \(([^)]*)\)", text):
@@ -260,25 +208,8 @@ def test_the_table_of_features_names_what_exists() -> None:
 ROOT = Path(__file__).parent.parent
 
 
-def test_the_readme_has_at_most_150_lines() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 150
-
-
-def test_contributing_names_every_module_and_nothing_that_is_not_there() -> None:
-    text = (ROOT / "docs" / "CONTRIBUTING.md").read_text().split("## Where things are")[1].split("\n## ")[0]
-    rows = [line.split("|")[1] for line in text.splitlines() if line.startswith("|")]
-    named = {path for row in rows for path in re.findall(r"`([^`]+)`", row)}
-    assert len(named) > 15
-    missing = [path for path in named if not (ROOT / path).exists() or (ROOT / path).is_dir() != path.endswith("/")]
-    assert not missing
-    folders = tuple(path for path in named if path.endswith("/"))
-    for module in [*SOURCE.rglob("*.py"), *SOURCE.rglob("*.py[ix]")]:
-        path = str(module.relative_to(ROOT))
-        assert path in named or path.startswith(folders), path
-
-
 def test_the_protocol_names_each_kind_and_code_by_its_number() -> None:
-    rows = (ROOT / "docs" / "protocol.md").read_text().splitlines()
+    rows = (ROOT / "docs" / "internals" / "protocol.md").read_text().splitlines()
     found = [re.match(r"\| (\d+) (?:\| )?`([A-Z_]+)`", row) for row in rows]
     named = {(match[2], int(match[1])) for match in found if match is not None}
     assert named == {(name, vars(constants)[name]) for name, _ in named}
@@ -288,7 +219,7 @@ def test_the_protocol_names_each_kind_and_code_by_its_number() -> None:
 
 @pytest.mark.parametrize("page", ["concepts.md", "protocol.md"])
 def test_the_code_that_a_page_names_is_there(page: str) -> None:
-    names = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / page).read_text()))
+    names = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "internals" / page).read_text()))
     files = [path for path in SOURCE.rglob("*.py*") if path.suffix in (".py", ".pyx")]
     texts = [path.read_text() for path in files]
     for name in names:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import servers
+from pages import PLUGIN_GUIDE
 from raftplug import hookimpl
 from raftplug.ids import Id
 from raftplug.plugins import Plugins
@@ -27,7 +28,7 @@ def test_the_transport_in_memory_keeps_its_contract(check: Check) -> None:
 
 
 def test_the_transport_of_the_documentation_keeps_its_contract(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[1] / "docs" / "plugins.md").read_text()
+    page = PLUGIN_GUIDE
     module = ModuleType("files")
     exec(page.split("### raftplug_clusters()")[1].split("```python")[1].split("```")[0], module.__dict__)  # noqa: S102
     plugins = Plugins()
