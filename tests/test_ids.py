@@ -1,4 +1,4 @@
-"""Ids keep their type: what is printed can be given back, and no text can be mistaken for a number."""
+"""Ids keep their type: what is printed can be given back."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import raftplug
 from processes import Cluster, Running, server, succeeded, wait_until
 from raftplug.cli import main, options
 from raftplug.errors import InvalidArgument
-from raftplug.ids import check_group, check_id, parse_id
+from raftplug.ids import as_known, check_group, check_id, check_ids, parse_id
 from raftplug.state_machine import StateMachine
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -34,22 +34,18 @@ def test_what_is_printed_for_an_id_is_read_as_that_id(id: Any) -> None:
 
 
 @pytest.mark.parametrize("id", ["1", "0", "42", "007", "9" * 19, str(1 << 63), "9" * 64])
-def test_a_text_of_digits_is_no_id(id: str) -> None:
-    with pytest.raises(InvalidArgument, match="a whole number, give an int"):
-        check_id(id)
-    storage = MemoryStorage("n1", cluster=bytes(16))
-    given: Any = {"redis": "memory://x", "storage": storage, "state_machine": Sum()}
-    for make in (
-        lambda: raftplug.Node(id, **given),
-        lambda: raftplug.Node("n1", peers=["n1", id], **given),
-        lambda: raftplug.Replica(0, [id], None, Sum(), 0, 0, 0.1, (0.3, 0.6)),  # type: ignore[arg-type]
-        lambda: raftplug.Replica(id, [0], None, Sum(), 0, 0, 0.1, (0.3, 0.6)),  # type: ignore[arg-type]
-    ):
-        with pytest.raises(InvalidArgument, match="a whole number, give an int"):
-            make()
+def test_a_text_of_digits_is_a_deprecated_id_that_the_command_line_can_name(id: str) -> None:
+    with pytest.warns(DeprecationWarning, match="a text of digits"):
+        node = raftplug.Node(id, peers=[id], redis="memory://x", storage=MemoryStorage(id), state_machine=Sum())
+    assert node.id == id == as_known(parse_id(id), [7, "n1", id])
 
 
-NO_IDS = ["", "007", "00", str(1 << 63), "9" * 70, "9" * 5_000, "\u0661", "a b", "~c", "x" * 65, "1,2"]
+def test_two_peers_that_print_alike_are_refused() -> None:
+    with pytest.raises(InvalidArgument, match="name the same node"):
+        check_ids([1, "1"])
+
+
+NO_IDS = ["", "9" * 70, "9" * 5_000, "\u0661", "a b", "~c", "x" * 65, "1,2"]
 
 
 @pytest.mark.parametrize("text", NO_IDS)
@@ -109,8 +105,6 @@ def test_members_whose_ids_are_numbers_can_be_listed_removed_and_led(server: Emb
         assert [row["id"] for row in cluster.status()["nodes"]] == [2, "n3"]
         with raftplug.Client(server.url, group="g") as client:
             assert client.members()["voters"] == [2, "n3"]
-            with pytest.raises(InvalidArgument, match="give an int"):
-                client.change_members("remove", "2")
             assert client.snapshot(2)["id"] == 2
         succeeded(cluster.run("snapshot", "--id", "2"))
         succeeded(cluster.run("backup", str(tmp_path / "backup"), "--id", "2"))

@@ -7,9 +7,40 @@ from __future__ import annotations
 
 import sys
 import warnings
-from typing import Final
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from typing import Any, Final, TypeVar
 
-_LIBRARY: Final = frozenset({"raftplug", "raftplug_http", "raftplug_kv", "raftplug_primitives", "importlib"})
+_Class = TypeVar("_Class", bound=type)
+_LIBRARY: Final = frozenset({"abc", "raftplug", "raftplug_http", "raftplug_kv", "raftplug_primitives", "importlib"})
+
+# By earlier module: the present modules of its names.  "old=new" is a name that changed as well.
+MOVED: Final = {
+    "backup": {"client.backup": "Backup Progress Writer", "client.restore": "Restored fill restore restored_cluster"},
+    "client": {"client.client": "Client", "client.loop": "ClientLoop", "client.status": "merge_status"},
+    "cluster": {
+        "ids": "Id is_client",
+        "transport.cluster": "Cluster",
+        "transport.directory_record": "read_record",
+        "transport.memory": "MemoryCluster MemoryHub open_memory",
+    },
+    "embedded": {"transport.embedded_server": "EmbeddedServer server_version"},
+    "events": {"node.events": "KINDS LOST Event Events Subscription call_for_each"},
+    "node": {"node.loop": "NodeLoop", "node.node": "Node"},
+    "redis_streams": {"transport.redis_streams": "RedisStreams", "transport.stream_ids": "START Cursor"},
+    "replica": {"replica.little_raft": "Replica"},
+    "storage": {
+        "storage.directory": "os_errors sync",
+        "storage.disk": "SQLiteStorage=DirectoryStorage",
+        "storage.interface": (
+            "Discarded Heard=PeerIncarnation Identity Incoming Piece Storage Stored=StoredGroup StoredSnapshot Write"
+        ),
+        "storage.opening": "FILE_NAME",
+        "storage.records": "MemoryStorage RecordStorage pieces_named_by",
+        "storage.rows": "Delete MemoryRows Put Transactional",
+    },
+}
 
 
 def deprecated(old: str, new: str) -> None:
@@ -19,3 +50,71 @@ def deprecated(old: str, new: str) -> None:
         frame = frame.f_back
         level += "importlib._bootstrap" not in frame.f_code.co_filename  # `warnings` does not count those frames.
     warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=level)
+
+
+def moved(module: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` of a module whose names are in `MOVED`."""
+    homes = {
+        name.partition("=")[0]: (f"raftplug.{home}", name.rpartition("=")[2])
+        for home, names in MOVED[module.removeprefix("raftplug.")].items()
+        for name in names.split()
+    }
+
+    def find(name: str) -> Any:
+        if name == "__all__":
+            return list(homes)
+        if name not in homes:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        home, new = homes[name]
+        deprecated(f"{module}.{name}", f"raftplug.{new}" if new in sys.modules["raftplug"].__all__ else f"{home}.{new}")
+        return getattr(import_module(home), new)
+
+    return find
+
+
+def renamed(**names: str) -> Callable[[_Class], _Class]:
+    """Return a class decorator: the fields `old="new"` keep their earlier names, as attributes and as keywords."""
+
+    def decorate(cls: Any) -> Any:
+        def present(name: str) -> str:
+            if name in names:
+                deprecated(f"{cls.__name__}.{name}", f"{cls.__name__}.{names[name]}")
+            return names.get(name, name)
+
+        def attribute(old: str) -> property:
+            return property(lambda self: getattr(self, present(old)))
+
+        def construct(self: Any, *arguments: Any, **keywords: Any) -> None:
+            original(self, *arguments, **{present(name): value for name, value in keywords.items()})
+
+        original = cls.__init__
+        cls.__init__ = wraps(original)(construct)
+        for old in names:
+            setattr(cls, old, attribute(old))
+        return cls
+
+    return decorate
+
+
+def accept_repair(storage: Any) -> None:
+    """Let a subclass of `Storage` whose `load` takes only the group ignore `repair`: it refuses a damaged log."""
+    from inspect import isfunction, signature  # Imported here: `--help` does not need it.
+
+    load = vars(storage).get("load")
+    if isfunction(load) and len(signature(load).parameters) == 2:
+        deprecated(f"{storage.__name__}.load(group)", "load(group, repair=False)")
+        storage.load = lambda self, group, repair=False: load(self, group)
+
+
+class AppliedLog:
+    """The `log` of a simulated register, for a caller that gives the function `applied(count, history)`."""
+
+    def __init__(self, applied: Callable[[int, int], None]) -> None:
+        deprecated("Register(applied)", "Register(log)")
+        self._applied = applied
+
+    def executed(self, count: int, history: int, transition: Any, outcome: Any) -> None:
+        self._applied(count, history)
+
+    def loaded(self, count: int, history: int) -> None:
+        self._applied(count, history)

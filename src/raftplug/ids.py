@@ -11,6 +11,7 @@ from typing import Final
 
 import msgpack
 
+from raftplug._compat import deprecated
 from raftplug.constants import LIMIT
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, short
@@ -26,8 +27,6 @@ _CHARACTERS: Final = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuv
 def check_id(value: object, what: str = "id") -> Id:
     """Return `value` if it is a valid node id: an int in [0, 2^63), or 1 to 64 of the characters A-Z a-z 0-9 . _ -
 
-    A text of digits alone is refused, because a command line and a stream's name show it like the int.
-
     Args:
         value: the id to check.
         what: the argument's name, for the error text.
@@ -37,10 +36,10 @@ def check_id(value: object, what: str = "id") -> Id:
     """
     if type(value) is int and 0 <= value < LIMIT:
         return value
+    if issubclass(type(value), str):
+        value = str.__str__(value)  # The plain text of a StrEnum, for example.
     if type(value) is str and 1 <= len(value) <= 64 and _CHARACTERS.issuperset(value):
-        if not value.isdigit():
-            return value
-        raise InvalidArgument(f"{what} {short(value)} cannot be: an id of digits alone is a whole number, give an int")
+        return value
     raise InvalidArgument(
         f"{what} {short(value)} cannot be: use 1 to 64 letters, digits, '.', '_' or '-', or a whole number"
     )
@@ -48,6 +47,8 @@ def check_id(value: object, what: str = "id") -> Id:
 
 def check_ids(values: object, what: str = "peer") -> list[Id]:
     """Return `values` as a list of valid node ids.
+
+    A text of digits alone is deprecated, because a command line and a stream's name show it like the int.
 
     Args:
         values: an iterable of ids; a text is refused, because it would be read as its characters.
@@ -62,20 +63,28 @@ def check_ids(values: object, what: str = "peer") -> list[Id]:
         given = list(values)
     except Exception as error:
         raise InvalidArgument(f"{what}s must be a list of ids, and cannot be read: {described(error)}") from error
-    return [check_id(value, what) for value in given]
+    ids = [check_id(value, what) for value in given]
+    for id in ids:
+        if isinstance(id, str) and id.isdigit():
+            if id in (str(each) for each in ids if isinstance(each, int)):
+                raise InvalidArgument(f"the {what}s {id} and {id!r} name the same node")
+            deprecated(f"the id {id!r}, a text of digits,", "an int or a name with a letter for new nodes")
+    return ids
+
+
+def as_known(id: Id, known: Iterable[Id]) -> Id:
+    """Return the id among `known` that prints like `id`, else `id`: on a command line, 1 and "1" are the same."""
+    return next((each for each in known if str(each) == str(id)), id)
 
 
 def parse_id(text: str, what: str = "id") -> Id:
-    """Return the node id that `text` means on a command line: digits alone are a whole number.
+    """Return the node id that `text` means on a command line: an int if an int id prints like it, else the text.
 
     Raises:
         InvalidArgument: it is no valid id.
     """
-    if text.isascii() and text.isdigit():
-        if len(text) > 1 and text.startswith("0"):
-            raise InvalidArgument(f"{what} {text} cannot be: a whole number does not begin with 0")
-        return check_id(int(text[:20]), what)  # 20 digits are over the limit already, and `int` refuses thousands.
-    return check_id(text, what)
+    check_id(text, what)
+    return int(text) if text.isdigit() and str(int(text)) == text and int(text) < LIMIT else text
 
 
 def is_client(id: Id) -> bool:

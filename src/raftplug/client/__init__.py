@@ -4,3 +4,7 @@
 the nodes of the group.  `download` fetches a snapshot, `backup` writes it into a file, `restore` makes a new cluster of
 the file.  `status_request` asks the nodes for their status, `status` merges the answers.
 """
+
+from raftplug._compat import moved
+
+__getattr__ = moved(__name__)

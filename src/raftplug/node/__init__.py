@@ -7,3 +7,7 @@
 - `campaigns`: how many elections at once.  `announcements`: the node's record in the directory.
 - `events`: observers.  `services`: servers of plugins.  `recovery`: a new cluster after a quorum is lost for good.
 """
+
+from raftplug._compat import moved
+
+__getattr__ = moved(__name__)

@@ -16,3 +16,7 @@ reads from its storage, `status` what it shows.
 * `retry` asks other nodes until they answer.
 * `little_raft` is the API of little-raft.
 """
+
+from raftplug._compat import moved
+
+__getattr__ = moved(__name__)

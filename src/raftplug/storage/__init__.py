@@ -2,5 +2,10 @@
 
 `interface` defines `Storage`, which a node calls.  `records` stores term, vote, log and snapshots as rows with
 checksums.  `rows` defines a transactional store of rows, `journal` implements it in files.  `directory` locks the data
-directory and detects changes by other processes.  `disk` combines them.
+directory and detects changes by other processes.  `disk` combines them.  `migration` converts a directory of the
+earlier format, which `format2` reads.
 """
+
+from raftplug._compat import moved
+
+__getattr__ = moved(__name__)

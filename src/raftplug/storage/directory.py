@@ -186,7 +186,7 @@ class Directory:
         self.path = path
         self.file = os.path.join(path, name)
         self._name = name
-        self._place = self._database = -1
+        self._place = self._database = self._lock_file = -1
         self._is = (-1, -1)  # Device and inode.
         self._seen: dict[str, _Seen] = {}
         self.knows_times = True
@@ -222,21 +222,31 @@ class Directory:
         if before >= 0:
             os.close(before)
 
-    def _locked(self, descriptor: int) -> int:
+    def hold_lock_file(self, name: str) -> None:
+        """Lock the file that is the lock of format 2 and holds its owner's pid; create it if it is missing.
+
+        Raises:
+            DirectoryInUse: as `lock`.
+        """
+        if self._lock_file < 0:
+            flags = os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+            self._lock_file = self._locked(os.open(name, flags, 0o600, dir_fd=self._place), name)
+
+    def _locked(self, descriptor: int, pid_name: str = PID_NAME) -> int:
         """Lock the file or directory of a descriptor, and return the descriptor; close it if that fails."""
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(descriptor)
-            text = f"{self.path} is in use by {self._holder()}"
+            text = f"{self.path} is in use by {self._holder(pid_name)}"
             raise DirectoryInUse(f"{text}: stop it, or give this node a directory of its own") from None
         except BaseException:
             os.close(descriptor)
             raise
         return descriptor
 
-    def _holder(self) -> str:
-        with contextlib.suppress(OSError), open(os.path.join(self.path, PID_NAME), "rb") as file:
+    def _holder(self, pid_name: str) -> str:
+        with contextlib.suppress(OSError), open(os.path.join(self.path, pid_name), "rb") as file:
             pid = file.read(20).decode("ascii", "replace").strip()
             if pid.isdigit():
                 return f"the process with pid {pid}"
@@ -269,7 +279,8 @@ class Directory:
         """Close the descriptors and change no file: a forked child must not alter its parent's directory."""
         place, self._place = self._place, -1
         database, self._database = self._database, -1
-        for descriptor in (database, place):
+        lock_file, self._lock_file = self._lock_file, -1
+        for descriptor in (lock_file, database, place):
             if descriptor >= 0:
                 os.close(descriptor)
 

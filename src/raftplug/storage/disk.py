@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed, WrongDirectory
 from raftplug.forks import follow
@@ -14,11 +14,14 @@ from raftplug.storage.directory import PID_NAME, Directory, exists, os_errors, p
 from raftplug.storage.files import Files
 from raftplug.storage.interface import PeerIncarnation, Write
 from raftplug.storage.journal import Journal
+from raftplug.storage.migration import DATABASE, WAL, clean_up, migrate, open_format_2
 from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
 from raftplug.storage.records import RecordStorage, new_directory
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Transactional
 
-_SQLITE: Final = "raftplug.sqlite3"  # The database file of format 2.
+if TYPE_CHECKING:
+    from raftplug.storage.format2 import SQLiteRows
+
 _LOOK_S: Final = 0.01
 """Seconds for which commits rely on the last check of the files; a check costs as much as ten system calls."""
 
@@ -33,7 +36,7 @@ def is_new(data_dir: str) -> bool:
         if not exists(data_dir):
             return True
         names = os.listdir(data_dir)
-        return _SQLITE not in names and (not parts(names, FILE_NAME) or _is_unfinished(data_dir, names))
+        return {DATABASE, WAL}.isdisjoint(names) and (not parts(names, FILE_NAME) or _is_unfinished(data_dir, names))
 
 
 def _is_unfinished(path: str, names: Sequence[str]) -> bool:
@@ -53,6 +56,8 @@ def _is_unfinished(path: str, names: Sequence[str]) -> bool:
 
 class DirectoryStorage(RecordStorage):
     """`RecordStorage` over a journal, in a data directory that one process at a time may open.
+
+    A directory of format 2 is read in place, and migrated by `begin`.
 
     Args:
         data_dir: the directory; created if `bootstrap` is True.
@@ -88,6 +93,7 @@ class DirectoryStorage(RecordStorage):
     ) -> None:
         self._directory = Directory(path_of(data_dir), FILE_NAME)
         self._journal: Journal | None = None
+        self._format_2: SQLiteRows | None = None
         self._look_at = 0.0  # When a commit looks at the files again.
         self._noted: tuple[str, ...] = ()  # The files whose state `_directory` knows.
         try:
@@ -98,6 +104,8 @@ class DirectoryStorage(RecordStorage):
             if begin:
                 self.begin()
         except BaseException:
+            if self._format_2 is not None:
+                self._format_2.close()
             if self._journal is not None:
                 self._journal.close()
             self._directory.release()
@@ -108,9 +116,9 @@ class DirectoryStorage(RecordStorage):
         directory, path = self._directory, self._directory.file
         if directory.lock():
             names = os.listdir(directory.path)
-            if _SQLITE in names:
-                text = f"{directory.path} has format 2, this raftplug reads format 3: restore the node from a backup"
-                raise Corrupt(f"{text}, or {REPLACE}")
+            self._format_2 = open_format_2(directory)
+            if self._format_2 is not None:
+                return self._format_2
             found = directory.parts()
             if FILE_NAME in found:
                 directory.hold()
@@ -134,9 +142,15 @@ class DirectoryStorage(RecordStorage):
                 raise StorageFailed(self._failed)
             self._failed = "its start failed"
             with os_errors(self._directory.path, "written"):
-                if self._journal is None:
+                if self._format_2 is not None:
+                    self._journal = migrate(self._directory, self._format_2)
+                    self._format_2.close()
+                    clean_up(self._directory)
+                    self._journal.apply(planned.changes)
+                elif self._journal is None:
                     self._journal = self._make(planned.changes)
                 else:
+                    clean_up(self._directory)
                     with room(self._directory.path, self._journal.held_bytes, "a copy of the newest files"):
                         self._journal.begin()
                     self._journal.apply(planned.changes)

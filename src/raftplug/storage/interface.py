@@ -11,7 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
+from raftplug._compat import accept_repair, renamed
 
+
+@renamed(check="checksum")
 @dataclass(frozen=True, slots=True)
 class StoredSnapshot:
     """A snapshot of the state after entry `index`, which has term `term` and chain checksum `checksum`.
@@ -156,6 +159,7 @@ class StoredGroup:
         return log
 
 
+@renamed(cluster="names_digest", storage="directory_id")
 @dataclass(frozen=True, slots=True)
 class Identity:
     """Identity of a node and its data directory.
@@ -210,6 +214,10 @@ class Storage(ABC):
 
     watched: bool = False
     """Whether `verify` checks anything."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        accept_repair(cls)
 
     def begin(self) -> None:  # noqa: B027
         """Write the new `identity` at the start of a node.  May be called again.  `commit` calls it if necessary.

@@ -7,7 +7,7 @@ created.  The live rows of the oldest pair are copied forward, a bounded number 
 that pair is removed.
 
 `segment` defines the format, `opening` reads the files, `index` keeps the places of rows in memory, `files` calls the
-operating system.  docs/formats.md says which damage is repaired, which is refused, and which is not detected.
+operating system.  docs/internals/formats.md says which damage is repaired, refused, or not detected.
 """
 
 from __future__ import annotations

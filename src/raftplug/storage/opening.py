@@ -7,6 +7,7 @@ the newest record may be torn by a crash; its identifier helps to detect that: s
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -110,6 +111,9 @@ class Opened:
         self._files = files
         self._path = path
         found = files.read(FILE_NAME)
+        named = re.fullmatch(rb"raftplug data directory, format (\d{1,9})\n", found)
+        if named and int(named[1]) > VERSION:
+            raise Corrupt(f"{path} has format {int(named[1])}, this raftplug reads up to {VERSION}: upgrade raftplug")
         if found != FORMAT:
             raise self._corrupt(FILE_NAME, f"damaged: it does not say {FORMAT.decode().strip()!r}")
         self._read_all(progress)

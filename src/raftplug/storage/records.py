@@ -48,6 +48,7 @@ from raftplug.errors import (
     StorageFailed,
     WrongDirectory,
 )
+from raftplug.ids import as_known, cluster_id_of
 from raftplug.storage.interface import (
     NO_OTHERS,
     Discarded,
@@ -201,7 +202,7 @@ class RecordStorage(Storage):
         directory_id, boot = (found.directory_id, found.boot + 1) if found is not None else (self._entropy(16), 1)
         past = (*found.past, found.nonce)[-_PAST:] if found is not None else ()
         if found is not None and used:
-            node = found.node if node is None else node
+            node = found.node if node is None else as_known(node, [found.node])
             if found.node != node:
                 text = f"{where} belongs to node {found.node!r}, not {node!r}"
                 raise WrongDirectory(f"{text}: start that node, or give this one a directory of its own")
@@ -224,10 +225,12 @@ class RecordStorage(Storage):
 
     def _read_identity(self, body: bytes) -> tuple[Identity, list[PeerIncarnation]]:
         record = self._unpacked("node", "", body, 5, 7, 9)  # The first versions stored no other nodes.
-        default: tuple[Any, ...] = ([], [], bytes(16), b"")
+        default: tuple[Any, ...] = ([], [], None, b"")
         heard, past, cluster_id, replaced = (*record[5:], *default[len(record) - 5 :])
         try:
             node, names_digest, directory_id, boot, nonce = record[:5]
+            if cluster_id is None:  # Format 2 has none.  All nodes derive the same one, whichever groups they run.
+                cluster_id = cluster_id_of(names_digest, {})
             identity = Identity(node, names_digest, directory_id, boot, nonce, tuple(past), cluster_id, replaced)
             return identity, [PeerIncarnation(*each) for each in heard]
         except TypeError:

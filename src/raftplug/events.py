@@ -1,0 +1,6 @@
+"""A deprecated module name: see `_compat`."""
+
+from raftplug._compat import deprecated, moved
+
+deprecated(__name__, "raftplug.node.events")
+__getattr__ = moved(__name__)
