@@ -42,6 +42,7 @@ _PUBLIC: Final = {
 # `raftplug --help` imports no command, so it needs the short helps here; a test compares them with the commands.
 _SHORT_HELP: Final = {
     "demo": "Replicate a key-value store, kill things, lose nothing.",
+    "dev": "Run a local cluster for development.",
     "node": "Run a node until a signal stops it.",
     "propose": "Propose a transition, or many, and print the result.",
     "read": "Ask a state machine and print the answer.",

@@ -1,0 +1,183 @@
+"""Reads text files and values in the forms that people and their editors write.  Public, for plugins too.
+
+Text is UTF-8, or UTF-16 with a byte-order mark (as Windows PowerShell writes it).  Lines end with LF, CRLF or CR.
+Every function raises InvalidArgument for invalid input.  No error quotes a file's content, which may be secret.
+"""
+
+from __future__ import annotations
+
+import binascii
+import codecs
+import os
+import re
+from collections.abc import Iterable, Iterator
+from difflib import get_close_matches
+from fractions import Fraction
+from functools import partial
+from itertools import chain
+from typing import IO, Final
+
+from raftplug.errors import InvalidArgument
+from raftplug.foreign import short
+
+_BOM: Final = "\ufeff"
+_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_LINE_END: Final = re.compile(r"\r\r?\n|\r")
+_NUMBER: Final = r"\+?(?:[0-9]+(?:_[0-9]+)*(?:\.[0-9]*)?|\.[0-9]+)(?:e[-+]?[0-9]{1,2})?"
+_QUANTITY: Final = re.compile(rf"({_NUMBER})\s*([a-zµμ]*)\s*")
+_QUANTITY_CHARACTERS: Final = 64
+_MICROSECONDS: Final = {
+    **dict.fromkeys(("us", "µs", "μs", "usec", "microsecond", "microseconds"), 1),
+    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 10**3),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 10**6),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60 * 10**6),
+    **dict.fromkeys(("h", "hr", "hour", "hours"), 3_600 * 10**6),
+    **dict.fromkeys(("d", "day", "days"), 86_400 * 10**6),
+}
+_BYTES: Final = {
+    **dict.fromkeys(("", "b", "byte", "bytes"), 1),
+    **{prefix + end: 1 << 10 * power for power, prefix in enumerate("kmgt", 1) for end in ("", "b", "i", "ib")},
+}
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
+}
+_FROM_URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
+
+
+def read_text(path: str | os.PathLike[str], what: str, *, max_bytes: int) -> str:
+    """Return the content of a text file, as `decode` does.
+
+    Args:
+        path: of the file.
+        what: stands before the path in errors, such as "key file".
+        max_bytes: a larger file is refused.
+    """
+    if not isinstance(path, str | os.PathLike):
+        raise InvalidArgument(f"{what} must be a path, not {short(path)}")
+    where = f"{what} {os.fspath(path)}"
+    try:
+        with open(path, "rb") as file:
+            data = file.read(max_bytes + 1)
+    except OSError as error:
+        raise InvalidArgument(f"{where}: {error.strerror}") from None
+    except ValueError:
+        raise InvalidArgument(f"{what} {short(path)}: invalid path") from None
+    if len(data) > max_bytes:
+        raise InvalidArgument(f"{where} is too long: the limit is {max_bytes} bytes")
+    return decode(data, where)
+
+
+def decode(data: bytes, what: str) -> str:
+    """Return `data` as text without a byte-order mark, with LF line endings; `what` names it in errors."""
+    encoding = "UTF-16" if data.startswith(_UTF_16) else "UTF-8"
+    try:
+        return _LINE_END.sub("\n", data.decode(encoding).lstrip(_BOM))
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(f"{what}: byte {error.start + 1} is not {encoding}") from None
+
+
+def lines(
+    binary_stream: IO[bytes], what: str, *, max_line_bytes: int, keep_blank: bool = False
+) -> Iterator[tuple[int, str]]:
+    """Yield the number (from 1) and the text of each line, without a byte-order mark or trailing whitespace.
+
+    Args:
+        binary_stream: read incrementally, and left open.
+        what: names the stream in errors, before the line number.  If it is empty, errors name neither.
+        max_line_bytes: the most bytes between two LFs.
+        keep_blank: yield blank lines too.  They are counted in any case.
+    """
+    number = 0
+    try:
+        for data in _utf8_lines(binary_stream, max_line_bytes + len(b"\r\n")):
+            if len(data.removesuffix(b"\n").removesuffix(b"\r")) > max_line_bytes:
+                raise InvalidArgument(f"longer than {max_line_bytes} bytes")
+            for part in data.rstrip().split(b"\r"):
+                text = part.decode().lstrip(_BOM).rstrip()  # Concatenated files have marks on later lines.
+                number += 1
+                if text or keep_blank:
+                    yield number, text
+        return
+    except UnicodeDecodeError as error:
+        reason = f"byte {error.start + 1} is not {error.encoding.upper()}"
+    except InvalidArgument as error:
+        reason = str(error)
+    raise InvalidArgument(f"{what}, line {number + 1}: {reason}" if what else reason)
+
+
+def duration(text: str, default_unit: str = "s") -> float:
+    """Return the seconds in `500ms`, `10s`, `1.5 min` or `1h30m`.  A bare number is in `default_unit`."""
+    parts = _quantities(text)
+    if len(parts) == 1 and not parts[0][1]:
+        parts = [(parts[0][0], default_unit)]
+    if not parts or any(unit not in _MICROSECONDS for _, unit in parts):
+        raise InvalidArgument(f"invalid duration {short(text)}: expected a value such as 500ms, 10s or 5m")
+    return float(sum(number * _MICROSECONDS[unit] for number, unit in parts) / 10**6)
+
+
+def size(text: str) -> int:
+    """Return the bytes in `512`, `64KB` or `1.5 GiB`, rounded up.  All units are powers of 1024, as in PostgreSQL."""
+    match _quantities(text):
+        case [(number, unit)] if unit in _BYTES and (_BYTES[unit] > 1 or number.denominator == 1):
+            return -(-number * _BYTES[unit] // 1)
+    raise InvalidArgument(f"invalid size {short(text)}: expected a value such as 512, 64KB or 4MB")
+
+
+def integer(text: str) -> int:
+    """Return the non-negative integer in `1000` or `1_000`."""
+    match _quantities(text):
+        case [(number, "")] if number.denominator == 1 and "." not in text:  # 1.000 may mean a thousand.
+            return int(number)
+    raise InvalidArgument(f"invalid number {short(text)}: expected a whole number, 0 or more")
+
+
+def boolean(text: str) -> bool:
+    """Return the value of true/false, yes/no, on/off or 1/0, in any case."""
+    value = _BOOLEANS.get(text.strip().lower())
+    if value is None:
+        raise InvalidArgument(f"invalid boolean {short(text)}: expected true or false")
+    return value
+
+
+def base64(text: str | bytes) -> bytes:
+    """Decode standard or URL-safe base64, with or without padding and line breaks."""
+    try:
+        data = text.encode("ascii") if isinstance(text, str) else text
+        data = data.translate(_FROM_URL_SAFE, b" \t\r\n")
+        return binascii.a2b_base64(data + b"=" * (-len(data) % 4), strict_mode=True)
+    except ValueError:
+        raise InvalidArgument("invalid base64") from None
+
+
+def suggestion(name: str, known: Iterable[str]) -> str:
+    """Return the end of an error about an unknown name: the closest known name, or else all of them."""
+    names = list(known)
+    near = get_close_matches(name.lower(), names, 1)
+    return f"did you mean {near[0]!r}?" if near else f"valid names: {', '.join(names) or 'none'}"
+
+
+def _quantities(text: str) -> list[tuple[Fraction, str]]:
+    """The numbers in `text` with their units; empty if it contains anything else."""
+    text = text.strip().lower()
+    if len(text) > _QUANTITY_CHARACTERS or _QUANTITY.sub("", text):
+        return []
+    return [(Fraction(number), unit) for number, unit in _QUANTITY.findall(text)]
+
+
+def _utf8_lines(stream: IO[bytes], limit: int) -> Iterator[bytes]:
+    """The stream in UTF-8, split at each LF, and after `limit` bytes or more without one."""
+    pieces = iter(partial(stream.readline, limit), b"")
+    first = next(pieces, b"")
+    if not first.startswith(_UTF_16):
+        yield from chain([first] if first else [], pieces)
+        return
+    line = bytearray()
+    for text in codecs.iterdecode(chain([first], pieces), "utf-16"):
+        for part in text.encode().splitlines(keepends=True):
+            line += part
+            if part.endswith(b"\n") or len(line) >= limit:
+                yield bytes(line)
+                line.clear()
+    if line:
+        yield bytes(line)

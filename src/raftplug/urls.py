@@ -1,0 +1,161 @@
+"""Parses and builds the URLs of transports and services.  Public, for plugins too.
+
+A URL may contain a password, so no error quotes the URL or the value of an option.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from difflib import get_close_matches
+from functools import partial
+from typing import Final
+from urllib.parse import parse_qsl, quote, unquote
+
+from raftplug.errors import InvalidArgument
+from raftplug.foreign import short
+from raftplug.reading import suggestion
+
+REDIS_SCHEMES: Final = {
+    "unix": "unix",
+    **{name + kind: f"redis{kind}" for name in ("redis", "valkey") for kind in ("", "s", "+sentinel", "+cluster")},
+}
+"""The schemes of the Redis transport, each with its canonical name."""
+
+_URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/?]*)([^?]*)\??(.*)", re.DOTALL)
+_HOST: Final = re.compile(r"(?:\[([^\[\]\s]+)\]|([^\[\]:\s]*))(?::([0-9]{0,5}))?")
+_NOT_ENCODED: Final = re.compile(r"[\s\[\]:@]|%(?![0-9A-Fa-f]{2})")
+_SECRET_OPTION: Final = re.compile(r"(password|secret|token|key)$")
+_ENCODE: Final = (
+    "if the user name, the password or an option contains a reserved character, percent-encode it "
+    "(@ is %40, : is %3A, / is %2F, ? is %3F, # is %23, & is %26, % is %25, a space is %20)"
+)
+_quote: Final = partial(quote, errors="surrogateescape")  # A path need not be UTF-8.
+_unquote: Final = partial(unquote, errors="surrogateescape")
+
+
+@dataclass(frozen=True, slots=True)
+class URL:
+    """The percent-decoded parts of a URL.  A missing part is empty, and a missing port is None.
+
+    Attributes:
+        scheme: in lower case.
+        hosts: (host, port) pairs, at least one; in lower case, and IPv6 addresses without brackets.
+        path: with its leading slash.
+        pairs: the query's options as (name, value), in order.
+    """
+
+    scheme: str
+    hosts: tuple[tuple[str, int | None], ...]
+    path: str
+    username: str = field(repr=False)
+    password: str = field(repr=False)
+    pairs: tuple[tuple[str, str], ...] = field(repr=False)
+
+    @property
+    def host(self) -> str:
+        """The first host."""
+        return self.hosts[0][0]
+
+    @property
+    def port(self) -> int | None:
+        """The port of the first host."""
+        return self.hosts[0][1]
+
+    @property
+    def options(self) -> dict[str, str]:
+        """The options by name; the last value of a repeated one."""
+        return dict(self.pairs)
+
+
+def scheme_of(url: object) -> str:
+    """Return the scheme in lower case; empty if `url` is not a URL."""
+    found = _URL.match(url.strip()) if isinstance(url, str) else None
+    return found[1].lower() if found else ""
+
+
+def parse(
+    url: str,
+    *,
+    options: Collection[str] | None = None,
+    what: str = "URL",
+    several_hosts: bool = False,
+    strict: bool = False,
+) -> URL:
+    """Parse `scheme://user:password@host:port/path?name=value`; surrounding whitespace is ignored.
+
+    Args:
+        url: the text.
+        options: the valid option names; None accepts all.
+        what: errors begin with "invalid" and this.
+        several_hosts: accept a comma-separated list of hosts.
+        strict: also refuse inner whitespace, and every reserved character in the user name and password.
+
+    Raises:
+        InvalidArgument: the URL is malformed or ambiguous, or an option is unknown.
+    """
+    found = _URL.fullmatch(url.strip()) if isinstance(url, str) else None
+    if found is None:
+        raise InvalidArgument(f"invalid {what}: expected SCHEME://HOST:PORT")
+    scheme, authority, path, query = found.groups()
+    user, _, places = authority.rpartition("@")
+    username, _, password = user.partition(":")
+    # With a raw / ? or # in a password, a part of it would be read as the host, and appear in logs.
+    is_file = not places and scheme.lower().endswith("unix")
+    is_ambiguous = "#" in url or "@" in query or ("@" in path and not is_file)
+    is_raw = _NOT_ENCODED.search(username) or _NOT_ENCODED.search(password) or re.search(r"\s", found[0])
+    if is_ambiguous or (strict and is_raw):
+        raise InvalidArgument(f"invalid {what}: {_ENCODE}")
+    hosts = tuple(_host(place, what) for place in places.split(","))
+    if len(hosts) > 1 and not several_hosts:
+        raise InvalidArgument(f"invalid {what}: {scheme}:// takes one host")
+    pairs = tuple(parse_qsl(query, keep_blank_values=True, errors="surrogateescape"))
+    if options is not None:
+        _check_options([name for name, _ in pairs], options, what)
+    return URL(scheme.lower(), hosts, _unquote(path), _unquote(username), _unquote(password), pairs)
+
+
+def build(
+    scheme: str,
+    host: str = "",
+    port: int | None = None,
+    path: str = "",
+    *,
+    username: str = "",
+    password: str = "",
+    options: Mapping[str, object] | None = None,
+) -> str:
+    """Return the URL of these parts, each percent-encoded.  An option whose value is None is left out.
+
+    Raises:
+        InvalidArgument: a part contains a lone surrogate.
+    """
+    try:
+        user = _quote(username, "") + (f":{_quote(password, '')}" if password else "")
+        place = (f"[{_quote(host, ':')}]" if ":" in host else _quote(host, "")) + ("" if port is None else f":{port}")
+        path = path and f"/{_quote(path.removeprefix('/'))}"
+        pairs = [f"{_quote(name)}={_quote(str(value))}" for name, value in (options or {}).items() if value is not None]
+    except UnicodeEncodeError:
+        raise InvalidArgument("invalid URL: a part is not valid Unicode") from None
+    return f"{scheme}://{user}{'@' if user else ''}{place}{path}{'?' if pairs else ''}{'&'.join(pairs)}"
+
+
+def _host(place: str, what: str) -> tuple[str, int | None]:
+    found = _HOST.fullmatch(place)
+    if found is None or int(found[3] or 0) > 65_535:
+        raise InvalidArgument(f"invalid {what}: expected HOST:PORT or [IPV6]:PORT, with a port from 0 to 65535")
+    name, percent, zone = _unquote(found[1] or found[2]).partition("%")
+    return name.lower() + percent + zone, int(found[3]) if found[3] else None
+
+
+def _check_options(names: list[str], known: Collection[str], what: str) -> None:
+    for before, name in zip(["", *names], names, strict=False):
+        if name in known:
+            continue
+        if _SECRET_OPTION.search(before) and not get_close_matches(name, known, 1):
+            # The name may be the rest of a secret with a raw & in it.
+            raise InvalidArgument(f"invalid {what}: unknown option after {before!r}; {_ENCODE}")
+        name = re.split(r"[:\s]", name)[0]  # As in ?password:secret
+        hint = "write NAME=VALUE" if name in known else suggestion(name, known)
+        raise InvalidArgument(f"invalid {what}: unknown option {short(name)}; {hint}")
