@@ -1,8 +1,4 @@
-"""Server, nodes and clients of the demo.
-
-`Stage.close` ends all processes and removes all files.  If the demo is killed with SIGKILL, a shell in the nodes'
-process group reads the end of a pipe, ends the group and removes the directory.
-"""
+"""Server, nodes and clients of the demo."""
 
 from __future__ import annotations
 
@@ -10,15 +6,9 @@ import contextlib
 import os
 import random
 import secrets
-import shutil
-import signal
-import subprocess
-import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -27,6 +17,7 @@ from raftplug.cli import output
 from raftplug.cli.demo.history import History
 from raftplug.cli.demo.load import Keys, Load
 from raftplug.cli.demo.screen import Screen
+from raftplug.cli.processes import NodeProcesses
 from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
@@ -47,10 +38,6 @@ _STOP_S: Final = 5.0
 _READS_AT_ONE_NODE: Final = 0.25
 _PATIENCE_S: Final = 1.0  # For one node, which may have been killed just now.
 _TICK_S: Final = 0.02
-# Ends the process group with SIGTERM, removes the directory, then kills the rest of the group and the shell itself.
-_GUARD: Final = (
-    'trap "" HUP INT TERM; read -r word; [ "$word" = done ] || { kill -TERM 0; sleep 2; }; rm -rf -- "$1"; kill -KILL 0'
-)
 
 
 class _Store:
@@ -97,9 +84,7 @@ class Stage:
         self._prefix = f"raftplug-demo-{secrets.token_hex(8)}"
         self._key = secrets.token_hex(32)
         self._clients: list[Client] = []
-        self._directory: Path | None = None
-        self._guard: subprocess.Popen[bytes] | None = None
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._nodes = NodeProcesses("demo")
         self._killed: set[str] = set()
         self._status: dict[str, Any] = {}
         self._observer: threading.Thread | None = None
@@ -127,17 +112,6 @@ class Stage:
         else:
             self.server_name = self._look_at_server()
         self.say(f"server: {self.server_name} at {_without_password(self._url)}")
-        directory = Path(tempfile.gettempdir()) / f"raftplug-demo-{secrets.token_hex(8)}"
-        # The guard starts first, so that it removes everything even if the demo is killed now.
-        self._guard = subprocess.Popen(
-            ["/bin/sh", "-c", _GUARD, "raftplug", str(directory)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            process_group=0,
-        )
-        directory.mkdir(mode=0o700)
-        self._directory = directory
         self.say(f"three nodes: {', '.join(NODES)}")
         for node in NODES:
             self.run(node, "--bootstrap")
@@ -159,40 +133,25 @@ class Stage:
         self._closing.set()
         if self.load is not None:
             self.load.stop()
-        for process in self._processes.values():
-            _signal(process, signal.SIGTERM)
         for client in self._clients:
             with contextlib.suppress(RaftplugError):
                 client.close()
-        deadline = time.monotonic() + _STOP_S
-        for process in self._processes.values():
-            try:
-                process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                _signal(process, signal.SIGKILL)
-                process.wait()
+        self._nodes.close()
         if self._observer is not None:
             self._observer.join(_STOP_S)
         if self.load is not None:
             self.load.join(_STOP_S)
-        if not self._embedded and self._processes:
+        if not self._embedded and self._nodes.started:
             self._remove_keys()
         if self.server is not None:
             self.server.stop()
-        if self._directory is not None:
-            shutil.rmtree(self._directory, ignore_errors=True)
-        if self._guard is not None and self._guard.stdin is not None:
-            with contextlib.suppress(OSError):
-                self._guard.stdin.write(b"done\n")
-                self._guard.stdin.close()
-            self._guard.wait()
         self._screen.close()
 
     # ----------------------------------------------------------------- nodes
 
     def run(self, node: str, *more: str) -> None:
         """Start a node's process."""
-        if self._directory is None or self._guard is None:
+        if self._closing.is_set():
             raise Unavailable("the demo has ended")
         environment = dict(os.environ)
         if self._core is not None:
@@ -201,32 +160,22 @@ class Stage:
         environment["RAFTPLUG_REDIS"] = self._url
         environment["RAFTPLUG_CLUSTER_KEY"] = self._key
         arguments = {
-            "--id": node,
             "--peers": ",".join(NODES),
             "--group": _GROUP,
             "--machine": "kv",
-            "--data-dir": str(self._directory / node),
             "--prefix": self._prefix,
         }
         if node in self.pages:
             arguments["--serve"] = self.pages[node]
         words = [word for pair in arguments.items() for word in pair]
-        with open(self._directory / f"{node}.log", "ab") as log:
-            self._processes[node] = subprocess.Popen(
-                [sys.executable, "-m", "raftplug", "node", *words, *more],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment,
-                process_group=self._guard.pid,  # Ctrl-C reaches only the demo; the guard ends its own group.
-            )
+        self._nodes.start(node, [*words, *more], environment)
         self._killed.discard(node)
 
     def kill(self, node: str) -> None:
         """Kill a node with SIGKILL, and wait for its end."""
         self._killed.add(node)
-        self._processes[node].kill()
-        self._processes[node].wait()
+        self._nodes.started[node].kill()
+        self._nodes.started[node].wait()
 
     def _alive(self) -> list[str]:
         return [node for node in NODES if node not in self._killed]
@@ -305,9 +254,9 @@ class Stage:
         if self.load is not None and self.load.error is not None:
             error = self.load.error
             raise Unavailable(f"the load stopped: {type(error).__name__}: {error}")
-        for node, process in self._processes.items():
+        for node, process in self._nodes.started.items():
             if process.poll() is not None and node not in self._killed:
-                words = self._last_words(node)
+                words = self._nodes.last_line(node)
                 raise Unavailable(f"node {node} ended by itself, with exit code {process.returncode}: {words}")
         self._screen.show(self._status, self._killed, self.load)
         time.sleep(_TICK_S)
@@ -329,12 +278,6 @@ class Stage:
         """Whether all nodes have applied the leader's whole log."""
         indexes = {index for row in self._rows() for index in (row["last"], row["applied"])}
         return self._complete() and len(indexes) == 1
-
-    def _last_words(self, node: str) -> str:
-        if self._directory is None:
-            return ""
-        lines = (self._directory / f"{node}.log").read_text(errors="replace").splitlines()
-        return lines[-1] if lines else "it said nothing"
 
     def _complaints(self) -> str:
         """The problems in the status of the nodes."""
@@ -375,12 +318,6 @@ class Stage:
 
 def _get(key: str) -> dict[str, Any]:
     return {"op": "get", "key": key}
-
-
-def _signal(process: subprocess.Popen[bytes], number: int) -> None:
-    if process.poll() is None:
-        with contextlib.suppress(ProcessLookupError):
-            process.send_signal(number)
 
 
 def _without_password(url: str) -> str:

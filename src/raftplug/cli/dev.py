@@ -1,0 +1,265 @@
+"""`raftplug dev`: a server and nodes on loopback, with a group for each installed state machine."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from raftplug.cli import options, output
+from raftplug.cli.demo.web import page_urls
+from raftplug.cli.processes import NodeProcesses
+from raftplug.client.client import Client
+from raftplug.errors import ClusterError, Corrupt, InvalidArgument, RaftplugError, Unavailable, WrongDirectory
+from raftplug.plugins import default
+from raftplug.storage.disk import DirectoryStorage
+from raftplug.transport.embedded_server import EmbeddedServer
+
+_MAX_NODES: Final = 9
+_START_S: Final = 60.0
+_POLL_S: Final = 0.1
+
+
+@click.command("dev")
+@click.argument("directory", metavar="[DIR]", required=False, type=options.NamedPath(file_okay=False, path_type=Path))
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, _MAX_NODES),
+    metavar="N",
+    help="The number of nodes: by default 3, or as many as DIR holds.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=7379,
+    show_default=True,
+    metavar="PORT",
+    help="The port of the Redis server; 0 picks a free one.",
+)
+@click.option(
+    "--http-port",
+    type=click.IntRange(0, 65536 - _MAX_NODES),
+    default=7380,
+    show_default=True,
+    metavar="PORT",
+    help="The HTTP port of n1, if raftplug-http is installed; the other nodes use the next ports. 0 picks free ones.",
+)
+@click.option(
+    "--restart-after",
+    type=options.SECONDS,
+    default=10,
+    show_default=True,
+    metavar="S",
+    help="Seconds until a node that was killed is restarted.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object when the cluster is ready.")
+def command(
+    directory: Path | None, nodes: int | None, port: int, http_port: int, restart_after: float, as_json: bool
+) -> None:
+    """Run a local cluster for development.
+
+    Starts a Redis server and three nodes on 127.0.0.1, and runs until Ctrl-C. The state machine kv runs in the group
+    `default`, and every other installed machine in a group of its own name. With raftplug-http each node serves the
+    status page. Data and logs are kept in DIR; without DIR they are removed on exit.
+
+    There is no authentication: every user of this host can read and change the data.
+
+    \b
+    Example:
+      raftplug dev ./cluster
+    """
+    ids, groups = _node_ids(directory, nodes), _groups()
+    _require_free([port], "--port")
+    pages = _pages(ids, http_port, port)
+    processes = NodeProcesses("dev", directory)
+    with contextlib.ExitStack() as stack:
+        server = EmbeddedServer()
+        server.port = port
+        cluster = _Cluster(server, processes, groups, pages)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Respects nohup.
+                signal.signal(number, cluster.interrupt)
+        stack.enter_context(server)
+        stack.callback(processes.close)
+        summary = cluster.start()
+        if as_json:
+            output.emit_json(summary)
+        else:
+            _print(summary, is_kept=directory is not None)
+        sys.stdout.flush()
+        cluster.supervise(restart_after)
+
+
+class _Cluster:
+    """Starts the nodes and keeps them running.
+
+    Args:
+        server: carries their messages.
+        processes: runs them.
+        groups: the state machine of each group.
+        pages: the HTTP URL of each node, or None.
+    """
+
+    def __init__(
+        self, server: EmbeddedServer, processes: NodeProcesses, groups: dict[str, str], pages: dict[str, str | None]
+    ) -> None:
+        self._server = server
+        self._processes = processes
+        self._groups = groups
+        self._pages = pages
+        self._is_interrupted = False
+
+    def interrupt(self, *_: object) -> None:
+        """The signal handler.  It only sets a flag, so that a second signal cannot abort the cleanup."""
+        self._is_interrupted = True
+
+    def start(self) -> dict[str, Any]:
+        """Start all nodes, wait until they are ready, and return what --json prints."""
+        for node in self._pages:
+            self._start_node(node)
+        groups = {name: {"machine": machine, "leader": self._leader(name)} for name, machine in self._groups.items()}
+        nodes = {node: {"pid": self._processes.started[node].pid, "http": url} for node, url in self._pages.items()}
+        return {"redis": self._server.url, "data": str(self._processes.directory), "nodes": nodes, "groups": groups}
+
+    def supervise(self, delay_s: float) -> None:
+        """Restart each node `delay_s` seconds after it has exited, until a signal arrives."""
+        due: dict[str, float] = {}
+        while True:
+            self._pause()
+            for node, reason in self._exited().items():
+                if node not in due:
+                    due[node] = time.monotonic() + delay_s
+                    click.echo(f"{reason}; restarting it in {delay_s:g} s", err=True)
+                elif time.monotonic() >= due[node]:
+                    del due[node]
+                    self._start_node(node, is_restart=True)
+                    click.echo(f"{node} restarted, pid {self._processes.started[node].pid}", err=True)
+
+    def _start_node(self, node: str, *, is_restart: bool = False) -> None:
+        arguments = [f"--group={name}={machine}" for name, machine in self._groups.items()]
+        if not is_restart and _lacks_a_group(self._processes.directory / node, self._groups):
+            arguments += ["--bootstrap", "--peers", ",".join(self._pages)]
+        if url := self._pages[node]:
+            arguments += ["--serve", url]
+        self._processes.start(node, arguments, {**os.environ, "RAFTPLUG_REDIS": self._server.url})
+
+    def _leader(self, group: str) -> Any:
+        """Wait until a group has a leader and all its nodes answer, also over HTTP."""
+        deadline, problems = time.monotonic() + _START_S, ""
+        with Client(self._server.url, group) as client:
+            while time.monotonic() < deadline:
+                self._pause()
+                if exited := self._exited():
+                    raise Unavailable(next(iter(exited.values())))
+                with contextlib.suppress(ClusterError):
+                    status = client.status(timeout=1.0)
+                    rows = [row for row in status["nodes"] if row["id"] in self._pages]
+                    is_up = all(row["role"] for row in rows) and all(map(_listens, filter(None, self._pages.values())))
+                    if is_up and status["leader"] in self._pages:
+                        return status["leader"]
+                    problems = "".join(f"; {row['id']}: {text}" for row in rows for text in row["problems"] or ())
+        raise Unavailable(f"group {group} was not ready within {_START_S:.0f} s{problems}")
+
+    def _exited(self) -> dict[str, str]:
+        """The nodes that are not running, each with the reason."""
+        reasons = {}
+        for node, process in self._processes.started.items():
+            code = process.poll()
+            if code == -signal.SIGKILL:
+                reasons[node] = f"{node} was killed by SIGKILL"
+            elif code is not None:
+                reasons[node] = f"{node} exited with code {code}: {output.clean(self._processes.last_line(node))}"
+        return reasons
+
+    def _pause(self) -> None:
+        time.sleep(_POLL_S)
+        if self._is_interrupted:
+            raise click.exceptions.Exit(0)
+
+
+def _node_ids(directory: Path | None, count: int | None) -> list[str]:
+    names = [f"n{number}" for number in range(1, _MAX_NODES + 1)]
+    stored = sum((directory / f"{name}.log").exists() or (directory / name).exists() for name in names if directory)
+    if stored and count not in (None, stored):
+        raise InvalidArgument(f"{directory} was created with --nodes {stored}: omit --nodes, or use another directory")
+    return names[: stored or count or 3]
+
+
+def _groups() -> dict[str, str]:
+    """The state machine of each group.  `default` comes first, so that the page shows it."""
+    plugins, groups = default(), dict[str, str]()
+    machines = {name for plugin in plugins.listing() for name in plugin["machines"]}
+    for problem in plugins.problems():
+        click.echo(f"warning: {output.clean(problem)}", err=True)
+    for name in sorted(machines, key=lambda name: (name != "kv", name)):
+        try:
+            plugins.machine(name)
+        except RaftplugError as error:
+            click.echo(f"warning: skipping state machine {name}: {output.clean(str(error))}", err=True)
+        else:
+            groups.setdefault("default" if name == "kv" else name, name)
+    if not groups:
+        raise InvalidArgument("no state machine is installed: install one, such as ./plugins/raftplug-kv")
+    return groups
+
+
+def _pages(ids: list[str], first_port: int, server_port: int) -> dict[str, str | None]:
+    if not any("http" in plugin["services"] for plugin in default().listing()):
+        return dict.fromkeys(ids)
+    if not first_port:
+        return {node: url.rstrip("/") for node, url in page_urls(ids).items()}
+    ports = range(first_port, first_port + len(ids))
+    if server_port in ports:
+        raise InvalidArgument(f"--port {server_port} is also the HTTP port of a node: change it, or --http-port")
+    _require_free(ports, "--http-port")
+    return {node: f"http://127.0.0.1:{port}" for node, port in zip(ids, ports, strict=True)}
+
+
+def _require_free(ports: Iterable[int], option: str) -> None:
+    for port in ports:
+        try:
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError as error:
+            raise click.ClickException(
+                f"cannot listen on port {port}: {os.strerror(error.errno or 0)}. Is another `raftplug dev` running? "
+                f"Choose a port with {option}, or a free one with {option} 0"
+            ) from None
+
+
+def _listens(url: str) -> bool:
+    with socket.socket() as probe:
+        probe.settimeout(1.0)
+        return probe.connect_ex(("127.0.0.1", int(url.rpartition(":")[2]))) == 0
+
+
+def _lacks_a_group(data_dir: Path, groups: Iterable[str]) -> bool:
+    """Whether a node needs --bootstrap, which it refuses if its directory has all groups."""
+    try:
+        with contextlib.closing(DirectoryStorage(data_dir, None, begin=False)) as storage:
+            return not set(groups) <= set(storage.groups())
+    except WrongDirectory:  # It is new.
+        return True
+    except Corrupt:  # The node repairs or reports it.
+        return False
+
+
+def _print(summary: dict[str, Any], *, is_kept: bool) -> None:
+    nodes, groups = summary["nodes"], summary["groups"]
+    click.echo(f"server  {summary['redis']}")
+    click.echo(f"data    {summary['data']}{'' if is_kept else ' (removed on exit)'}")
+    for name, node in nodes.items():
+        click.echo(f"node    {name}  pid {node['pid']}  {node['http'] or ''}".rstrip())
+    for name, group in groups.items():
+        leader = group["leader"]
+        click.echo(f"group   {name}  machine {group['machine']}  leader {leader} (pid {nodes[leader]['pid']})")
+    click.echo(f"\nPaste into another terminal:\nexport RAFTPLUG_REDIS={summary['redis']}")
+    click.echo("raftplug status" + ("" if "default" in groups else f" --group {next(iter(groups))}"))
+    click.echo("\nReady. Press Ctrl-C to stop.")

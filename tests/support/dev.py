@@ -1,0 +1,48 @@
+"""`raftplug dev` on free ports, for tests that run quick starts."""
+
+import contextlib
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+COMMAND = [sys.executable, "-m", "raftplug", "dev", "--port", "0", "--http-port", "0"]
+
+
+class Dev:
+    """A running cluster: what --json printed, its process, and the environment of a client."""
+
+    def __init__(self, process, summary, env):
+        self.process = process
+        self.redis, self.data = summary["redis"], Path(summary["data"])
+        self.nodes, self.groups = summary["nodes"], summary["groups"]
+        self.http = self.nodes["n1"]["http"]
+        path = f"{Path(sys.executable).parent}{os.pathsep}{env['PATH']}"
+        self.env = {**env, "RAFTPLUG_REDIS": self.redis, "PATH": path}
+
+    def localized(self, text):
+        """The text with this cluster's ports in place of the default ones."""
+        urls = dict(enumerate([self.redis, *(node["http"] for node in self.nodes.values())], 7379))
+        return re.sub(r"(?<=:)73(79|8\d)\b", lambda port: urls[int(port[0])].rpartition(":")[2], text)
+
+    def shell(self, text, cwd=None):
+        """Run the lines of a quick start, except `pip install` and `raftplug dev`, and return their output."""
+        script = re.sub(r"(?m)^(pip install|raftplug dev)\b.*$", "", self.localized(text))
+        done = subprocess.run(["bash", "-ec", script], cwd=cwd, env=self.env, capture_output=True, text=True)
+        assert done.returncode == 0, f"{script}\n{done.stdout}\n{done.stderr}"
+        return done.stdout
+
+
+@contextlib.contextmanager
+def dev(*arguments, env=None):
+    """Run `raftplug dev` until the end of the block; `env` adds to the environment."""
+    env = {**os.environ, **(env or {})}
+    with subprocess.Popen([*COMMAND, "--json", *map(str, arguments)], stdout=subprocess.PIPE, env=env) as process:
+        try:
+            line = process.stdout.readline()
+            assert line, f"raftplug dev exited with code {process.wait()}"
+            yield Dev(process, json.loads(line), env)
+        finally:
+            process.terminate()

@@ -1,0 +1,84 @@
+"""`raftplug dev`, as a process."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import time
+
+import pytest
+
+from raftplug import Client
+from support.dev import COMMAND, dev
+
+pytestmark = [pytest.mark.process, pytest.mark.server]
+PUT, GET = {"op": "put", "key": "a", "value": 1}, {"op": "get", "key": "a"}
+PLUGIN = """
+import raftplug, raftplug_kv
+
+@raftplug.hookimpl
+def raftplug_state_machines():
+    return {"later": raftplug_kv.Machine, "broken": lambda: 1 / 0}
+"""
+
+
+def running(*selection):
+    rows = subprocess.run(["ps", "-o", "pid=,stat=", *map(str, selection)], capture_output=True, text=True).stdout
+    return [row.split()[0] for row in rows.splitlines() if "Z" not in row]
+
+
+def refusal(*arguments):
+    done = subprocess.run([*COMMAND, *map(str, arguments)], capture_output=True, text=True, timeout=60)
+    assert done.returncode and len(done.stderr.splitlines()) == 1, done.stderr
+    return done.stderr
+
+
+def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen([*COMMAND, "--restart-after", "0.1"], **pipes) as process:
+        try:
+            text = ""
+            while "Ready." not in text:
+                text += process.stdout.readline() or pytest.fail(text)
+            leader, pid = re.search(r"default  machine kv  leader (n\d) \(pid (\d+)\)", text).groups()
+            with Client(re.search("export RAFTPLUG_REDIS=(.*)", text)[1]) as client:
+                client.propose(PUT, timeout=60)
+                os.kill(int(pid), signal.SIGKILL)
+                assert process.stdout.readline().startswith(f"{leader} was killed")
+                assert process.stdout.readline().startswith(f"{leader} restarted")
+                assert client.read(GET, timeout=60) == 1
+            children = running("--ppid", process.pid)
+        finally:
+            process.send_signal(signal.SIGINT)
+    assert process.returncode == 0 and len(children) > 3 and not running(*children)
+    assert not os.path.exists(re.search(r"data +(\S+)", text)[1])
+
+
+def test_a_directory_survives_sigkill_and_gains_a_group_for_a_new_machine(tmp_path):
+    data = tmp_path / "my data"
+    with dev(data, "--nodes", 1) as cluster:
+        with Client(cluster.redis) as client:
+            client.propose(PUT, timeout=60)
+        assert str(data) in refusal(data)
+        children = running("--ppid", cluster.process.pid)
+        cluster.process.kill()
+    while running(*children):
+        time.sleep(0.1)
+    assert "created with --nodes 1" in refusal(data, "--nodes", 3)
+    (tmp_path / "later.py").write_text(PLUGIN)
+    (info := tmp_path / "later-1.dist-info").mkdir()
+    (info / "METADATA").write_text("Name: later\nVersion: 1\n")
+    (info / "entry_points.txt").write_text("[raftplug]\nlater = later\n")
+    installed = {"PYTHONPATH": os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))}
+    for env in (installed, None):
+        with dev(data, env=env) as cluster, Client(cluster.redis) as client:
+            assert client.read(GET, timeout=60) == 1
+            assert ("later" in cluster.groups) == bool(env) and "broken" not in cluster.groups
+
+
+@pytest.mark.parametrize("option", ["--port", "--http-port"])
+def test_a_taken_port_is_named_with_its_option(option):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        assert re.search(f"port {port}: .* {option} 0", refusal(option, port))
