@@ -11,10 +11,14 @@ from typing import Any, NamedTuple
 from raftplug import Client, Future
 from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
+from raftplug_kv._compat import FormerMachine
 from raftplug_kv.machine import IN_SEVERAL
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL
+from raftplug_kv.store import prefix_end as prefix_end
 from raftplug_kv.together import Together
+
+_NO_CLIENT: Any = object()
 
 
 class KeyValue(NamedTuple):
@@ -60,12 +64,6 @@ class TxnResult(NamedTuple):
     succeeded: bool
     responses: list[Any]
     revision: int
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """The end of the range of all keys that begin with `prefix`."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else ALL
 
 
 def compare(key: bytes, target: str, result: str, value: int | bytes) -> Request:
@@ -298,7 +296,7 @@ def _plan(lease: weakref.ref[Lease], client: Client, delay: float) -> None:
     client.sleep_async(delay).when_done(wake)
 
 
-class KV(_Calls):
+class KV(_Calls, FormerMachine):
     """Keys and values of bytes, as etcd has them::
 
     kv = KV(client)
@@ -306,6 +304,12 @@ class KV(_Calls):
     for event in kv.watch(b"jobs/", prefix_end(b"jobs/")):
         ...
     """
+
+    def __init__(self, client: Client = _NO_CLIENT, timeout: float | None = 10.0) -> None:
+        if client is _NO_CLIENT:
+            self._become_machine()
+        else:
+            super().__init__(client, timeout)
 
     get = sync(_Calls._get)
     range = sync(_Calls._range)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from itertools import islice
 from random import Random
 from typing import Any, Final
 
@@ -12,9 +12,11 @@ import msgpack
 
 from raftplug import ApplyContext, Snapshot, StateMachine, Wait
 from raftplug.leases import LeaseExists, Leases, UnknownLease
-from raftplug_kv import errors, values
+from raftplug_kv import errors, snapshots, values
+from raftplug_kv.formats import MOST_PREFIX_BYTES, Formats
 from raftplug_kv.requests import Request, complete
 from raftplug_kv.store import ALL, Event, Store, Version
+from raftplug_kv.traces import Traces
 from raftplug_kv.values import Values, kind, short
 
 KEPT_REVISIONS: Final = 100_000
@@ -24,23 +26,42 @@ MOST_TTL_S: Final = 9_000_000_000
 
 _STEP: Final = KEPT_REVISIONS // 10
 _PROGRESS: Final = 1_000  # After so many revisions a watch gets another cursor, also without events.
-_PART_BYTES: Final = 64 << 10
+# A running watch is a round trip behind the writers.  This much compacted history stays for it, for this long.
+_GRACE_BYTES: Final = 1 << 20
+_GRACE_US: Final = 10_000_000
 _MOST_BYTES: Final = 1 << 20  # In an answer: a page ends there, and events end after the revision.
 _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys are bytes.
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
+_TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "typed"}
 IN_SEVERAL: Final = frozenset(("put", "delete_range", "txn"))
-QUERIES: Final = frozenset(("get", "range", "page", "watch", "lease", "leases", "status", "several"))
+QUERIES: Final = frozenset(
+    ("get", "range", "page", "watch", "lease", "leases", "status", "several", "formats", "dicts", "texts")
+)
 
 
 class Machine(StateMachine):
-    """Keys of text with plain values, and keys of bytes with revisions: README.md lists the transitions and queries."""
+    """Keys of text with plain values, and keys of bytes with revisions: docs/kv.md lists the requests."""
+
+    version = 2
 
     def __init__(self) -> None:
         self._values = Values()
         self._store = Store()
         self._leases = Leases()
         self._time_us = 0  # Of the last entry.
+        self._formats = Formats()
+        self._version = 1  # At which the group applies.
+        self._grace_ends: int | None = None
+
+    def upgraded(self, at: ApplyContext) -> None:
+        """Switch to the behaviour and the snapshot layout of the group's new version."""
+        self._version = at.version
+
+    def restored(self, at: ApplyContext) -> None:
+        """Skip every revision that the group may have handed out before it was restored."""
+        self._store.jump(max(at.serial, self._store.revision + 1))
+        at.touch(_COMPACTION)
 
     # -- transitions -----------------------------------------------------------------------------------------------
 
@@ -50,7 +71,10 @@ class Machine(StateMachine):
         Raises:
             ValueError: it is none of this machine's, or does not fit the state; nothing was changed.
         """
-        op = _op(transition, _TRANSITIONS)
+        if not at.wall_us and not at.time_us and at.client:  # Logged without time, so by a release with text keys only.
+            _op(transition, frozenset(values.CHANGES))
+            return self._values.apply(transition)
+        op = _op(transition, _TRANSITIONS if self._version < 2 else _TRANSITIONS_2)
         if op in values.CHANGES and (op != "put" or type(transition.get("key")) is not bytes):
             return self._values.apply(transition)
         answer = getattr(self, f"_{op}")(complete(transition), at)
@@ -81,9 +105,43 @@ class Machine(StateMachine):
         return {**answer, "prev_kvs": [_kv(*each) for each in before]} if request["prev_kv"] else answer
 
     def _compact(self, request: Request, at: ApplyContext) -> Request:
-        self._store.compact(request["revision"])
-        at.touch(_COMPACTION)
+        self._compact_to(request["revision"], at, _GRACE_BYTES)
+        if self._version >= 2:
+            self._grace_ends = at.time_us + _GRACE_US
         return {"revision": self._store.revision}
+
+    def _compact_to(self, revision: int, at: ApplyContext, spare_bytes: int = 0) -> None:
+        previous = self._store.compacted
+        self._store.compact(revision)
+        if self._version < 2:  # Its snapshots have no traces, so watches rely on history that is freed one step late.
+            self._store.forget(previous)
+            self._store.drop_traces()
+        else:
+            self._forget(spare_bytes)
+        at.touch(_COMPACTION)
+
+    def _forget(self, spare_bytes: int = 0) -> None:
+        self._store.forget(self._store.compacted, spare_bytes)
+        self._formats.prune(self._store)
+
+    def _dict(self, request: Request, at: ApplyContext) -> Request:
+        """Record the prefix of a DistributedDict, or drop the record."""
+        prefix = request["prefix"][:MOST_PREFIX_BYTES]
+        if request["remove"]:
+            self._formats.remove(prefix)
+        else:
+            self._formats.add(prefix, self._store)
+        return {"revision": self._store.revision}
+
+    def _typed(self, request: Request, at: ApplyContext) -> Request:
+        """Execute a txn, and record that the values which it gives these keys are text."""
+        if any(type(key) is not bytes for key in request["keys"]):
+            raise errors.InvalidRequest("typed: keys must be a list of bytes")
+        answer = self._txn(complete({**request["txn"], "op": "txn"}), at)
+        for key in request["keys"]:
+            if (found := self._store.get(key)) and found.mod > self._store.revision:
+                self._formats.typed[key, found.mod] = None
+        return answer
 
     def _lease_grant(self, request: Request, at: ApplyContext) -> Request:
         """Grant a lease; without an id it gets one."""
@@ -91,7 +149,7 @@ class Machine(StateMachine):
         if ttl > MOST_TTL_S:
             raise errors.OutOfRange("etcdserver: too large lease TTL")
         while not id or (id in self._leases and not request["id"]):
-            id = random.getrandbits(62)
+            id = random.getrandbits(62 if self._version < 2 else 53)  # Random, so a restore repeats none.
         try:
             self._leases.grant(id, ttl, at)
         except LeaseExists:
@@ -115,10 +173,14 @@ class Machine(StateMachine):
         return {"revision": self._store.revision, "id": request["id"], "ttl": ttl}
 
     def due(self) -> int | None:
-        return self._leases.due()
+        due, grace = self._leases.due(), self._grace_ends
+        return due if grace is None else grace if due is None else min(due, grace)
 
     def tick(self, at: ApplyContext) -> None:
         """End the leases that are due, and remove their keys, each lease's at one revision."""
+        if self._grace_ends is not None and self._grace_ends <= at.time_us:
+            self._grace_ends = None
+            self._forget()
         for _, keys in self._leases.expire(at):
             self._remove(keys)
             self._end(at)
@@ -200,9 +262,11 @@ class Machine(StateMachine):
         """Give the changes a revision, and compact what is too old."""
         self._time_us = at.time_us
         at.touch(*self._store.end())
-        if self._store.revision - self._store.compacted >= KEPT_REVISIONS + _STEP:
-            self._store.compact(self._store.revision - KEPT_REVISIONS)
-            at.touch(_COMPACTION)
+        store = self._store
+        if store.revision - store.compacted >= KEPT_REVISIONS + _STEP:
+            oldest = store.ordinal(store.revision) - KEPT_REVISIONS
+            if oldest - store.ordinal(store.compacted) >= _STEP:
+                self._compact_to(store.numbered(oldest), at)
 
     # -- queries ---------------------------------------------------------------------------------------------------
 
@@ -268,7 +332,7 @@ class Machine(StateMachine):
         store, key, end, cursor = self._store, request["key"], request["range_end"], request["cursor"]
         is_first = type(cursor) is int
         first = cursor if is_first else _revision_of(cursor)
-        if first and first < (store.compacted if is_first else store.first):
+        if first and ((is_first and first < store.compacted) or store.has_missed(key, end, first)):
             raise errors.compacted()
         following, size, events = max(first, store.revision + 1), 0, []
         for revision in store.changed_at(key, end, first) if first else ():
@@ -279,7 +343,7 @@ class Machine(StateMachine):
             if size >= _MOST_BYTES:
                 following = revision + 1
                 break
-        if events or is_first or following - first >= _PROGRESS:
+        if events or is_first or following - first >= _PROGRESS or first <= store.compacted:
             return [[following], {"revision": min(following - 1, store.revision), "events": events}]
         prefix = b"" if end == ALL else os.path.commonprefix([key, end])  # noqa: RUF071  (That is wanted.)
         return Wait(_COMPACTION, *([] if end else [key]), prefixes=[prefix] if end else [])
@@ -304,23 +368,34 @@ class Machine(StateMachine):
 
     def _ask_status(self, request: Request) -> Request:
         store = self._store
+        restored = store.gaps[-1][1] if store.gaps else 0
         counts = {"keys": len(store), "leases": len(self._leases)}
-        return {"revision": store.revision, "compacted": store.compacted, **counts}
+        return {"revision": store.revision, "compacted": store.compacted, "restored": restored, **counts}
+
+    def _ask_formats(self, request: Request) -> Request:
+        """The format of each `[key, mod revision]`."""
+        if any(type(each) is not list or [*map(type, each)] != [bytes, int] for each in request["versions"]):
+            raise errors.InvalidRequest("formats: versions must be a list of [key, revision]")
+        return {"revision": self._store.revision, "formats": [self._formats.of(*each) for each in request["versions"]]}
+
+    def _ask_dicts(self, request: Request) -> Request:
+        """A page of the dicts' prefixes; it is empty after the last one."""
+        return {"revision": self._store.revision, "items": _page(self._formats.prefixes.irange(request["start"]))}
+
+    def _ask_texts(self, request: Request) -> Request:
+        """A page of text keys with their values; it is empty after the last one."""
+        items = self._values.items(request["start"], request["prefix"], request["limit"])
+        return {"revision": self._store.revision, "items": _page(items)}
 
     # -- snapshots and digests -------------------------------------------------------------------------------------
 
     def digest(self) -> bytes:
         """Return 16 bytes that are the same wherever the items are."""
-        whole = self._values.digest() + self._store.digest() + self._store.revision
+        whole = self._values.digest() + self._store.digest() + self._store.revision + self._formats.digest
         return (whole % (1 << 128)).to_bytes(16, "little")
 
     def create_snapshot(self, last_included_index: int, last_included_term: int) -> Snapshot:
-        data = {
-            "values": self._values.snapshot(),
-            "leases": [self._time_us, self._leases.snapshot()],
-            "store": [*self._store.snapshot()],
-        }
-        return Snapshot(last_included_index, last_included_term, data)
+        return Snapshot(last_included_index, last_included_term, snapshots.to_plain(self._capture()))
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
         """Take over the state of a snapshot.
@@ -328,18 +403,10 @@ class Machine(StateMachine):
         Raises:
             ValueError: it is none of this machine's; nothing was changed.
         """
-        data = snapshot.data
-        if type(data) is not dict or data.keys() != {"values", "leases", "store"}:
-            raise ValueError("this is no snapshot of a kv machine")
-        self._values.restore(data["values"].items())
-        self._time_us, leases = data["leases"]
-        self._leases.restore(leases)
-        self._store.restore(iter(data["store"]))
+        self._adopt(snapshots.from_plain(snapshot.data))
 
     def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
-        """The items of the first store, None, the leases, and the parts of the second store."""
-        items, leases = self._values.snapshot().items(), [self._time_us, self._leases.snapshot()]
-        return _packed(chain(chain.from_iterable(items), [None, leases], self._store.snapshot()))
+        return snapshots.to_stream(self._capture())
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterator[bytes]) -> None:
         """Take over the state that `stream_snapshot` gave.
@@ -348,14 +415,35 @@ class Machine(StateMachine):
             ValueError: it is none of this machine's; what was there before is gone all the same, to make room.
         """
         self.__init__()  # type: ignore[misc]
-        found = _unpacked(pieces)
         try:
-            self._values.restore(_pairs(found))
-            self._time_us, leases = next(found)
-            self._leases.restore(leases)
-            self._store.restore(found)
-        except (StopIteration, TypeError, ValueError, IndexError) as error:
-            raise ValueError(f"this is no whole snapshot of a kv machine: {error}") from None
+            self._adopt(snapshots.from_stream(pieces))
+        except (StopIteration, TypeError, ValueError, LookupError) as error:
+            raise ValueError(f"the kv machine cannot load this snapshot: {str(error) or 'it is truncated'}") from None
+
+    def _capture(self) -> snapshots.State:
+        store, header = self._store, {}
+        if self._version >= 2 or store.gaps:  # Until then a member may run a release that reads only layout 2.
+            header = {
+                "layout": snapshots.LAYOUT,
+                "version": self._version,
+                "gaps": store.gaps,
+                "traces": [store.traces.horizon, store.traces.spans],
+                "grace_ends": self._grace_ends,
+                "formats": self._formats.snapshot(),
+            }
+        leases = [self._time_us, self._leases.snapshot()]
+        return snapshots.State(header, self._values.snapshot(), leases, store.snapshot())
+
+    def _adopt(self, state: snapshots.State) -> None:
+        header = state.header
+        self._values.restore(iter(state.values.items()))
+        self._time_us, leases = state.leases
+        self._leases.restore(leases)
+        self._store.restore(state.store)
+        self._version, self._grace_ends = header.get("version", 1), header.get("grace_ends")
+        self._formats = Formats(*header.get("formats", ()))
+        if header:
+            self._store.gaps, self._store.traces = header["gaps"], Traces(*header["traces"])
 
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
@@ -487,29 +575,12 @@ def _revision_of(cursor: Any) -> int:
     return cursor[0]
 
 
-def _packed(parts: Iterator[Any]) -> Iterator[bytes]:
-    packer = msgpack.Packer(autoreset=False)
-    for part in parts:
-        packer.pack(part)
-        if packer.getbuffer().nbytes >= _PART_BYTES:
-            yield packer.bytes()
-            packer.reset()
-    yield packer.bytes()
-
-
-def _unpacked(pieces: Iterator[bytes]) -> Iterator[Any]:
-    unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=0)
-    for piece in pieces:
-        unpacker.feed(piece)
-        yield from unpacker
-
-
-def _pairs(found: Iterator[Any]) -> Iterator[tuple[str, Any]]:
-    """Keys and values, up to None."""
-    for key in found:
-        if key is None:
-            return
-        if type(key) is not str:
-            raise ValueError(f"the key {short(key)} is no string")
-        yield key, next(found, None)
-    raise ValueError("it ends too early")
+def _page(items: Iterator[Any]) -> list[Any]:
+    """The first items, as many as fit into an answer."""
+    page, size = [], 0
+    for item in items:
+        page.append(item)
+        size += len(msgpack.packb(item))
+        if size > _MOST_BYTES:
+            break
+    return page

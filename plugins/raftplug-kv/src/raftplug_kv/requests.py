@@ -44,6 +44,11 @@ FIELDS: Final[dict[str, Request]] = {
     "leases": {},
     "watch": {"key": b"", "range_end": b"", "cursor": 0, "no_put": False, "no_delete": False},
     "status": {},
+    "dict": {"prefix": b"", "remove": False},
+    "typed": {"txn": {}, "keys": []},
+    "formats": {"versions": []},
+    "dicts": {"start": b""},
+    "texts": {"start": "", "prefix": "", "limit": 20_000},
 }
 _COMPARE: Final[Request] = {"key": b"", "range_end": b"", "target": COMPARED, "result": RESULTS, "value": 0}
 _IN_TXN: Final = ("range", "put", "delete_range", "txn")

@@ -1,8 +1,7 @@
 """`Store`: keys and values of bytes with revisions, as etcd has them.  A data structure of the state machine.
 
 Each change of the store has a revision, which counts from 2 on.  The versions of a key that later revisions replaced
-stay readable until `compact`.  They are removed by the compaction after that one, so that a watch which has seen
-everything so far misses nothing.
+stay readable until `compact`, and in memory until `forget`.  A restore leaves a gap in the revisions.
 """
 
 from __future__ import annotations
@@ -16,9 +15,11 @@ from sortedcontainers import SortedDict, SortedSet
 
 from raftplug_kv.digests import ABSENT, ItemSum
 from raftplug_kv.errors import compacted, future
+from raftplug_kv.traces import Traces
 
 ALL: Final = b"\0"
 """As the end of a range: it has no end."""
+_VERSION_BYTES: Final = 100  # Counted for a version beside its key and value.
 
 
 class Version(NamedTuple):
@@ -54,6 +55,8 @@ class Store:
         revision: the last one; 1 while the store has never been changed.
         compacted: the last revision that `compact` was called with; -1 if it was not.
         first: the first revision whose changes are there.
+        gaps: for each restore, the last revision before it and the first after it.  Those between them are lost.
+        traces: of the changes before `first` that no stored version shows.
     """
 
     def __init__(self) -> None:
@@ -63,6 +66,8 @@ class Store:
         self._old: dict[bytes, list[Version]] = {}  # By key, the oldest first.  Only ever appended to, or replaced.
         self._gone: SortedSet[bytes] = SortedSet()  # The deleted ones among these.
         self.first = 2
+        self.gaps: list[list[int]] = []
+        self.traces = Traces()
         self._changes: list[list[bytes]] = []  # The keys that each revision changed, from `first` on.
         self._changing: list[bytes] = []
         self._sum = ItemSum(lambda key: self._live.get(key, ABSENT))
@@ -124,16 +129,43 @@ class Store:
         """Raise OutOfRange if nothing can be read at that revision."""
         if revision > self.revision:
             raise future()
-        if 0 < revision < self.compacted:
+        if 0 < revision < self.compacted or (self.gaps and any(last < revision < new for last, new in self.gaps)):
             raise compacted()
+
+    def has_missed(self, key: bytes, end: bytes, cursor: int) -> bool:
+        """Whether a watch that has seen all revisions below `cursor` cannot be continued correctly."""
+        if any(last + 1 < cursor < new for last, new in self.gaps):
+            return True
+        if max(cursor, 2) >= self.first:
+            return False
+        if not end and (found := self.at(key, self.first - 1)):
+            return found.mod >= cursor
+        if self.traces.may_have_changed(key, None if end == ALL else end or key + b"\0", cursor):
+            return True
+        return any(version.mod >= cursor for _, version in self.range(key, end, self.first - 1))
+
+    def ordinal(self, revision: int) -> int:
+        """The number that a revision would have without gaps.  A lost one counts as the last before its gap."""
+        if not self.gaps:
+            return revision
+        return revision - sum(min(revision, new - 1) - last for last, new in self.gaps if revision > last)
+
+    def numbered(self, ordinal: int) -> int:
+        """The inverse of `ordinal`."""
+        for last, new in self.gaps:
+            if ordinal > last:
+                ordinal += new - last - 1
+        return ordinal
 
     def changed_at(self, key: bytes, end: bytes, first: int) -> Iterable[int]:
         """The revisions from `first` on that changed a range, in their order; there may be others among them."""
+        first = max(first, self.first)
         if end:
+            ordinals = range(self.ordinal(first - 1) + 1, self.ordinal(self.revision) + 1)
             last = None if end == ALL else end
             gone = (len(self._gone) if last is None else self._gone.bisect_left(last)) - self._gone.bisect_left(key)
-            if self.count(key, end) + gone > self.revision - first:
-                return range(first, self.revision + 1)
+            if self.count(key, end) + gone >= len(ordinals):
+                return map(self.numbered, ordinals)
             keys = merge(*(each.irange(key, last, (True, False)) for each in (self._live, self._gone)))
         found: set[int] = set()
         for each in keys if end else (key,):
@@ -147,7 +179,7 @@ class Store:
         """The changes of a range that have this revision, in their order."""
         found = []
         places: dict[bytes, int] = {}  # Of each key's next version: a txn may change a key more than once.
-        changes = self._changes[revision - self.first]
+        changes = self._changes[self.ordinal(revision) - self.ordinal(self.first)]
         for each in [each for each in changes if covers(key, end, each)] if end else [key] * changes.count(key):
             versions, now = self._old.get(each, []), self._live.get(each)
             first = bisect_left(versions, revision, key=_mod)
@@ -198,6 +230,12 @@ class Store:
             self._changes.append(changed)
         return changed
 
+    def jump(self, revision: int) -> None:
+        """Continue at a higher revision, which changes no key."""
+        self.gaps = [*self.gaps, [self.revision, revision]]
+        self.revision = revision
+        self._changes.append([])
+
     def compact(self, revision: int) -> None:
         """Refuse reads of what was replaced at or before a revision; what the keys had then stays readable.
 
@@ -208,25 +246,48 @@ class Store:
             raise compacted()
         if revision > self.revision:
             raise future()
-        count = max(0, self.compacted - self.first)
-        for key in {key for keys in self._changes[: count + 1] for key in keys} if self.compacted > 0 else ():
-            self._forget(key, self.compacted)
-        self._changes = self._changes[count:]
-        self.first += count
         self.compacted = revision
 
-    def _forget(self, key: bytes, revision: int) -> None:
-        """Remove the versions of a key that were replaced at or before a revision."""
+    def forget(self, revision: int, spare_bytes: int = 0) -> None:
+        """Free what was replaced at or before a revision, except for the newest `spare_bytes` of that history."""
+        base = self.ordinal(self.first)
+        count = self.ordinal(revision) - base
+        while count > 0 and spare_bytes > 0:
+            previous = self.numbered(base + count - 1)
+            for key in self._changes[count]:
+                before = self.at(key, previous)
+                spare_bytes -= _VERSION_BYTES + len(key) + (len(before.value) if before else 0)
+                if spare_bytes < 0:
+                    break
+            else:
+                count -= 1
+        if count <= 0:
+            return
+        self.first = self.numbered(base + count)
+        keys = {key for keys in self._changes[: count + 1] for key in keys}
+        self.traces.add([(key, hidden) for key in keys if (hidden := self._forget(key))])
+        self._changes = self._changes[count:]
+
+    def _forget(self, key: bytes) -> int:
+        """Free a key's versions that were replaced by `first`.  Returns the revision that needs a trace, or 0."""
         versions, now = self._old.get(key, []), self._live.get(key)
-        place = bisect_right(versions, revision, key=_mod)
-        is_live = now is not None and now.mod <= revision
-        if place and versions[place - 1].version and not is_live:
-            place -= 1  # What it had at that revision.
+        place, hidden = bisect_left(versions, self.first, key=_mod), 0
+        following = versions[place] if place < len(versions) else now
+        if place and (following is None or following.mod >= self.first):
+            if following is not None and following.mod > self.first and versions[place - 1].version:
+                place -= 1  # Its value at `first`.
+            else:
+                hidden = versions[place - 1].mod
         if place < len(versions):
             self._old[key] = versions[place:]
         else:
             self._old.pop(key, None)
             self._gone.discard(key)
+        return hidden
+
+    def drop_traces(self) -> None:
+        """Claim no knowledge of the changes that were forgotten so far."""
+        self.traces = Traces(self.first + 1 if self.first > 2 else 0)
 
     # -- snapshots and digests -------------------------------------------------------------------------------------
 
@@ -253,6 +314,8 @@ class Store:
         self._live = SortedDict(live)
         self._gone = SortedSet(self._old.keys() - live.keys())
         self._sum.reset()
+        self.gaps = []
+        self.drop_traces()
 
 
 def _parts(
@@ -269,6 +332,12 @@ def _parts(
         yield [key, *map(list, versions[: bisect_left(versions, now.mod, key=_mod)]), list(now)]
     for key, versions in old.items():
         yield [key, *map(list, versions[: bisect_right(versions, head[0], key=_mod)])]
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """The end of the range of all keys that begin with `prefix`."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else ALL
 
 
 def covers(key: bytes, end: bytes, other: bytes) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from heapq import nsmallest
 from typing import Any, Final
 
 from raftplug_kv.digests import ABSENT, ItemSum
@@ -58,6 +59,11 @@ class Values:
         """
         _, key = _check(request)
         return copied(self._values.get(key))
+
+    def items(self, start: str, prefix: str, limit: int) -> Iterator[list[Any]]:
+        """The first `limit` items from the key `start` on whose keys have a prefix, sorted."""
+        keys = nsmallest(limit, (key for key in self._values if key >= start and key.startswith(prefix)))
+        return ([key, copied(self._values[key])] for key in keys)
 
     def digest(self) -> int:
         """A number that is equal if the items are."""

@@ -1,0 +1,47 @@
+"""The names of earlier releases.  They still work, with a DeprecationWarning."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from raftplug import ApplyContext, StateMachine
+from raftplug._compat import deprecated
+from raftplug_kv.machine import Machine
+
+
+def _delegated(method: Callable[..., Any]) -> Any:
+    @wraps(method)
+    def call(self: FormerMachine, *args: Any, **kwargs: Any) -> Any:
+        return method(self._machine, *args, **kwargs)
+
+    return call
+
+
+class FormerMachine(StateMachine):
+    """Lets `KV()` without a client be the state machine, also in subclasses that override `apply_transition`."""
+
+    version = Machine.version
+
+    def _become_machine(self) -> None:
+        deprecated("raftplug_kv.KV() as a state machine", "raftplug_kv.Machine()")
+        self._machine, self._context = Machine(), ApplyContext()
+
+    def apply_at(self, transition: Any, at: ApplyContext) -> Any:
+        self._context = at
+        return self.apply_transition(transition)
+
+    def apply_transition(self, transition: Any) -> Any:
+        return self._machine.apply_at(transition, self._context)
+
+    query = _delegated(Machine.query)
+    due = _delegated(Machine.due)
+    tick = _delegated(Machine.tick)
+    upgraded = _delegated(Machine.upgraded)
+    restored = _delegated(Machine.restored)
+    digest = _delegated(Machine.digest)
+    create_snapshot = _delegated(Machine.create_snapshot)
+    set_snapshot = _delegated(Machine.set_snapshot)
+    stream_snapshot = _delegated(Machine.stream_snapshot)
+    load_snapshot = _delegated(Machine.load_snapshot)

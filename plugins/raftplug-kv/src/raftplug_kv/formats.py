@@ -1,0 +1,62 @@
+"""`Formats`: which values are a `DistributedDict`'s msgpack and which are text.  Part of the machine's state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from sortedcontainers import SortedSet
+
+from raftplug_kv.digests import hashed
+from raftplug_kv.store import ALL, Store, prefix_end
+
+MOST_PREFIX_BYTES: Final = 1_024
+_SPARE: Final = 1_024  # Prefixes without keys that are always tolerated.
+
+
+class Formats:
+    """Records that lie outside the key space and consume no revision.
+
+    Attributes:
+        prefixes: of the dicts.
+        typed: key and mod revision of each value that was entered as text but is also valid msgpack, such as `8`.
+        digest: of the prefixes.
+    """
+
+    def __init__(self, prefixes: Iterable[bytes] = (), typed: Iterable[Any] = (), prune_at: int = _SPARE) -> None:
+        self.prefixes: SortedSet[bytes] = SortedSet(prefixes)
+        self.typed: dict[tuple[bytes, int], None] = dict.fromkeys(map(tuple, typed))
+        self.digest = sum(hashed(prefix, None) for prefix in self.prefixes)
+        self._prune_at = prune_at
+
+    def add(self, prefix: bytes, store: Store) -> None:
+        """Record a dict.  Empty dicts are dropped whenever the number of records has doubled."""
+        if prefix in self.prefixes:
+            return
+        if len(self.prefixes) >= self._prune_at:
+            for each in [each for each in self.prefixes if not store.count(each or ALL, prefix_end(each))]:
+                self.remove(each)
+            self._prune_at = 2 * len(self.prefixes) + _SPARE
+        self.prefixes.add(prefix)
+        self.digest += hashed(prefix, None)
+
+    def remove(self, prefix: bytes) -> None:
+        """Drop the record of a dict, if there is one."""
+        if prefix in self.prefixes:
+            self.prefixes.remove(prefix)
+            self.digest -= hashed(prefix, None)
+
+    def of(self, key: bytes, revision: int) -> str:
+        """The format of the value that a key got at a revision: "text", "dict" or "raw"."""
+        if (key, revision) in self.typed:
+            return "text"
+        lengths = range(min(len(key), MOST_PREFIX_BYTES) + 1) if self.prefixes else ()
+        return "dict" if any(key[:length] in self.prefixes for length in lengths) else "raw"
+
+    def prune(self, store: Store) -> None:
+        """Drop the records of values that compaction has removed."""
+        self.typed = {each: None for each in self.typed if store.at(*each)}
+
+    def snapshot(self) -> list[Any]:
+        """The constructor's arguments as plain data."""
+        return [list(self.prefixes), [*map(list, self.typed)], self._prune_at]

@@ -1,0 +1,106 @@
+"""The snapshot layouts of the state machine.  A stream is a sequence of msgpack values.
+
+1. Each text key, followed by its value.
+2. As 1, then None, `[time, leases]`, and the parts of `Store.snapshot`.
+3. A header, `{"layout": 3, ...}`, then as 2.  Every later layout begins with such a header.
+
+As plain data, 1 is the dict of text keys, 2 is `{"values", "leases", "store"}`, and 3 is `[header, that dict]`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftplug_kv.store import Store
+from raftplug_kv.values import short
+
+LAYOUT: Final = 3
+_PART_BYTES: Final = 64 << 10
+
+
+class State(NamedTuple):
+    """The contents of a snapshot.  `header` is empty before layout 3; `store` can be read once."""
+
+    header: dict[str, Any]
+    values: dict[str, Any]
+    leases: list[Any]
+    store: Iterator[list[Any]]
+
+
+def to_plain(state: State) -> Any:
+    """A snapshot as plain data."""
+    data = {"values": state.values, "leases": state.leases, "store": [*state.store]}
+    return [state.header, data] if state.header else data
+
+
+def from_plain(data: Any) -> State:
+    """Read plain data of any layout, or raise ValueError."""
+    header = {}
+    if type(data) is list and data and type(data[0]) is dict:
+        header, data = _checked(data[0]), data[-1]
+    if type(data) is not dict or any(type(key) is not str for key in data):
+        raise ValueError("this is no snapshot of a kv machine")
+    match data:
+        case {"values": dict(), "leases": [int(), list()], "store": [[int(), int(), int(), int()], *_]}:
+            return State(header, data["values"], data["leases"], iter(data["store"]))
+    return _text_only(header, data)
+
+
+def to_stream(state: State) -> Iterator[bytes]:
+    """A snapshot in pieces."""
+    packer, items = msgpack.Packer(autoreset=False), chain.from_iterable(state.values.items())
+    for part in chain([state.header] if state.header else [], items, [None, state.leases], state.store):
+        packer.pack(part)
+        if packer.getbuffer().nbytes >= _PART_BYTES:
+            yield packer.bytes()
+            packer.reset()
+    yield packer.bytes()
+
+
+def from_stream(pieces: Iterator[bytes]) -> State:
+    """Read a stream of any layout.  Raises ValueError, or StopIteration if it is truncated."""
+    found = _unpacked(pieces)
+    header: dict[str, Any] = {}
+    values: dict[str, Any] = {}
+    for key in found:
+        if key is None:
+            return State(header, values, next(found), found)
+        if type(key) is str:
+            values[key] = next(found)
+        elif type(key) is dict and not header and not values:
+            header = _checked(key)
+        else:
+            raise ValueError(f"the key {short(key)} is not a string")
+    return _text_only(header, values)
+
+
+def _checked(header: dict[str, Any]) -> dict[str, Any]:
+    if header.get("layout") != LAYOUT:
+        raise ValueError(
+            f"kv snapshot layout {short(header.get('layout'))} is not supported: "
+            f"this release reads layouts 1 to {LAYOUT}; upgrade raftplug-kv"
+        )
+    return header
+
+
+def _text_only(header: dict[str, Any], values: dict[str, Any]) -> State:
+    if header:
+        raise ValueError("the kv snapshot is truncated")
+    return State({}, values, [0, []], Store().snapshot())
+
+
+def _unpacked(pieces: Iterator[bytes]) -> Iterator[Any]:
+    unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=0)
+    fed = used = 0
+    for piece in pieces:
+        unpacker.feed(piece)
+        fed += len(piece)
+        for value in unpacker:
+            used = unpacker.tell()
+            yield value
+    if used != fed:
+        raise ValueError("it is truncated")

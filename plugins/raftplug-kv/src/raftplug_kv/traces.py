@@ -1,0 +1,54 @@
+"""`Traces`: a bounded summary of the changes that compaction removed, to tell whether a watch has missed any."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from itertools import pairwise
+from os.path import commonprefix
+from typing import Any, Final
+
+_MOST_SPANS: Final = 2_048
+_KEY_BYTES: Final = 128
+
+
+class Traces:
+    """Disjoint key intervals, each with the revision of its last removed change.
+
+    Keys are truncated and similar keys are merged to stay within bounds.  So the summary can report a change that did
+    not happen, but never hides one.
+
+    Attributes:
+        horizon: nothing is known about revisions below it.
+        spans: `[lowest key, highest key, revision]`, sorted; replaced as a whole, so that snapshots can share it.
+    """
+
+    def __init__(self, horizon: int = 0, spans: Iterable[list[Any]] = ()) -> None:
+        self.horizon = horizon
+        self.spans = list(spans)
+
+    def add(self, changes: Iterable[tuple[bytes, int]]) -> None:
+        """Record keys with the revisions at which they changed."""
+        spans: list[list[Any]] = []
+        for span in sorted([*self.spans, *([key[:_KEY_BYTES]] * 2 + [revision] for key, revision in changes)]):
+            _append(spans, span, bool(spans) and span[0] <= spans[-1][1])
+        if len(spans) > _MOST_SPANS:
+            shared = [-1, *(len(commonprefix([a[1], b[0]])) for a, b in pairwise(spans))]  # noqa: RUF071
+            starts = set(sorted(range(len(spans)), key=shared.__getitem__)[:_MOST_SPANS])
+            fine, spans = spans, []
+            for place, span in enumerate(fine):
+                _append(spans, span, place not in starts)
+        self.spans = spans
+
+    def may_have_changed(self, key: bytes, end: bytes | None, since: int) -> bool:
+        """Whether a removed change in [key, end) may have a revision of at least `since`; None is no end."""
+        low = bisect_left(self.spans, key[:_KEY_BYTES], key=lambda span: span[1])
+        high = len(self.spans) if end is None else bisect_left(self.spans, end, key=lambda span: span[0])
+        return since < self.horizon or any(span[2] >= since for span in self.spans[low:high])
+
+
+def _append(spans: list[list[Any]], span: list[Any], merge: bool) -> None:
+    if merge:
+        low, high, revision = spans.pop()
+        span = [low, max(high, span[1]), max(revision, span[2])]
+    spans.append(span)
