@@ -28,7 +28,7 @@ from raftplug.core import Future, Requester, encode, ends_at
 from raftplug.errors import ChangeRefused, InvalidArgument, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.foreign import described, log_raised, short
-from raftplug.ids import NO_CLUSTER, Id, check_group, check_id, is_client
+from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, is_client
 from raftplug.operations import ChangeMembers, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
 from raftplug.replica.bulk import Request, gather, proposals
 from raftplug.replica.membership import Members
@@ -332,8 +332,29 @@ class Client(forks.OfOneProcess):
             InvalidArgument: two clusters serve a group of that name.
         """
         self._may_wait()
-        status: dict[str, Any] = self._submit(self._loop.status, timeout).result()
+        status: dict[str, Any] = self.status_async(timeout).result()
         return status
+
+    def status_async(self, timeout: float | None = 4.0) -> Future:
+        """As `status`; the future gets the status."""
+        return self._submit(self._loop.status, timeout)
+
+    def info(self, timeout: float | None = 10.0) -> dict[str, Any]:
+        """What the group runs: {"machine", "machine_version", "protocol", "epoch"}.
+
+        "machine" is the state machine's name.  This costs one request to one node, which need not lead and may lag.
+        A value is None if that node does not report it; a node of release 892cfac reports none.
+
+        Raises:
+            Unavailable: no node answered in time.
+        """
+        self._may_wait()
+        info: dict[str, Any] = self.info_async(timeout).result()
+        return info
+
+    def info_async(self, timeout: float | None = 10.0) -> Future:
+        """As `info`; the future gets the dict."""
+        return self._submit(self._loop.info, timeout)
 
     def members(self, timeout: float | None = 10.0) -> dict[str, list[Id]]:
         """The ids of the members: {"voters", "outgoing", "learners", "joining", "witnesses"}.
@@ -368,6 +389,7 @@ class Client(forks.OfOneProcess):
         if action == "replace":
             return self._replace(ids, until)
         members, index = self._list_members(until)
+        ids = self._known_ids(ids, members)
         while action != "list":
             try:
                 members, _ = self._ask_members(action, ids, index, until)
@@ -376,6 +398,11 @@ class Client(forks.OfOneProcess):
                 time.sleep(_POLL_S)
                 members, index = self._list_members(until)
         return members
+
+    def _known_ids(self, ids: tuple[Id, ...], members: dict[str, list[Id]]) -> tuple[Id, ...]:
+        """The ids as the members, or else the running nodes, have them: 1 or "1"."""
+        listed = [id for kind in members.values() for id in kind]
+        return tuple(as_known(self._loop.known_id(id), listed) for id in ids)
 
     def _list_members(self, until: float) -> tuple[dict[str, list[Id]], int]:
         """The members, and the index of their configuration."""
@@ -398,7 +425,7 @@ class Client(forks.OfOneProcess):
         check_id(id)
         while True:
             members = self.members(timeout=max(_POLL_S, _left(until)))
-            if id in members["voters"] and not members["outgoing"]:
+            if as_known(id, members["voters"]) in members["voters"] and not members["outgoing"]:
                 return members
             if time.monotonic() >= until:
                 raise Unavailable(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
@@ -407,14 +434,15 @@ class Client(forks.OfOneProcess):
     def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
         if len(ids) != 2 or ids[0] == ids[1]:
             raise InvalidArgument("to replace takes two members: who leaves, and another one that comes")
-        old, new = ids
-        if old not in (before := self.members(timeout=_left(until)))["voters"]:
+        before = self.members(timeout=_left(until))
+        old, new = self._known_ids(ids, before)
+        if old not in before["voters"]:
             if new in before["voters"] and old not in before["learners"]:
                 return before  # An earlier call replaced it.
             raise InvalidArgument(f"{old!r} is no voter, so nobody can take its place")
         self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=_left(until))
         self.wait_for_voter(new, _left(until))
-        return self.change_members("remove", old, timeout=max(1.0, _left(until)))
+        return self.change_members("remove", old, timeout=_left(until))
 
     def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:
         """Transfer the leadership to `to`, or to the most suitable voter; return its id (Ongaro 2014 §3.10).
@@ -425,12 +453,13 @@ class Client(forks.OfOneProcess):
         """
         self._may_wait()
         if to is not None:
-            check_id(to, "to")
+            to = check_id(to, "to")
         until = _until(timeout)
         first = None
         while True:
             shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
             leader: Id = shown
+            to = None if to is None else self._loop.known_id(to)
             if leader == to or (first is not None and first != leader and to is None):
                 return leader  # An earlier attempt, or another client, transferred it.
             try:
@@ -524,10 +553,10 @@ class Client(forks.OfOneProcess):
             Unavailable: no node of the group was found within `_FIND_S`, or there was no leader in time.
         """
         if id is not None and self._loop.knows_nodes():
-            return id
+            return self._loop.known_id(id)
         while True:
             leader: Id | None = self.status(min(_FIND_S, _left(until)))["leader"]
-            node = leader if id is None else id
+            node = leader if id is None else self._loop.known_id(id)
             if node is not None:
                 return node
             if time.monotonic() >= until:

@@ -15,14 +15,15 @@ from typing import Any, Final, NamedTuple
 from raftplug import core
 from raftplug.client.discovery import Discovery
 from raftplug.client.download import Download
+from raftplug.client.status import info_in
 from raftplug.client.status_request import StatusRequest
 from raftplug.client.waiting import Waiting
 from raftplug.constants import LINEARIZABLE, PIECE, PIECE_REQUEST, RENEW, REPLY, REQUEST
 from raftplug.core import Future, Requester, decode
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
 from raftplug.foreign import described
-from raftplug.ids import NO_CLUSTER, Id, group_number
-from raftplug.operations import Ask, Operation
+from raftplug.ids import NO_CLUSTER, Id, as_known, group_number
+from raftplug.operations import Ask, Operation, ShowStatus
 from raftplug.replica.bulk import Request
 from raftplug.replica.results import decode_reply
 from raftplug.settings import Settings
@@ -60,8 +61,8 @@ class ClientView(NamedTuple):
 class ClientLoop:
     """The loop of a client, a turn at a time.
 
-    One thread calls its methods; any thread calls `call`, `has_calls` and `knows_nodes`.  Deadlines are microseconds of
-    the clock that `turn` is given.
+    One thread calls its methods; any thread calls `call`, `has_calls`, `knows_nodes` and `known_id`.  Deadlines are
+    microseconds of the clock that `turn` is given.
 
     Args:
         cluster: the transport, open under `own_id`.
@@ -137,6 +138,10 @@ class ClientLoop:
         """Whether a node of the group was found.  Any thread."""
         return bool(self._nodes)
 
+    def known_id(self, id: Id) -> Id:
+        """`id` as the node that was found under it has it: 1 or "1".  Any thread."""
+        return as_known(id, self._nodes)
+
     def request_all(self, requests: Iterable[Request], deadline_us: int) -> None:
         """Make many requests, each by its encoding, its future, a method of this loop and its last arguments."""
         for encoded, future, method, *others in requests:
@@ -156,16 +161,11 @@ class ClientLoop:
         if at is None:
             self.requester.read(query, future, deadline_us, consistency)
             return
-        encoded = Future()
+        self.requester.ask(Ask(query, consistency), _converting(decode, future), deadline_us, at)
 
-        def answer(_: Future) -> None:
-            try:
-                future.set_result(decode(encoded.result(0)))
-            except RaftplugError as error:
-                future.set_exception(error)
-
-        encoded.when_done(answer)
-        self.requester.ask(Ask(query, consistency), encoded, deadline_us, at)
+    def info(self, future: Future, deadline_us: int) -> None:
+        """Ask one node, the leader if it is known; the future gets what `Client.info` returns."""
+        self.ask(ShowStatus(), _converting(info_in, future), deadline_us)
 
     def wait(self, query: bytes, future: Future, deadline_us: int) -> None:
         """Ask until the answer is more than "not yet"; the future gets it, or the answer as it is at the deadline."""
@@ -389,6 +389,22 @@ class ClientLoop:
 
     def _queue(self, target: Id, body: bytes) -> bool:
         """Add a request to the outbox.  Returns: whether only the target's present process can take it."""
+        if target not in self._nonces:
+            target = self.known_id(target)
         nonce = self._nonces.get(target, 0)
         self._outbox.add(target, self._number, REQUEST, address(body, nonce))
         return nonce != 0
+
+
+def _converting(convert: Callable[[Any], Any], future: Future) -> Future:
+    """Return a future that passes its converted result, or its error, on to `future`."""
+    raw = Future()
+
+    def answer(_: Future) -> None:
+        try:
+            future.set_result(convert(raw.result(0)))
+        except RaftplugError as error:
+            future.set_exception(error)
+
+    raw.when_done(answer)
+    return raw

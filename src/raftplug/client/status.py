@@ -14,6 +14,8 @@ from raftplug.ids import Id
 
 COLUMNS: Final = ("id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version")
 """The columns of a node's row, besides "problems", and "notes", "services" and "metrics" where there are any."""
+INFO: Final = ("machine", "machine_version", "protocol", "epoch")
+"""The fields of a node's answer that describe the group; a node of release 892cfac reports none of them."""
 _FRESH_MS: Final = 5_000.0
 """The age of a directory record up to which its node probably runs; a node renews it every 3 s."""
 _SINCE_MS: Final = 1_000.0
@@ -84,9 +86,15 @@ def merge_status(
         "group": group,
         "leader": leader_id,
         "term": term,
+        **{name: reference[name] for name in INFO if name in reference},
         "quorum": {"needed": needed, "reachable": reachable},
         "nodes": nodes,
     }
+
+
+def info_in(row: object) -> dict[str, Any]:
+    """The result of `Client.info`, from one node's answer."""
+    return {name: row.get(name) if isinstance(row, dict) else None for name in INFO}
 
 
 def is_heard(rows: Mapping[Id, dict[str, Any]], id: Id) -> bool:
