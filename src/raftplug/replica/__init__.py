@@ -6,14 +6,14 @@ reads from its storage, `status` what it shows.
 * `requests` of other processes are decoded as `operations` and answered, or held while leadership moves.
 * `proposals` are entries that wait for their outcome, `reads` look at the state machine, `remote_caller` gets a reply.
 * `membership` plans and answers changes of the members; `directory_ids` are those by which the group knows them.
-* `leadership` counts logged time and transfers; `notices` carry the commit index to followers.
+* `leadership` counts logged time and transfers; `ticks` logs that time, `versions` finds the version to apply at.
 * `execution` gives the state machine one `job` after another; `pace` says whether it needs a thread of its own.
-* `applier` runs the state machine, `sessions` executes each transition once, `results` encodes what came of it.
+* `applier` runs the state machine, `results` encodes what came of it.
 * `transition_states` passes the state of each transition to the state machine and the hooks.
 * `snapshots` are those on this disk, `compaction` makes them and shortens the log, `install` fetches a leader's.
 * `state_digests` finds replicas that have diverged, `stuck` a leader that makes no progress, `quiescence` idle groups.
 * `cluster_identity` judges to which cluster a frame belongs.
-* `retry` asks other nodes until they answer.
+* `waits` parks queries until the state changes; `bulk` hands over many requests in batches.
 * `little_raft` is the API of little-raft.
 """
 

@@ -1,7 +1,7 @@
 """The format of a segment file: its header, its records, and the identifier that proves the newest record.
 
-docs/internals/formats.md describes every byte.  A record holds one transaction.  Its identifier is in the next 4 KB block, so
-that one write and one sync cover both, and damage to one block leaves one of them intact (Alagappan et al.,
+docs/internals/formats.md describes every byte.  A record holds one transaction.  Its identifier is in the next 4 KB
+block, so that one write and one sync cover both, and damage to one block leaves one of them intact (Alagappan et al.,
 "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018, §3.3).  The identifier also holds a copy of the
 record's header, and the XOR of its body's blocks, which restores one missing block, whether a crash or later damage
 caused the loss.

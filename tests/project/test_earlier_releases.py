@@ -1,0 +1,89 @@
+"""Data and programs of earlier releases keep working."""
+
+import contextlib
+import enum
+import sys
+import uuid
+from importlib import import_module
+
+import pytest
+
+import raftplug
+from earlier_releases import RELEASES, VALUES, Items, ids_of, node, unpack
+from raftplug._compat import MOVED
+from raftplug.client.restore import restore
+from raftplug.ids import check_id
+from raftplug.storage.interface import Identity
+from raftplug.storage.records import MemoryStorage
+
+
+@pytest.fixture
+def url():
+    return f"memory://{uuid.uuid4().hex}"
+
+
+def assert_has_everything(member):
+    assert member.read(None, timeout=30, group="items") == list(VALUES.values())
+    assert {key: member.read({"op": "get", "key": key}, timeout=30, group="kv") for key in VALUES} == VALUES
+
+
+@pytest.mark.parametrize("how", ["stopped", "killed"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, how, tmp_path, url):
+    path = unpack(release, tmp_path) / how
+    with contextlib.ExitStack() as stack:
+        nodes = [stack.enter_context(node(id, path, url)) for id in ids_of(release)]
+        client = stack.enter_context(raftplug.Client(url, "items", session="load"))
+        assert client.propose(VALUES["in the log"], 30, sequence=2) == 2
+        for each in nodes:
+            assert_has_everything(each)
+        new = stack.enter_context(node("new", path, url, ["kv"], join=True))
+        stack.enter_context(raftplug.Client(url, "kv")).change_members("add", "new")
+        assert new.read({"op": "get", "key": "in the log"}, timeout=30) == VALUES["in the log"]
+
+
+@pytest.mark.parametrize("group", ["items", "kv"])
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_backup_can_be_restored(release, group, tmp_path, url):
+    restore(unpack(release, tmp_path) / f"{group}.backup", tmp_path / "n1", id="n1", peers=["n1"])
+    value = VALUES["in the snapshot"]
+    with node("n1", tmp_path, url, [group]) as restored:
+        assert restored.read({"op": "get", "key": "in the snapshot"}, timeout=30) == (
+            value if group == "kv" else [value]
+        )
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("name", MOVED)
+def test_every_moved_name_warns_at_the_line_that_uses_it(name):
+    module = import_module(f"raftplug.{name}")
+    for each in module.__all__:
+        with pytest.warns(DeprecationWarning, match=f"raftplug.{name}.{each} is deprecated") as caught:
+            value = getattr(module, each)
+        assert caught[0].filename == __file__ and value is getattr(raftplug, each, value)
+    assert not hasattr(module, "nothing")
+
+
+def test_an_old_module_name_warns_at_the_line_that_imports_it(monkeypatch):
+    monkeypatch.delitem(sys.modules, "raftplug.embedded", raising=False)
+    with pytest.warns(DeprecationWarning, match="embedded_server") as caught:
+        import raftplug.embedded  # noqa: F401
+    assert caught[0].filename == __file__
+
+
+def test_a_storage_with_the_earlier_interface_runs(url):
+    with pytest.deprecated_call():
+
+        class Own(MemoryStorage):
+            def load(self, group):
+                return super().load(group)
+
+    with pytest.deprecated_call():
+        assert Identity("n1", cluster=b"c", storage=b"s", boot=1, nonce=2).cluster == b"c"
+    with raftplug.Node("n1", peers=["n1"], redis=url, storage=Own("n1"), state_machine=Items(), bootstrap=True) as one:
+        assert one.propose("a").result(30) == 1
+
+
+def test_an_enum_of_texts_gives_plain_ids():
+    id = check_id(enum.Enum("Ids", {"FIRST": "n1"}, type=str).FIRST)
+    assert id == "n1" and type(id) is str
