@@ -73,18 +73,28 @@ class ApplyContext:
         wall_us: the leader's wall clock, µs since 1970: for people.  It may go back.
         client: the session of the client that proposed the transition; 0 if there is none.
         version: at which the group applies: the lowest `version` that the state machines of all members have.
+        epoch: 0 before any restore or recovery; then the wall clock at the last one, µs since 1970.
         indexes, clients: of a batch, those of each transition.
     """
 
-    __slots__ = ("_seed", "_touched", "client", "clients", "index", "indexes", "time_us", "version", "wall_us")
+    __slots__ = ("_seed", "_touched", "client", "clients", "epoch", "index", "indexes", "time_us", "version", "wall_us")
 
     def __init__(self) -> None:
-        self.index = 0
+        self.index = self.epoch = 0
         self.client = 0
         self.indexes: Sequence[int] = ()
         self.clients: Sequence[int] = ()
         self._touched: dict[Topic, None] = {}
         self.set_tick(NO_TICK)
+
+    @property
+    def serial(self) -> int:
+        """`index` plus `epoch`: below 2^53, and higher at every later entry, also after a restore.
+
+        Use it for fencing tokens and other numbers that are remembered outside the group.  It assumes that the wall
+        clock does not go back between restores, and that a group logs fewer than a million entries per second.
+        """
+        return self.index + self.epoch
 
     def random(self, position: int | None = None) -> random.Random:
         """A generator that gives the same numbers on every replica, and others at every index.

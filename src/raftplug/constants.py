@@ -100,10 +100,12 @@ class EntryKind(IntEnum):
     SESSION_OPEN = 3
     CONFIGURATION = 4
     TICK = 5
-    """The leader's time and entropy, for state machines with `apply_at`."""
+    """The leader's time and entropy, for state machines with `apply_at`; or see `raftplug.protocol`."""
+    SESSION_CLOSE = 6
+    """From protocol version 2 on."""
 
 
-NOOP, TRANSITION, SESSION_TRANSITION, SESSION_OPEN, CONFIGURATION, TICK = map(int, EntryKind)
+NOOP, TRANSITION, SESSION_TRANSITION, SESSION_OPEN, CONFIGURATION, TICK, SESSION_CLOSE = map(int, EntryKind)
 
 
 class MessageKind(IntEnum):
@@ -124,7 +126,7 @@ LAST_MESSAGE_KIND: Final = 8
 
 
 class ItemKind(IntEnum):
-    """Kinds of the other items in a frame; docs/protocol.md describes their bodies."""
+    """Kinds of the other items in a frame; docs/internals/protocol.md describes their bodies."""
 
     REQUEST = 32
     """A process sends a request to a group."""

@@ -26,11 +26,14 @@ RaftplugError
 │   ├── DirectoryInUse          another process uses the data directory
 │   ├── WrongDirectory          the directory belongs to another node or cluster, or is new, or is not
 │   ├── DiskFull                no space: the write was rolled back
+│   ├── LocalFailure            raised by a state machine whose own storage failed: that replica stops
 │   └── StorageFailed           a write or a sync failed; never retried
 └── InvariantViolated           a bug of raftplug: the replica stops
 """
 
 from __future__ import annotations
+
+from raftplug._compat import deprecated
 
 
 class RaftplugError(Exception):
@@ -97,6 +100,15 @@ class QueryFailed(_MachineRaised):
         kind: name of the class of the exception.
         message: its text.
     """
+
+    def __init__(self, kind: str = "", message: str | None = None) -> None:
+        if message is None:
+            deprecated("QueryFailed(text)", "QueryFailed(kind, message)")
+            kind, message = "", kind
+        super().__init__(kind, message)
+
+    def __str__(self) -> str:
+        return super().__str__() if self.kind else str(self.message)
 
 
 class SessionExpired(CallerError):
@@ -176,6 +188,14 @@ class DiskFull(StorageError):
 
 class StorageFailed(StorageError):
     """A write or a sync failed.  It is never retried: only a restart, which reads the disk, shows its content."""
+
+
+class LocalFailure(StorageError):
+    """For a state machine to raise when its own storage fails.
+
+    Other replicas may have executed the transition, so this is never its result: the replica stops, and applies the
+    transition again at its next start.
+    """
 
 
 class InvariantViolated(RaftplugError):

@@ -88,7 +88,7 @@ class Leases:
         """Make a lease.
 
         Args:
-            id: an int, a str or bytes; `at.index` is unique.
+            id: an int, a str or bytes; `at.serial` is unique.
             ttl: seconds.
             at: the argument of `apply_at`.
 

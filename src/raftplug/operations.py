@@ -24,6 +24,12 @@ class OpenSession(NamedTuple):
     name: str | None
 
 
+class CloseSession(NamedTuple):
+    """Drop a session without a name; asked of the leader."""
+
+    session: int
+
+
 class ReadIndex(NamedTuple):
     """Confirm the index that a linearizable read must wait for; asked of the leader."""
 
@@ -83,6 +89,7 @@ class ShowStatus(NamedTuple):
 Operation = (
     Propose
     | OpenSession
+    | CloseSession
     | ReadIndex
     | Ask
     | Await
@@ -96,6 +103,7 @@ Operation = (
 _OPERATIONS: Final[dict[str, tuple[type[Operation], tuple[Any, ...]]]] = {
     "propose": (Propose, (int, int, int, bytes)),
     "open": (OpenSession, ((str, NoneType),)),
+    "close": (CloseSession, (int,)),
     "index": (ReadIndex, (bool,)),
     "read": (Ask, (bytes, str)),
     "wait": (Await, (bytes, int, int)),

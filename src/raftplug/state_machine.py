@@ -17,9 +17,11 @@ from dataclasses import dataclass, field
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import Any, ClassVar
 
+from raftplug._compat import deprecated
 from raftplug.apply_context import ApplyContext, Topic, check_topic
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, short, short_name, type_name
+from raftplug.protocol import NO_MACHINE_VERSION
 
 
 class TransitionAbandonedReason(enum.Enum):
@@ -152,8 +154,8 @@ class StateMachine:
         Called in the machine's thread, in index order, once per committed transition since the last snapshot.
 
         An exception is the transition's result, the same on every replica: raise it before you change the state, and
-        only because of the transition and the state.  MemoryError, RecursionError, an OSError with an errno, and an
-        exception that is no `Exception` are no results: they stop the replica (docs/plugins.md).
+        only because of the transition and the state.  MemoryError, RecursionError, an OSError with an errno, SQLite's
+        storage errors, `LocalFailure`, and an exception that is no `Exception` are no results: they stop the replica.
         """
         raise NotOverridden(f"{type_name(self)} applies nothing: write apply_transition or apply_at")
 
@@ -203,6 +205,19 @@ class StateMachine:
         every replica.  An exception stops the replica.
         """
         raise NotOverridden(f"{type_name(self)} has no deadlines: write due and tick")
+
+    def upgraded(self, at: ApplyContext) -> None:
+        """The group applies at a higher `at.version` from this entry on: every member reads its snapshot layout.
+
+        For machines with `apply_at`.  Called in the machine's thread, at the same index on every replica, and not when
+        a snapshot is loaded.  An exception stops the replica.
+        """
+
+    def restored(self, at: ApplyContext) -> None:
+        """The group was restored or recovered: raise each counter that outsiders remember to at least `at.serial`.
+
+        For machines with `apply_at`.  Called as `upgraded` is, before any new transition.
+        """
 
     def digest(self) -> bytes:
         """Return up to 64 bytes that are equal if and, with high probability, only if two states are equal.
@@ -352,15 +367,16 @@ class Abilities:
     """version, of a machine with apply_at."""
     on_disk: bool = False
     """applied_index and set_applied_index, both."""
+    hears_of: tuple[str, ...] = ()
+    """upgraded, restored or both, of a machine with apply_at."""
 
 
 def abilities(machine: object) -> Abilities:
     """The abilities of `machine`, by its methods: it need not be a subclass of StateMachine.
 
     Raises:
-        InvalidArgument: it has neither apply_transition nor apply_at, so it is no state machine; it has due and tick,
-            but no apply_at; or a method of it is a coroutine function or a generator function, which does nothing when
-            it is called.
+        InvalidArgument: it has neither apply_transition nor apply_at, so it is no state machine; or a method of it is a
+            coroutine function or a generator function, which does nothing when it is called.
     """
     if isinstance(machine, type):
         name = short_name(machine)
@@ -368,10 +384,12 @@ def abilities(machine: object) -> Abilities:
     has_time = _has(machine, "apply_at")
     if not has_time and not _has(machine, "apply_transition"):
         raise InvalidArgument(f"{type_name(machine)} is no state machine: it has no method apply_transition")
-    _check_methods(machine)
+    _check_methods(machine, has_time)
     has_deadlines = _has(machine, "due") and _has(machine, "tick")
     if has_deadlines and not has_time:
-        raise InvalidArgument(f"{type_name(machine)} has due and tick, but sees no time: write apply_at")
+        old = f"{type_name(machine)} with its own due and tick, which are never called without apply_at,"
+        deprecated(old, "apply_at for deadlines, or other names")
+        has_deadlines = False
     streams = _has(machine, "stream_snapshot") and _has(machine, "load_snapshot")
     return Abilities(
         snapshots=streams or (_has(machine, "create_snapshot") and _has(machine, "set_snapshot")),
@@ -388,12 +406,15 @@ def abilities(machine: object) -> Abilities:
         streams=streams,
         takes_plain=_has(machine, "set_snapshot"),
         on_disk=_has(machine, "applied_index") and _has(machine, "set_applied_index"),
+        hears_of=tuple(each for each in ("upgraded", "restored") if has_time and _has(machine, each)),
     )
 
 
-def _check_methods(machine: object) -> None:
+def _check_methods(machine: object, has_time: bool) -> None:
     name = type_name(machine)
     for each in _METHODS:
+        if not has_time and each in ("apply_batch_at", "due", "tick", "upgraded", "restored"):
+            continue  # Never called: the name is the machine's own.
         method = _method(machine, each)
         if getattr(method, "__func__", None) is getattr(StateMachine, each):
             continue
@@ -409,7 +430,7 @@ def _check_methods(machine: object) -> None:
 
 def _version(machine: object) -> int:
     version = getattr(machine, "version", 1)
-    if type(version) is not int or not 1 <= version < 1 << 32:
+    if type(version) is not int or not 1 <= version < NO_MACHINE_VERSION:
         raise InvalidArgument(f"version of {type_name(machine)} must be a whole number from 1 on, not {short(version)}")
     return version
 

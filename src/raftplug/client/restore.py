@@ -1,6 +1,7 @@
 """Makes a new cluster of a backup, without any connection.
 
 The new cluster has other members and another id, so nodes of the old one and of the new one refuse each other's frames.
+Its state is marked as restored, so its first leader logs a new epoch: see `raftplug.protocol`.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import contextlib
 import hashlib
 import os
 import shutil
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -19,6 +21,7 @@ from raftplug import codec, core
 from raftplug.client.backup import Backup, Progress, ignore
 from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, check_id, check_ids
+from raftplug.protocol import HAS_EPOCHS, Protocol
 from raftplug.replica import snapshots
 from raftplug.replica.snapshots import Reader, SnapshotBuilder
 from raftplug.settings import Settings, settings_of
@@ -29,6 +32,10 @@ from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import RecordStorage
 
 _SLOT: Final = 0
+_TERMS_FROM_S: Final = 1_767_225_600
+_TERMS_PER_S: Final = 10
+"""A restored node's term counts tenths of seconds since 2026, so it is above those that elections reached after the
+backup.  The nodes need not agree on it: the highest one wins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +103,8 @@ def restore(
         ):
             storage.create(backup.group, codec.encode(configuration))
             made = fill(storage, backup.group, backup.snapshot, reader, configuration, piece_bytes, progress)
+            term = int((time.time() - _TERMS_FROM_S) * _TERMS_PER_S)
+            storage.commit([Write(backup.group, max(made.term, term), None)])
         return Restored(directory, uuid, made)
 
 
@@ -152,6 +161,8 @@ def fill(
         piece_bytes: the length of a stored piece.
         progress: see `Progress`.
     """
+    version, epoch, _ = reader.sessions.protocol
+    reader.sessions.protocol = Protocol(max(version, HAS_EPOCHS), epoch, restoring=True)
     stream = snapshots.contents(configuration, reader.sessions.snapshot(), reader.kind, reader.stream())
     making = SnapshotBuilder(snapshot.index, snapshot.term, snapshot.checksum, _SLOT, stream, piece_bytes)
     for pieces in _batches(making):
@@ -178,5 +189,5 @@ def _batches(making: SnapshotBuilder) -> Iterator[list[Piece]]:
 def restored_cluster(group: str, voters: Sequence[Id], snapshot: StoredSnapshot) -> bytes:
     """The id of the new cluster: the same on each of its nodes, and different for other voters or another backup."""
     members = sorted(voters, key=lambda peer: (isinstance(peer, str), peer))
-    data = msgpack.packb([group, members, snapshot.digest])
+    data = msgpack.packb([group, members, snapshot.digest, HAS_EPOCHS])  # An earlier release restores another state.
     return hashlib.blake2b(data, digest_size=16, person=b"raftplug restore").digest()

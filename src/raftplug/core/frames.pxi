@@ -197,7 +197,7 @@ cdef class Receiver:
                 return None  # Some of these are accepted from other incarnations, too; or there are more items.
             if sender.source in self.peers.lost:
                 return None
-            if p[at + 8] == NODE_HEARTBEAT and sender.source not in self.peers.heard:
+            if p[at + 8] == NODE_HEARTBEAT and (size > at + ITEM_BYTES or sender.source not in self.peers.heard):
                 return None
             if load64(p + size) | load64(p + size + 8) if self.is_signed is None else not self.is_signed(data):
                 return None

@@ -45,6 +45,7 @@ from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage
 from raftplug.foreign import type_name
+from raftplug.protocol import FIRST, Protocol
 
 _SEQUENCE_BYTES: Final = 100
 """The cost of an executed sequence besides its result; the bound on the bytes of results holds for these costs, too."""
@@ -209,10 +210,12 @@ class Sessions:
     Attributes:
         now_us: logged time: the highest that any entry carried.
         tick: of the last TICK entry; its time is never below that of an earlier one.
+        protocol: the group's protocol version and epoch.
     """
 
     now_us: int = cython.declare(cython.longlong, visibility="readonly")
     tick: Tick = cython.declare(object, visibility="readonly")
+    protocol: Protocol = cython.declare(object, visibility="public")
     _max_sessions: cython.longlong
     _max_results: cython.longlong
     _bounds: Any
@@ -231,6 +234,7 @@ class Sessions:
     def __init__(self, *, max_sessions: int | None = None, max_results: int = MAX_RESULTS) -> None:
         self.now_us = 0
         self.tick = NO_TICK
+        self.protocol = FIRST
         self._max_sessions = MAX_SESSIONS if max_sessions is None else max_sessions
         self._max_results = max_results
         self._bounds = None  # Of the last opening.
@@ -292,6 +296,11 @@ class Sessions:
         if name:
             self._names[name] = index
         return index
+
+    def close(self, session: int) -> None:
+        """Apply a SESSION_CLOSE entry: a session with a name stays.  Nothing may be under way."""
+        if session in self._anonymous:
+            self._drop(session)
 
     def execute(
         self,
@@ -455,6 +464,9 @@ class Sessions:
                 for table in (self._anonymous, self._named)
             ),
         ]
+        if self.protocol != FIRST:
+            tick = [] if self.tick is NO_TICK else list(self.tick)
+            return [*table, list(self._bounds or ()), tick, list(self.protocol)]
         if self.tick is not NO_TICK:
             return [*table, list(self._bounds or ()), list(self.tick)]
         return table if self._bounds is None else [*table, list(self._bounds)]
@@ -481,7 +493,8 @@ class Sessions:
         now_us, anonymous, named, *more = data
         bounds, tick = (*more, [], [])[:2]
         if len(more) > 2:
-            raise ValueError
+            ((number, epoch, restoring),) = more[2:]
+            self.protocol = Protocol(_number(number), _number(epoch), bool(restoring))
         self.now_us = _number(now_us)
         self._restored = True
         if bounds:

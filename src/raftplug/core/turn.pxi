@@ -103,21 +103,22 @@ cdef class ShortTurn:
 
     def turn(self):
         """Take the frames that have arrived, and a turn; return False if the loop must go on with it."""
-        cdef long long now = self.clock()
+        cdef long long now
         cluster = self.loop.cluster
-        self.loop.now = self.now = now
         self.storing = False
         self.wanted = -1
         if cluster.channel is not None and cluster.waited:
             frames = cluster.messages  # As `receive_messages`.
             cluster.waited, cluster.messages = False, []
         else:
-            frames = cluster.receive_messages()
+            frames = list(cluster.receive_messages())
+        self.loop.arrived = len(self.calls)
+        self.loop.now = self.now = now = self.clock()
         for data in frames:
             if not self.take(data):
                 self.leave()
                 self.loop.receive(data)
-        if len(self.calls) and not self.append():
+        if self.loop.arrived and not self.append():
             self.leave()
             return False
         if not self.heard and len(self.ready) == 1 and self.name in self.ready:
@@ -257,10 +258,11 @@ cdef class ShortTurn:
         if raft.role != LEADER or raft.transferee is not None or not self.may_go_on():
             return False
         proposals = deque()
-        call = self.calls.take(len(self.calls), proposals)
+        call = self.calls.take(self.loop.arrived, proposals)
         if call is not None or proposals[0][0] is not self.driver:
             self.calls.put_back([*proposals, call] if call is not None else proposals)
             return False
+        self.loop.arrived = 0
         self.heard = True
         raft.set_time(self.now)
         if not self.has_time and not self.are_states_wanted() and not self.is_behind():
@@ -522,9 +524,9 @@ cdef class ShortTurn:
     def _executed(self, error):
         """Answer the callers, in the thread that has the loop."""
         self.job.since = None
-        self.ready[self.name] = self.driver
         if self.job.closed:
             return
+        self.ready[self.name] = self.driver
         if error is not None:
             self.job.fail(error)
         self.released = len(self.pending)

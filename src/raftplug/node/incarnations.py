@@ -1,4 +1,4 @@
-"""Which frames are accepted: of each data directory, those of its latest incarnation (DESIGN 7).
+"""Which frames are accepted: of each data directory, those of its latest incarnation.
 
 An incarnation is one opening of a directory.  Its boot counter orders it, its nonce identifies it.  A node stores the
 latest incarnation that it heard of each other node.  A directory that was restored from a backup, or copied, may lack

@@ -39,7 +39,7 @@ from raftplug.errors import (
     StorageFailed,
     WrongDirectory,
 )
-from raftplug.foreign import described
+from raftplug.foreign import described, type_name
 from raftplug.ids import NO_CLUSTER, Id, group_number, incarnation, is_client
 from raftplug.node.announcements import Announcements
 from raftplug.node.campaigns import Campaigns
@@ -48,6 +48,7 @@ from raftplug.node.group_commit import COLLECTING, COMMITTING, IDLE, WAITING_FOR
 from raftplug.node.incarnations import ABOUT_INCARNATIONS, Incarnations, boot_wanted, incarnations_item
 from raftplug.node.measurements import Measurements
 from raftplug.node.peers import Peers
+from raftplug.node.releases import Releases
 from raftplug.replica import results
 from raftplug.replica.cluster_identity import BELIEVED, FOREIGN, ClusterIdentity, greeting
 from raftplug.replica.driver import Driver
@@ -140,6 +141,7 @@ class NodeLoop:
         *("_has_answered", "_identity", "_incarnations", "_introduced", "_keys", "_leaders", "_measurements"),
         *("_members_changed", "_nonces", "_on_event", "_outbox", "_peers", "_ready", "_received_from"),
         *("_receiver", "_room", "_sender", "_short", "_storage", "_timer_at", "_to_self", "_verify_at"),
+        *("arrived", "machine_names", "releases"),
     )
 
     def __init__(
@@ -162,12 +164,16 @@ class NodeLoop:
         self.id = identity.node
         self.cluster = cluster
         self.core = core or chosen_core
-        self.calls = self.core.Calls(clock, cluster.wake, self._run_calls)
+        self.calls = self.core.Calls(clock, cluster.wake, self._run_all_calls)
         """The calls that other threads add."""
         self.refused: dict[str, int] = {}
         """How often frames were refused, by reason."""
         self.services: Callable[[str], list[dict[str, Any]]] = lambda group: []
         """The rows of a group's services, for `status`."""
+        self.machine_names = {group: type_name(machine) for group, machine in machines.items()}
+        """For `status`; the owner may put in the names of plugins."""
+        self.arrived = 0
+        """How many of `calls` were there before the clock was read for `now`: only these may be judged by it."""
         self.drivers: dict[str, Driver] = {}
         self._by_number: dict[int, Driver] = {}
         self._leaders: dict[str, Id | None] = dict.fromkeys(machines)
@@ -198,6 +204,7 @@ class NodeLoop:
         self._introduced: set[Id] = set()  # The nodes that were sent the incarnations of this directory.
         self._nonces: dict[Id, int] = {}  # Of the last frame of each node and client.
         self._peers = Peers(1000 * settings.heartbeat_ms, timeout_us, self._report_peer, self._wake)
+        self.releases = Releases(self.id, self._nonce_of, self._send_release)
         is_signed = (lambda data: has_mac(data, keys)) if keys else None
         self._receiver = self.core.receiver and self.core.receiver(self._peers, FRAMES_AHEAD, is_signed)
         self._received_from: dict[Id, tuple[Id, bytes]] = {}  # The senders whose frames `_receiver` accepts.
@@ -241,6 +248,7 @@ class NodeLoop:
             heard_at=self._peers.heard_at,
             is_lost=self._peers.lost.__contains__,
             election_spread_us=self._campaigns.spread_us,
+            protocol_of=self.releases.protocol_of,
             more_status=self._more_status,
         )
         initial: list[Write] = []
@@ -329,10 +337,12 @@ class NodeLoop:
             self._ready[driver.group] = driver
             driver.set_time(self.now)
 
-    def _run_calls(self) -> None:
-        """Make the queued calls; each is taken by one thread.  A closed driver refuses them."""
+    def _run_all_calls(self) -> None:
+        self._run_calls(len(self.calls))
+
+    def _run_calls(self, left: int) -> None:
+        """Make so many of the queued calls; each is taken by one thread.  A closed driver refuses them."""
         calls = self.calls
-        left = len(calls)
         proposals: deque[tuple[Any, ...]] = deque()
         while left > 0:
             call = calls.take(left, proposals)
@@ -383,7 +393,7 @@ class NodeLoop:
     # ------------------------------------------------------------------ turn
 
     def turn(self) -> None:
-        """One turn: receive, visit, commit, apply (docs/concepts.md).  Only the thread that has the loop.
+        """One turn: receive, visit, commit, apply (docs/internals/).  Only the thread that has the loop.
 
         It visits the drivers that have something to do, so its cost does not depend on the number of the others.
 
@@ -393,8 +403,9 @@ class NodeLoop:
             WrongDirectory: the group knows this member by another data directory.
         """
         if self._short is None:
-            self.now = self._clock()
-            for data in self.cluster.receive_messages():
+            frames, self.arrived = list(self.cluster.receive_messages()), len(self.calls)
+            self.now = self._clock()  # After the input: leases and logged time must not be older than a request.
+            for data in frames:
                 self.receive(data)
         elif self._short.turn():
             return
@@ -436,8 +447,9 @@ class NodeLoop:
             self._to_self.clear()
             for number, kind, body in to_self:
                 self._deliver(self.id, self._sender.nonce, number, kind, body, self._sender.directory_id)
-        if self.calls:
-            self._run_calls()
+        if self.arrived:
+            arrived, self.arrived = self.arrived, 0
+            self._run_calls(arrived)
         is_timed = now >= self._timer_at
         is_heartbeat = is_timed and now >= self._peers.check_at
         if is_heartbeat:
@@ -589,7 +601,7 @@ class NodeLoop:
         self.flush()
         # Before the look at the queue: a thread that adds a call later sees this, and makes the call itself.
         self._closed = self.calls.closed = True
-        self._run_calls()
+        self._run_all_calls()
 
     def _deadline_of(self, group: str) -> int:
         driver = self.drivers.get(group)
@@ -618,6 +630,7 @@ class NodeLoop:
             raise Removed(text)
         _logger.warning("%s: it goes on with its other groups", text)
         driver.close()
+        self._short = None
         for known in (self.drivers, self._leaders, self._ready):
             known.pop(driver.group, None)
         del self._by_number[group_number(driver.group)]
@@ -655,9 +668,13 @@ class NodeLoop:
         unwatched, self._peers.unwatched = self._peers.unwatched, {}
         if unwatched and all(driver.raft.configuration.voters for driver in self.drivers.values()):
             unwatched.clear()
+        self.releases.ask(id for id in self._peers.heard if id not in self._peers.lost)
         for id in (*self._peers.heard, *unwatched):
             if id not in self._outbox.items:
                 self._outbox.add(id, NO_GROUP, NODE_HEARTBEAT, b"")
+
+    def _send_release(self, id: Id, body: bytes) -> None:
+        self._outbox.add(id, NO_GROUP, NODE_HEARTBEAT, body)
 
     def _learn_cluster(self, id: bytes) -> None:
         """The cluster has an id: frames carry it, frames with another one are refused, and the disk keeps it."""
@@ -737,13 +754,16 @@ class NodeLoop:
             else:
                 accepted = False
                 self._greet(frame)
+                self.releases.not_believed(frame, self.now)
             for group, kind, body in items:
                 if kind in ABOUT_INCARNATIONS:
                     self._learn_incarnations(source, kind, body)
                 elif accepted and kind != NODE_HEARTBEAT:
                     self._deliver(source, nonce, group, kind, body, directory_id)
-                elif accepted and source not in self._peers.heard:
-                    self._peers.unwatched[source] = None
+                elif accepted:
+                    self.releases.receive(source, nonce, body)
+                    if source not in self._peers.heard:
+                        self._peers.unwatched[source] = None
         except MalformedMessage as error:
             self.refuse(str(error))
 
@@ -855,4 +875,8 @@ class NodeLoop:
             "refused": dict(self.refused),
         }
         own = {"core": self.core.name, "version": VERSION, "peers": peers, "services": self.services(group)}
-        return {**own, "problems": self.cluster.problems() + problems, "metrics": metrics}
+        driver = self.drivers.get(group)
+        members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)
+        too_old, notes = self.releases.status(members, protocol, now)
+        problems = self.cluster.problems() + problems + too_old
+        return {**own, "machine": self.machine_names[group], "problems": problems, "notes": notes, "metrics": metrics}

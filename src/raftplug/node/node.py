@@ -153,6 +153,7 @@ class Node(forks.OfOneProcess):
         self._machines = {
             name: self._plugins.machine(given) if isinstance(given, str) else given for name, given in groups.items()
         }
+        self._machine_names = {name: given for name, given in groups.items() if isinstance(given, str)}
         for each in self._machines.values():
             abilities(each)
         self.group = next(iter(self._machines))
@@ -255,6 +256,7 @@ class Node(forks.OfOneProcess):
                 is_watched=self._events.is_watched,
                 keys=self._keys,
             )
+            loop.machine_names.update(self._machine_names)
             if self._services is not None:
                 loop.services = self._services.status
             storage.begin()  # Last: a start that is refused has written nothing.

@@ -1,8 +1,8 @@
 """Recovery after the permanent loss of a quorum, from one data directory.  Offline, and unsafe.
 
-The log of the directory gets one more entry, in a new term: a configuration whose only voter is this node.  The node
-then elects itself, commits its whole log, and accepts new members.  Entries that only the lost nodes stored are lost;
-entries that this node stored and that were never acknowledged are committed.
+The log of the directory gets two entries in a new term: an epoch, and a configuration whose only voter is this node.
+It then elects itself, commits its whole log, and accepts new members.  Entries that only the lost nodes stored are
+lost; entries that this node stored and that were never acknowledged are committed.
 
 The cluster gets another id, so that frames of the lost nodes are refused if one of them runs again.
 """
@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from raftplug import codec, core
-from raftplug.constants import CONFIGURATION, HIGHEST
+from raftplug.constants import CONFIGURATION, HIGHEST, TICK
 from raftplug.errors import Corrupt, InvalidArgument, MalformedMessage
 from raftplug.ids import NO_CLUSTER, Id, cluster_id_of
+from raftplug.protocol import new_epoch
 from raftplug.replica import snapshots
 from raftplug.storage.directory import path_of
 from raftplug.storage.disk import DirectoryStorage, is_new
@@ -54,7 +56,7 @@ def recover(data_dir: str | os.PathLike[str], id: Id) -> list[dict[str, Any]]:
     with contextlib.closing(DirectoryStorage(data_dir, id, begin=False)) as storage:
         writes, reports = [], []
         for group in storage.groups():
-            write, report = sole_voter(storage, group, id)
+            write, report = sole_voter(storage, group, id, time.time_ns() // 1000)
             writes.append(write)
             reports.append(report)
         commit(storage, writes)
@@ -89,11 +91,11 @@ def recovered_id(identity: Identity) -> bytes:
     )
 
 
-def sole_voter(storage: RecordStorage, group: str, id: Id) -> tuple[Write, dict[str, Any]]:
+def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> tuple[Write, dict[str, Any]]:
     """The write that makes a storage's node the only voter of a group, and the group's part of the result of `recover`.
 
     Terms that leave no room for elections, which a forged frame can cause, are renumbered from 1.  A damaged log ends
-    before the damage.
+    before the damage.  The new epoch begins at the wall-clock time `wall_us`.
 
     Raises:
         Corrupt: the directory is damaged elsewhere.
@@ -115,10 +117,12 @@ def sole_voter(storage: RecordStorage, group: str, id: Id) -> tuple[Write, dict[
     alone = core.Configuration(
         [id], directory_ids={id: identity.directory_id}, cluster_id=recovered_id(identity)
     ).encode()
+    epoch = new_epoch(wall_us, restoring=False).encode()
     if term > HIGHEST - _MOST_TERMS:
-        return _with_low_terms(group, stored, log, alone), report
-    index = log.append(term + _TERMS_AHEAD, CONFIGURATION, alone)
-    return Write(group, term + _TERMS_AHEAD, None, first=index, block=log.slice(index, index + 1)), report
+        return _with_low_terms(group, stored, log, epoch, alone), report
+    index = log.append(term + _TERMS_AHEAD, TICK, epoch)
+    log.append(term + _TERMS_AHEAD, CONFIGURATION, alone)
+    return Write(group, term + _TERMS_AHEAD, None, first=index, block=log.slice(index, index + 2)), report
 
 
 def _load(storage: RecordStorage, group: str) -> StoredGroup:
@@ -144,8 +148,8 @@ def _members(storage: RecordStorage, group: str, stored: StoredGroup, log: Any) 
     return found, kind
 
 
-def _with_low_terms(group: str, stored: StoredGroup, log: Any, alone: bytes) -> Write:
-    """The whole log in terms that leave room for elections, with the configuration `alone` as its last entry."""
+def _with_low_terms(group: str, stored: StoredGroup, log: Any, epoch: bytes, alone: bytes) -> Write:
+    """The whole log in terms that leave room for elections, then the `epoch` and the configuration `alone`."""
     snapshot, highest = stored.snapshot, 1
     entries = log.entries(log.base_index + 1, log.last_index + 1)
     for term in (log.base_term, *(term for _, term, _ in entries)):
@@ -155,6 +159,7 @@ def _with_low_terms(group: str, stored: StoredGroup, log: Any, alone: bytes) -> 
     lowered = core.Log(log.base_index, base, log.checksum_at(log.base_index))
     for kind, term, payload in entries:
         lowered.append(min(term, highest), kind, payload)
+    lowered.append(highest + _TERMS_AHEAD, TICK, epoch)
     lowered.append(highest + _TERMS_AHEAD, CONFIGURATION, alone)
     first, end = log.base_index + 1, lowered.last_index + 1
     if snapshot is not None:

@@ -63,6 +63,9 @@ class _Service:
         self.restarts = 0
         self.error: str | None = None
         self.task: asyncio.Task[None] | None = None  # A loop keeps no task alive.
+        check = getattr(self.serve, "check", None)
+        if check is not None:
+            check(self.url)  # A service may refuse its URL, with InvalidArgument, before the node starts.
 
     def without_secrets(self, text: str) -> str:
         return without_secrets(text.replace(self.url, self.shown), self._secret)

@@ -24,6 +24,7 @@ from raftplug.constants import (
     NEVER,
     NOOP,
     OK,
+    SESSION_CLOSE,
     SESSION_OPEN,
     SESSION_TRANSITION,
     TICK,
@@ -34,6 +35,7 @@ from raftplug.constants import (
 from raftplug.core import Sessions, as_reply, decode, decode_bounds, decode_open, decode_transition, encode
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, TransitionFailed, WrongDirectory
 from raftplug.foreign import described, is_interrupt, log_raised, short, text_of, type_name
+from raftplug.protocol import SUPPORTED, Protocol
 from raftplug.replica.pace import Pace
 from raftplug.replica.results import (
     Encoded,
@@ -237,6 +239,9 @@ class Applier:
         if kind == SESSION_OPEN:
             self._execute_run()  # It may end a session that is in the run.
             return OK, self.sessions.open(index, *decode_open(payload), decode_bounds(payload))
+        if kind == SESSION_CLOSE:
+            self._execute_run()
+            self.sessions.close(int.from_bytes(payload, "little"))
         if kind == TICK:
             self._take_tick(index, payload)
         if kind == NOOP and self._noop_transition is not None:
@@ -246,15 +251,40 @@ class Applier:
     def _take_tick(self, index: int, payload: bytes) -> None:
         """Logged time passes: the machine expires what is due, before it applies what follows."""
         self._execute_run()  # With the time before.
+        context, able = self._context, self.abilities
+        version, epoch = context.version, context.epoch
+        self._note_tick(payload)
+        if context.version > version and "upgraded" in able.hears_of:
+            self._call("upgraded", index)
+        if context.epoch > epoch and "restored" in able.hears_of:
+            self._call("restored", index)
+        if able.has_deadlines and self._next_deadline() <= context.time_us:
+            self._call("tick", index)
+
+    def _call(self, method: str, index: int) -> None:
+        self._context.index, self._context.client = index, 0
+        with self._guarded(method):
+            getattr(self.machine, method)(self._context)
+
+    def _note_tick(self, payload: bytes) -> None:
+        """Take over the content of a TICK entry, without a call of the machine."""
+        entry = Protocol.in_tick(payload)
+        if entry is not None:
+            self.sessions.protocol = self.sessions.protocol.after(entry)
+            self._set_protocol(self.sessions.protocol)
+            return
         self.ticks += 1
         tick = self.sessions.take_tick(Tick.decode(payload))
-        if not self.abilities.has_time:
-            return
-        self._set_tick(tick)
-        if self.abilities.has_deadlines and self._next_deadline() <= tick.time_us:
-            self._context.index, self._context.client = index, 0
-            with self._guarded("tick"):
-                self.machine.tick(self._context)
+        if self.abilities.has_time:
+            self._set_tick(tick)
+
+    def _set_protocol(self, protocol: Protocol) -> None:
+        if protocol.version > SUPPORTED:
+            raise MachineFailed(
+                f"group {self._group} uses protocol version {protocol.version}, and this release is too old for it "
+                f"(version {SUPPORTED}): upgrade raftplug, and start this node again"
+            )
+        self._context.epoch = protocol.epoch
 
     def _set_tick(self, tick: Tick) -> None:
         if tick.version > self.abilities.version:
@@ -296,11 +326,10 @@ class Applier:
             if known is None:
                 self.sessions.record(session, sequence, UNKNOWN, b"")
             return self.sessions.reply(session, known or (UNKNOWN, b""))
-        if kind == SESSION_OPEN:
-            return OK, self.sessions.open(index, *decode_open(payload), decode_bounds(payload))
+        if kind in (SESSION_OPEN, SESSION_CLOSE):
+            return self._take_other(index, kind, payload)
         if kind == TICK:
-            self.ticks += 1
-            self._set_tick(self.sessions.take_tick(Tick.decode(payload)))
+            self._note_tick(payload)
         return _DONE
 
     def _join(self, encoded: bytes, once: tuple[int, int] | None) -> Outcome:
@@ -463,6 +492,7 @@ class Applier:
         index, term = reader.snapshot.index, reader.snapshot.term
         if reader.kind == WITNESS:
             raise MalformedMessage("a witness's snapshot, which holds no state")
+        self._set_protocol(reader.sessions.protocol)
         if self.abilities.has_time:
             self._set_tick(reader.sessions.tick)
         if index <= self.on_disk:

@@ -65,6 +65,7 @@ from raftplug.replica.status import REMEDY, DriverView, inspect, status
 from raftplug.replica.stuck import Stuck
 from raftplug.replica.ticks import Ticks
 from raftplug.replica.transition_states import TransitionStates
+from raftplug.replica.upgrades import Upgrades
 from raftplug.replica.versions import Versions
 from raftplug.replica.waits import LocalCaller, Waits
 from raftplug.settings import Settings
@@ -109,7 +110,7 @@ class Driver:
         *("members_changed", "membership", "more_status", "nonce", "notices", "proposals", "quiescence"),
         *("quiet_until", "raft", "reads", "requester", "requests", "send", "settings", "short_turn", "snapshots"),
         *("states", "stuck", "ticks", "versions", "waits", "_asked", "_closed", "_configuration", "_nonce_of"),
-        *("_on_event", "_others_due", "_pinned", "_repairing", "_role_term", "_writes_more", "__dict__"),
+        *("_on_event", "_others_due", "_pinned", "_repairing", "_role_term", "_writes_more", "upgrades", "__dict__"),
     )
 
     def __init__(
@@ -197,7 +198,10 @@ class Driver:
         self.leadership = Leadership(context, applier, self.directory_ids, self.divergences)
         self.membership = Membership(context)
         self.versions = Versions(context, applier)
-        self.ticks = Ticks(context, applier, self.leadership, self.versions) if applier.abilities.has_time else None
+        self.upgrades = Upgrades(context, applier)
+        self.ticks: Ticks | None = None
+        if applier.abilities.has_time:
+            self.ticks = Ticks(context, applier, self.leadership, self.versions, self.upgrades)
         self.proposals = Proposals(
             context, self.states, self.divergences, lambda: self.execution.is_behind(), self.ticks
         )
@@ -228,6 +232,7 @@ class Driver:
             execution=self.execution,
             compaction=self.compaction,
             waits=self.waits,
+            upgrades=self.upgrades,
             status=self.status,
         )
 
@@ -422,6 +427,7 @@ class Driver:
     def _tend(self, now: int) -> None:
         """Do what is due besides the rules' work."""
         self.quiet_until = 0
+        self.upgrades.begin_epoch()
         self.requester.tick(now)
         if now >= min(self.proposals.expires_at, self.reads.expires_at):
             self.proposals.expire(now)

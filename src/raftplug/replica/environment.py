@@ -65,6 +65,7 @@ class NodeView:
         is_lost: whether a node has not been heard for an election timeout.
         election_spread_us: an election timeout is drawn from [E, E + spread]; the argument says whether the group has
             no known leader.  None is E.
+        protocol_of: the highest protocol version of a node's process; 0 if that is unknown.
         more_status: fields of a group's `Driver.status` that only the node knows.
     """
 
@@ -74,6 +75,7 @@ class NodeView:
     heard_at: Callable[[Id], int] | None = None
     is_lost: Callable[[Id], bool] = lambda id: False
     election_spread_us: Callable[[bool], int] | None = None
+    protocol_of: Callable[[Id], int] = lambda id: 0
     more_status: Callable[[str], dict[str, Any]] = lambda group: {}
 
 

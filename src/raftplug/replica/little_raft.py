@@ -139,8 +139,9 @@ class Replica:
 
     def _turn(self) -> None:
         driver = self._driver
+        frames = list(self._cluster.receive_messages())
         driver.set_time(_now())
-        for data in self._cluster.receive_messages():
+        for data in frames:
             self._receive(data)
         self._propose_pending()
         write = driver.turn(_now(), True)

@@ -17,6 +17,7 @@ from raftplug.constants import (
     REFUSED_OVERLOADED,
     REFUSED_TOO_LARGE,
     REFUSED_UNAVAILABLE,
+    SESSION_CLOSE,
     SESSION_OPEN,
     SESSION_TRANSITION,
     UNKNOWN,
@@ -28,6 +29,7 @@ from raftplug.operations import (
     Ask,
     Await,
     ChangeMembers,
+    CloseSession,
     MakeSnapshot,
     OpenSession,
     Operation,
@@ -38,6 +40,7 @@ from raftplug.operations import (
     TransferLeadership,
     operation_of,
 )
+from raftplug.protocol import CLOSES_SESSIONS
 from raftplug.replica.compaction import Compaction
 from raftplug.replica.environment import Context
 from raftplug.replica.execution import Execution
@@ -46,6 +49,7 @@ from raftplug.replica.membership import Membership, no_state
 from raftplug.replica.proposals import Proposals
 from raftplug.replica.reads import Reads
 from raftplug.replica.remote_caller import RemoteCaller
+from raftplug.replica.upgrades import Upgrades
 from raftplug.replica.waits import WaitingClient, Waits
 from raftplug.transport.frames import addressed
 
@@ -61,7 +65,7 @@ class Requests:
     Args:
         context: see `Context`.
         leadership, membership, proposals, reads: answer what concerns them.
-        execution, compaction, waits: likewise.
+        execution, compaction, waits, upgrades: likewise.
         status: answers ShowStatus.
     """
 
@@ -75,6 +79,7 @@ class Requests:
         execution: Execution,
         compaction: Compaction,
         waits: Waits,
+        upgrades: Upgrades,
         status: Callable[[], dict[str, Any]],
     ) -> None:
         self.held: list[tuple[Id, int, bytes]] = []
@@ -91,6 +96,7 @@ class Requests:
         self._execution = execution
         self._compaction = compaction
         self._waits = waits
+        self._upgrades = upgrades
         self._status = status
 
     def receive(self, source: Id, nonce: int, request: bytes) -> bool:
@@ -164,6 +170,12 @@ class Requests:
                 leadership.require()
                 payload = encode_open(leadership.logged_us(), name or "", self._bounds)
                 self._proposals.append(SESSION_OPEN, payload, caller)
+            case CloseSession(session):
+                leadership.require()
+                if session > 0 and self._upgrades.reach(CLOSES_SESSIONS):
+                    self._proposals.append(SESSION_CLOSE, session.to_bytes(8, "little"), caller)
+                else:
+                    caller.reply(OK, None)  # It expires.
             case ReadIndex(lease):
                 leadership.require()
                 self._reads.answer_index(caller, lease)

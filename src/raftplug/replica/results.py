@@ -1,10 +1,10 @@
 """A state machine's return value or exception is a result, the same on every replica, or the replica stops.
 
-An exception is a transition's result where every replica raises it alike.  MemoryError, RecursionError and an OSError
-with an errno come from this process, its stack or its disk: another replica may have executed the transition, so this
-one stops.  So does everything that is no `Exception`: SystemExit, KeyboardInterrupt, GeneratorExit, asyncio's
-CancelledError.  An exception that was raised while one of these was handled, or because of it, or that groups one of
-them, is no better.  docs/plugins.md has the table.
+An exception is a transition's result where every replica raises it alike.  MemoryError, RecursionError, an OSError
+with an errno, SQLite's storage errors and `LocalFailure` come from this process, its stack or its disk: another replica
+may have executed the transition, so this one stops.  So does everything that is no `Exception`: SystemExit,
+KeyboardInterrupt, GeneratorExit, asyncio's CancelledError.  An exception that was raised while one of these was
+handled, or because of it, or that groups one of them, is no better.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftplug.core import decode, encode
 from raftplug.core.error_texts import result_too_large
 from raftplug.errors import (
     InvalidTransition,
+    LocalFailure,
     MachineFailed,
     MalformedMessage,
     RaftplugError,
@@ -31,6 +32,20 @@ _ERRNO: Final = OSError.__dict__["errno"]  # A subclass can have a property of t
 _CAUSE: Final = BaseException.__dict__["__cause__"]
 _CONTEXT: Final = BaseException.__dict__["__context__"]
 _CHAIN: Final = 1_000
+_SQLITE_STORAGE: Final = {
+    3: "access permission denied",
+    5: "database is locked",
+    6: "database table is locked",
+    7: "out of memory",
+    8: "attempt to write a readonly database",
+    10: "disk I/O error",
+    11: "database disk image is malformed",
+    13: "database or disk is full",
+    14: "unable to open database file",
+    15: "locking protocol",
+    26: "file is not a database",
+}
+"""SQLite's primary result codes that depend on the host, and their messages."""
 _SHORT: Final = 1_000_000  # Characters of a text that can be delivered whatever they are.
 
 Encoded = tuple[int, bytes]
@@ -43,8 +58,19 @@ def handled() -> BaseException | None:
 
 
 def is_exhausted(raised: BaseException) -> bool:
-    """Whether an exception says that this process has no memory left, or that its system refused something."""
+    """Whether an exception says that this process has no memory left, or that its system or storage failed."""
+    if is_a(raised, LocalFailure) or _is_of_sqlite_storage(raised):
+        return True
     return is_a(raised, MemoryError) or (is_a(raised, OSError) and isinstance(_ERRNO.__get__(raised), int))
+
+
+def _is_of_sqlite_storage(raised: BaseException) -> bool:
+    for module, attribute in (("sqlite3", "sqlite_errorcode"), ("apsw", "result")):
+        base = getattr(sys.modules.get(module), "Error", None)
+        if base is not None and is_a(raised, base):
+            code = getattr(raised, attribute, None)  # None if a wrapper raised it again, with the message only.
+            return code & 0xFF in _SQLITE_STORAGE if type(code) is int else text_of(raised) in _SQLITE_STORAGE.values()
+    return False
 
 
 def stops(raised: BaseException, outside: BaseException | None = None) -> bool:
@@ -82,7 +108,7 @@ def failure(raised: BaseException, outside: BaseException | None = None) -> Tran
 
 def stopping(group: str, machine: object, error: BaseException) -> BaseException:
     """Why a replica stops, when what its machine did ended with `error`; with a note of what to do."""
-    if is_a(error, RaftplugError) or is_interrupt(error):
+    if (is_a(error, RaftplugError) and not is_a(error, LocalFailure)) or is_interrupt(error):
         return error
     if is_a(error, RecursionError) or is_exhausted(error):
         advice = "start this node again once the cause is gone"

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from raftplug.core import Message
 
 FORMAT: Final = 2
+FORMAT_WITH_PROTOCOL: Final = 3
+"""The table of sessions has a sixth field, the `Protocol`."""
 PLAIN: Final = 0
 STREAM: Final = 1
 WITNESS: Final = 2
@@ -162,7 +164,7 @@ def contents(configuration: list[Any], sessions: Any, kind: int, machine: Iterab
         kind, machine: PLAIN and the parts of encoded plain data, STREAM and a machine's own bytes, or WITNESS and
             nothing.
     """
-    yield codec.encode([FORMAT, kind, configuration])
+    yield codec.encode([FORMAT_WITH_PROTOCOL if len(sessions) > 5 else FORMAT, kind, configuration])
     yield from codec.encode_in_parts(sessions)
     yield from machine
 
@@ -187,7 +189,10 @@ class Reader:
         self._read = read
         self._decoder = codec.Decoder(_Bytes(self.pieces()), snapshot.size)
         head = self._decoder.next(codec.DEPTH)
-        if not isinstance(head, list) or len(head) != 3 or head[0] != FORMAT or head[1] not in (PLAIN, STREAM, WITNESS):
+        layout = head[0] if isinstance(head, list) and head and type(head[0]) is int else 0
+        if layout > FORMAT_WITH_PROTOCOL:
+            raise MalformedMessage(f"snapshot layout {layout} is newer than this version reads: upgrade raftplug")
+        if layout < FORMAT or len(head) != 3 or head[1] not in (PLAIN, STREAM, WITNESS):
             raise MalformedMessage("not a snapshot of this version")
         self.kind: int = head[1]
         self.configuration: list[Any] = head[2]

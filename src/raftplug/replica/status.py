@@ -76,7 +76,7 @@ def status(driver: Driver) -> dict[str, Any]:
     """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
     raft = driver.raft
     problems: list[str] = []
-    notes: list[str] = []
+    notes = driver.versions.notes()
     if not driver.abilities.snapshots and driver.applied - raft.log.base_index > driver.settings.snapshot_entries > 0:
         problems.append("the state machine makes no snapshots: the log grows without end")
     if driver.compaction.failed:
@@ -116,11 +116,15 @@ def status(driver: Driver) -> dict[str, Any]:
         "apply": "thread" if driver.on_thread else "loop",
         "contact_ms": contact,
         "quiesced": bool(raft.quiesced),
+        "quiet": bool(raft.quiesced),  # Its name in release 5ebeb5a.
+        "protocol": driver.sessions.protocol.version,
+        "epoch": driver.sessions.protocol.epoch,
+        "machine_version": driver.sessions.tick.version,
         "voters": list(raft.configuration.voters),
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),
         "problems": problems + more.get("problems", []),
-        "notes": notes,
+        "notes": notes + more.get("notes", []),
         "metrics": {
             **more.get("metrics", {}),
             "sessions": len(driver.sessions),

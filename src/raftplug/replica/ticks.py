@@ -1,8 +1,8 @@
 """A leader's TICK entries, from which a state machine with `apply_at` takes its time.
 
 A leader appends one after its no-op, one before the first proposal of a turn if logged time has passed by a
-`Settings.tick_ms`, and one when something expires in the state.  An idle group has none: the leader's next deadline is
-that of the state.
+`Settings.tick_ms`, and one when something expires in the state.  While a deadline is pending it also logs its time
+now and then, since the next leader goes on from the last logged time.  An idle group without deadlines has none.
 """
 
 from __future__ import annotations
@@ -15,11 +15,17 @@ from raftplug.constants import LEADER, NEVER, TICK
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.replica.leadership import Leadership
+from raftplug.replica.upgrades import Upgrades
 from raftplug.replica.versions import Versions
 
 _BEHIND: Final = 1_000
 """After so many ticks in a row that leave something overdue the next ones follow more slowly, and `status` says it."""
 _PAUSE_US: Final = 100_000  # Between two ticks then.
+_SOONEST_US: Final = 250_000
+_USUAL_US: Final = 1_000_000
+_SHARE: Final = 8
+"""While a deadline is pending, ticks are apart by an eighth of the time that this leader has led, but at least by
+`_SOONEST_US`; and at most by `_USUAL_US`, or an eighth of the time that is left.  A change of the leader loses that."""
 
 
 class Ticks:
@@ -30,9 +36,12 @@ class Ticks:
         applier: the state machine.
         leadership: knows logged time.
         versions: of the members' state machines.
+        upgrades: logs the epoch, which comes before the first tick.
     """
 
-    def __init__(self, context: Context, applier: Applier, leadership: Leadership, versions: Versions) -> None:
+    def __init__(
+        self, context: Context, applier: Applier, leadership: Leadership, versions: Versions, upgrades: Upgrades
+    ) -> None:
         self._raft = context.raft
         self._group = context.group
         self._every_us = 1000 * context.settings.tick_ms
@@ -41,9 +50,11 @@ class Ticks:
         self._applier = applier
         self._leadership = leadership
         self._versions = versions
+        self._upgrades = upgrades
         self._term = 0  # In which the last one was appended …
         self._index = 0  # … and where,
         self._time_us = 0  # … with this time,
+        self._led_us = 0  # … so long after the election,
         self._version = 0  # … at this version,
         self._behind = 0  # … after so many in a row that left something overdue.
 
@@ -71,6 +82,8 @@ class Ticks:
             return NEVER  # The state machine has not seen the last one yet.
         if self._behind >= _BEHIND:
             due = max(due, self._time_us + _PAUSE_US)
+        pause_us = min(max(_SOONEST_US, self._led_us // _SHARE), max(_USUAL_US, (due - self._time_us) // _SHARE))
+        due = min(due, self._time_us + pause_us)
         return max(0, raft.now + due - self._leadership.logged_us())
 
     def problem(self) -> str | None:
@@ -80,7 +93,9 @@ class Ticks:
         return f"the state machine is behind: {self._behind} calls of tick have left something that is due"
 
     def _append(self) -> None:
+        self._upgrades.begin_epoch()
         raft, time_us = self._raft, self._leadership.logged_us()
+        self._led_us = raft.now - self._leadership.elected_us
         self._version = max(self._versions.agreed(), self._applier.sessions.tick.version)
         tick = Tick(time_us, self._wall_us(), self._generator.randbytes(8), self._version)
         self._index = raft.propose(TICK, tick.encode())

@@ -39,10 +39,17 @@ class Versions:
 
     def agreed(self) -> int:
         """The highest version that every member has, as far as they have answered in this term."""
-        if self._own == 1:
-            return 1
+        if self._own <= self._applier.sessions.tick.version:
+            return self._own
         known = self._known if self._term == self._raft.term else {}
         return min([self._own, *(known.get(member, 0) for member in self._others())])
+
+    def notes(self) -> list[str]:
+        """The members that keep the group at an older version, for the leader's `status`."""
+        if self.deadline() == NEVER or self._term != self._raft.term:
+            return []
+        older = [member for member in self._others() if 0 < self._known.get(member, 0) < self._own]
+        return [f"{each} has state machine version {self._known[each]}, this node {self._own}" for each in older]
 
     def turn(self) -> None:
         """Ask, if it is due."""

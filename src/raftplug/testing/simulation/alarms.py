@@ -77,7 +77,7 @@ class Alarms(Register):
             self.moments.violated(f"time goes back from {self._time_us} to {at.time_us} at entry {index}")
         self._time_us = at.time_us
         entropy = at.random(position).getrandbits(32)
-        self.moments.agree("time and entropy", index, (at.time_us, at.wall_us, client, entropy))
+        self.moments.agree("time and entropy", index, (at.time_us, at.wall_us, at.epoch, client, entropy))
 
     def _execute(self, operation: str, key: str, transition: Any) -> Any:
         if operation == "set":

@@ -1,0 +1,116 @@
+"""The protocol version of each peer's process, and the processes that are too old for this cluster.
+
+A node asks each new process of a peer in the body of a node heartbeat, until it answers.  A process of protocol 1
+ignores that body, so its silence identifies it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from struct import Struct
+from typing import Final
+
+import msgpack
+
+from raftplug.constants import REQUEST
+from raftplug.ids import Id, is_client
+from raftplug.protocol import SUPPORTED
+from raftplug.transport.frames import Frame
+
+_logger = logging.getLogger("raftplug")
+_BODY: Final = Struct("<I?")  # The sender's protocol version, and whether it asks for the receiver's.
+_PATIENCE: Final = 30  # Questions or greetings without an answer, after which a process counts as old.
+_SHOWN_US: Final = 8_000_000  # How long `status` names a refused process after its last frame.
+_MOST: Final = 100
+
+
+class Releases:
+    """Only the thread that has the loop uses it.
+
+    Args:
+        id: of this node.
+        nonce_of: the nonce of the process that was last heard under an id; 0 if there was none.
+        send: queues a node heartbeat with a body for a node.
+    """
+
+    def __init__(self, id: Id, nonce_of: Callable[[Id], int], send: Callable[[Id, bytes], None]) -> None:
+        self._id = id
+        self._nonce_of = nonce_of
+        self._send = send
+        self._known: dict[Id, tuple[int, int]] = {}  # Nonce and protocol version.
+        self._asked: dict[tuple[Id, int], int] = {}  # By process, how often.
+        self._greeted: dict[tuple[Id, int], int] = {}
+        self._refused: dict[str, int] = {}  # The text for `status`, and until when it stands there.
+
+    def protocol_of(self, id: Id) -> int:
+        """The highest protocol version of a node's latest process; 0 while that is unknown."""
+        if id == self._id:
+            return SUPPORTED
+        nonce, version = self._known.get(id, (0, 0))
+        return version if nonce == self._nonce_of(id) else 0
+
+    def ask(self, reachable: Iterable[Id]) -> None:
+        """Once a heartbeat: ask the peers whose process has not answered."""
+        asked, self._asked = self._asked, {}
+        for id in reachable:
+            nonce = self._nonce_of(id)
+            if nonce and self.protocol_of(id) <= 1:
+                self._send(id, _BODY.pack(SUPPORTED, True))
+                count = self._asked[id, nonce] = asked.get((id, nonce), 0) + 1
+                if count == _PATIENCE:
+                    self._known[id] = nonce, 1
+                    _logger.warning("%s: %s", self._id, _older(id, 1))
+
+    def receive(self, source: Id, nonce: int, body: bytes) -> None:
+        """Take the body of an accepted node heartbeat; a later release may add to its end."""
+        if len(body) >= _BODY.size and not is_client(source):
+            version, asks = _BODY.unpack_from(body)
+            self._known[source] = nonce, version
+            if asks:
+                self._send(source, _BODY.pack(SUPPORTED, False))
+
+    def not_believed(self, frame: Frame, now: int) -> None:
+        """Look at a frame that carries the cluster's names and not its id, as all frames of release 5ebeb5a do."""
+        if is_client(frame.source):
+            if any(kind == REQUEST and _has_no_addressee(body) for _, kind, body in frame.items):
+                self._refuse("a client of release 5ebeb5a is too old for this cluster: upgrade raftplug there", now)
+            return
+        if len(self._greeted) > _MOST:
+            self._greeted.clear()
+        process = frame.source, frame.nonce
+        count = self._greeted[process] = self._greeted.get(process, 0) + 1
+        if count >= _PATIENCE and self._nonce_of(frame.source) != frame.nonce:
+            text = "ignores greetings: it receives nothing from this node, or runs release 5ebeb5a, which is too old"
+            self._refuse(f"{frame.source} {text}", now)
+
+    def status(self, members: Iterable[Id], protocol: int, now: int) -> tuple[list[str], list[str]]:
+        """Problems and notes for `status`, of a group with these members at this protocol version."""
+        problems, notes = [text for text, until in self._refused.items() if now < until], []
+        for id in members:
+            version = self.protocol_of(id)
+            if 0 < version < protocol:
+                problems.append(f"{_older(id, version)}; the group uses protocol version {protocol}, so it is too old")
+            elif 0 < version < SUPPORTED:
+                notes.append(_older(id, version))
+        return problems, notes
+
+    def _refuse(self, text: str, now: int) -> None:
+        if self._refused.get(text, 0) <= now:
+            _logger.warning("%s: %s", self._id, text)
+        if len(self._refused) > _MOST:
+            self._refused.clear()
+        self._refused[text] = now + _SHOWN_US
+
+
+def _older(id: Id, version: int) -> str:
+    unless = ", or receives nothing from this node" if version == 1 else ""
+    return f"{id} runs an older release (protocol version {version}){unless}"
+
+
+def _has_no_addressee(request: bytes) -> bool:
+    try:
+        counter, name, _ = msgpack.unpackb(request, strict_map_key=False)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return False
+    return type(counter) is int and type(name) is str

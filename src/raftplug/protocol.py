@@ -1,0 +1,75 @@
+"""The protocol version and the epoch of a group: replicated state that only a log entry changes.
+
+A group writes the forms of protocol 1 until every member supports a later one and the leader has logged it.  Protocol 2
+adds SESSION_CLOSE entries, epochs, and snapshot layout 3.
+
+The entry is a TICK with the highest possible machine version.  A process that knows protocol 1 only would skip an entry
+of a new kind in silence; at this one its state machine stops, if it has `apply_at`.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final, NamedTuple
+
+from raftplug.errors import MalformedMessage
+
+SUPPORTED: Final = 2
+"""The highest protocol version of this release."""
+CLOSES_SESSIONS: Final = 2
+HAS_EPOCHS: Final = 2
+NO_MACHINE_VERSION: Final = (1 << 32) - 1
+"""In the place of the machine version of a TICK that carries a `Protocol`."""
+
+_ENTRY: Final = Struct("<8xQIII")
+_MARK: Final = NO_MACHINE_VERSION.to_bytes(4, "little")
+_HIGHEST_EPOCH: Final = (1 << 53) - (1 << 48)  # With an index added, a double still holds it exactly.
+
+
+class Protocol(NamedTuple):
+    """The state of a group, or the content of an entry that changes it.
+
+    Attributes:
+        version: of the protocol.
+        epoch: 0 before any restore or recovery; then the wall clock at the last one, µs since 1970.
+        restoring: of a state, that it comes from a backup and has no new epoch yet; of an entry, that its epoch is for
+            such a state only, since several leaders may log one.
+    """
+
+    version: int = 1
+    epoch: int = 0
+    restoring: bool = False
+
+    def encode(self) -> bytes:
+        """The payload of the TICK entry."""
+        return _ENTRY.pack(self.epoch, self.version, self.restoring, NO_MACHINE_VERSION)
+
+    @classmethod
+    def in_tick(cls, payload: bytes) -> Protocol | None:
+        """The content of a TICK entry; None if it is an ordinary one.
+
+        Raises:
+            MalformedMessage: the epoch is out of range.
+        """
+        if len(payload) != _ENTRY.size or not payload.endswith(_MARK):
+            return None
+        epoch, version, restoring, _ = _ENTRY.unpack(payload)
+        if epoch > _HIGHEST_EPOCH:
+            raise MalformedMessage("an epoch out of range")
+        return cls(version, epoch, bool(restoring))
+
+    def after(self, entry: Protocol) -> Protocol:
+        """The state after an entry: neither version nor epoch ever goes back."""
+        version = max(self.version, entry.version)
+        if not entry.epoch or (entry.restoring and not self.restoring):
+            return self._replace(version=version)
+        return Protocol(version, max(entry.epoch, self.epoch + 1))
+
+
+FIRST: Final = Protocol()
+"""Of a group whose log has no such entry."""
+
+
+def new_epoch(wall_us: int, *, restoring: bool) -> Protocol:
+    """The entry that begins an epoch at this wall-clock time."""
+    return Protocol(HAS_EPOCHS, min(max(1, wall_us), _HIGHEST_EPOCH), restoring)

@@ -1,0 +1,49 @@
+"""A leader's entries that raise the group's protocol version, or begin an epoch: see `raftplug.protocol`."""
+
+from __future__ import annotations
+
+from raftplug.constants import LEADER, TICK
+from raftplug.protocol import Protocol, new_epoch
+from raftplug.replica.applier import Applier
+from raftplug.replica.environment import Context
+
+
+class Upgrades:
+    """Logs a protocol version when it is first needed, and the epoch after a restore.  The loop's thread calls it.
+
+    Args:
+        context: see `Context`.
+        applier: its sessions hold the group's `Protocol`.
+    """
+
+    def __init__(self, context: Context, applier: Applier) -> None:
+        self._raft = context.raft
+        self._protocol_of = context.node.protocol_of
+        self._wall_us = context.environment.wall_us
+        self._applier = applier
+        self._logged = 0, 0  # The term in which this leader last appended a version, and that version.
+        self._epoch_term = 0
+
+    def reach(self, version: int) -> bool:
+        """Whether this leader may append an entry of that protocol version; logs the version if all members have it.
+
+        Raises:
+            NotLeader: nothing was appended.
+        """
+        raft = self._raft
+        if self._applier.sessions.protocol.version >= version or self._logged >= (raft.term, version):
+            return True
+        if any(self._protocol_of(member) < version for member in raft.configuration.members()):
+            return False
+        raft.propose(TICK, Protocol(version).encode())
+        self._logged = raft.term, version
+        return True
+
+    def begin_epoch(self) -> None:
+        """As the leader of a restored group, log its new epoch.  Call it before any other entry of the term."""
+        raft = self._raft
+        if not self._applier.sessions.protocol.restoring or self._epoch_term == raft.term:
+            return
+        if raft.role == LEADER and raft.transferee is None:
+            raft.propose(TICK, new_epoch(self._wall_us(), restoring=True).encode())
+            self._epoch_term = raft.term

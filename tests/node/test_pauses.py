@@ -1,0 +1,55 @@
+"""A pause inside a turn, and a job that outlasts its group."""
+
+import pytest
+
+from raftplug.constants import LEASE
+from raftplug.settings import Settings
+from raftplug.threads import run_here
+from world import IDS, World
+
+
+@pytest.mark.parametrize("place", ["transport", "commit"])
+def test_a_lease_is_judged_by_a_time_after_the_read_arrived(core, place):
+    world = World(core, settings=Settings(lease_ms=400))
+    pauses, reads = [], []
+
+    def pause(id, here):
+        if (id, here) in pauses:
+            pauses.clear()
+            node = world.nodes.pop(id)
+            world.cut.add(id)
+            world.result(world.propose(world.elect(), {"add": 100}))
+            world.nodes[id] = node
+            reads.append(world.read(id, consistency=LEASE))
+            if here == "commit":
+                node.mark_ready(world.driver(id))  # So that the turn has a second visit.
+
+    for id in IDS:
+        world.restart(id, commit_here=lambda job, done, id=id: (pause(id, "commit"), run_here(job, done)))
+        cluster = world.nodes[id].cluster
+        cluster.receive_messages = lambda id=id, receive=cluster.receive_messages: pause(id, "transport") or receive()
+    leader = world.elect()
+    world.run(200)
+    world.propose(leader, {"add": 0})
+    pauses.append((leader, place))
+    world.until(lambda: reads)
+    world.run(10)
+    world.cut.clear()
+    assert world.result(reads[0]) == 100
+
+
+def test_a_job_that_ends_after_the_removal_from_its_group_leaves_the_other_groups_running(core):
+    world = World(core, groups=("a", "b"))
+    leader = world.elect()
+    slow, blocks, jobs = next(id for id in IDS if id != leader), [], []
+    world.restart(slow, apply=lambda *job: jobs.append(job) if blocks and not jobs else run_here(*job))
+    world.run(2_000)
+    for number in range(40):
+        blocks += [True] * (number == 20)
+        world.result(world.propose(leader, {"add": 1}))
+    raft = world.raft(leader)
+    others = core.Configuration([id for id in IDS if id != slow], cluster_id=raft.configuration.cluster_id)
+    world.nodes[leader].call(world.driver(leader), raft.change, others)
+    world.until(lambda: "a" not in world.nodes[slow].drivers)
+    world.nodes[slow].call(None, run_here, *jobs[0])
+    assert world.result(world.propose(slow, {"add": 7}, group="b")) == 7
