@@ -13,7 +13,6 @@ import pytest
 
 from processes import PEERS, Cluster, cluster, raftplug, refused, server, succeeded, wait_until
 from raftplug import Client, Node, codec, core, errors
-from raftplug.client import client as client_module
 from raftplug.client.backup import Backup, Writer
 from raftplug.client.restore import restore
 from raftplug.core import Sessions
@@ -186,14 +185,11 @@ def test_the_progress_function_of_a_backup_may_use_its_client(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("node", [None, "n1"])
-def test_a_backup_of_a_group_that_no_node_serves_ends_within_seconds(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, node: str | None
-) -> None:
-    monkeypatch.setattr(client_module, "_FIND_S", 0.5)
+def test_a_backup_of_a_group_that_no_node_serves_ends_at_its_timeout(tmp_path: Path, node: str | None) -> None:
     began = time.monotonic()
     with Client(url="memory://nobody", group="g") as client, pytest.raises(Unavailable, match="no node of group 'g'"):
-        client.backup(tmp_path / "file", id=node, timeout=600)
-    assert time.monotonic() - began < 60
+        client.backup(tmp_path / "file", id=node, timeout=0.3)
+    assert time.monotonic() - began >= 0.29
     assert list(tmp_path.iterdir()) == []
 
 

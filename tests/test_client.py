@@ -27,7 +27,6 @@ from raftplug.errors import (
     InvalidTransition,
     OutcomeUnknown,
     QueryFailed,
-    SessionExpired,
     TooLarge,
     TransitionFailed,
     Unavailable,
@@ -92,6 +91,8 @@ class FakeNode:
         self.index += 1
         if op == "open":
             return OK, self.sessions.open(self.index, 0, args[0] or "")
+        if op == "close":
+            return OK, None
         session, sequence, below, transition = args
         known = self.sessions.admit(session, sequence, below, 0)
         if known is not None:
@@ -829,15 +830,51 @@ def test_a_forked_child_is_refused_and_leaves_the_parents_client_alone(hub: Memo
     assert node.executed == [1, 3]
 
 
-def test_an_expired_session_is_told_and_the_next_write_works(hub: MemoryHub, node: FakeNode) -> None:
+def test_no_form_of_a_write_shows_an_eviction(hub: MemoryHub, node: FakeNode) -> None:
     with connect(hub) as client:
-        client.propose(1, 60)
-        node.sessions = Sessions()
-        node.index = 1_000
-        with pytest.raises(SessionExpired):
-            client.propose(2, 60)
-        assert client.propose(3, 60) == 3
-    assert node.executed == [1, 3]
+        pipe = client.pipeline(60)
+        pipe.propose(7)
+        for write in (
+            lambda: client.propose(1, 60),
+            lambda: client.propose(2, 60),
+            lambda: client.propose_many([3, 4], 60),
+            lambda: asyncio.run(client.propose_many_async([5, 6], 60)),
+            pipe.execute,
+        ):
+            write()
+            node.sessions = Sessions()
+    assert node.executed == [1, 2, 3, 4, 5, 6, 7]
+
+
+def test_requests_outlast_an_outage_that_is_shorter_than_their_timeout() -> None:
+    world = World("n1")
+    world.nodes[0].mute, world.nodes[0].row = True, {"machine": "kv"}
+    futures = [world.propose(1, 700), world.read(seconds=700), world.ask(world.loop.info, seconds=700)]
+    for _ in range(600):
+        world.now += SECOND
+        world.run(1)
+    assert not any(future.done() for future in futures)
+    world.nodes[0].mute = False
+    written, _, info = map(world.until, futures)
+    assert (written, info) == (1, {"machine": "kv", "machine_version": None, "protocol": None, "epoch": None})
+
+
+def test_a_session_id_from_before_a_recovery_is_never_sent_again() -> None:
+    world = World()
+    world.nodes = [world.node("n1", founded=UUID.hex())]
+    world.until(world.propose("before"))
+    world.nodes.pop().cluster.close()
+    in_flight = world.propose("lost")
+    world.run()
+    node = world.node("n1", founded=OTHER.hex(), replaces=UUID.hex())
+    node.sender.cluster_id = OTHER
+    _, session = node.answer("open", [None])  # The opening was lost, and another client got the same id.
+    for sequence in (1, 2, 3):
+        node.answer("propose", [session, sequence, 1, codec.encode("foreign")])
+    world.nodes = [node]
+    with pytest.raises(OutcomeUnknown, match="recovered"):
+        world.until(in_flight)
+    assert world.until(world.propose("after")) == "after"
 
 
 def test_over_a_real_server() -> None:

@@ -306,15 +306,52 @@ def test_an_old_refusal_does_not_disturb_the_attempt_under_way() -> None:
     assert wire.take() == []
 
 
-def test_an_expired_session_is_a_typed_error_and_later_writes_get_a_new_one() -> None:
+def test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order() -> None:
     wire = Wire()
+    futures = [wire.propose(number) for number in range(4)]
+    wire.open_session()
+    sent = wire.take()
+    futures.append(wire.propose(4))
+    wire.requester.on_reply(*sent[0][:2], OK, codec.encode(0))
+    for at in (2, 1, 3):
+        wire.requester.on_reply(*sent[at][:2], SESSION_EXPIRED, None)
+    wire.open_session(78)
+    sent = wire.take()
+    assert [args for *_, args in sent] == [[78, number, 1, codec.encode(number)] for number in range(1, 5)]
+    for target, counter, _, args in sent:
+        wire.requester.on_reply(target, counter, OK, args[3])
+    assert [future.result(0) for future in futures] == list(range(5))
+    assert wire.requester.inspect().sent == 0
+
+
+def test_a_write_moves_once_all_attempts_met_the_eviction_and_keeps_its_deadline() -> None:
+    wire = Wire()
+    future, *first = wire.proposed()
+    (second,) = wire.take(1.6)
+    for attempt in (first, second):
+        wire.requester.on_reply(*attempt[:2], SESSION_EXPIRED, "no room")
+    assert {op for _ in range(8) for _, _, op, _ in wire.take(1)} == {"open"}
+    assert not future.done()
+    wire.take(0.5)
+    assert isinstance(error_of(future), Unavailable) and "no room" in str(error_of(future))
+
+
+def test_a_write_that_two_processes_may_have_taken_does_not_move_to_a_new_session() -> None:
+    wire = Wire()
+    wire.known = False
     future, target, counter = wire.proposed()
     wire.requester.on_reply(target, counter, SESSION_EXPIRED, None)
-    assert isinstance(error_of(future), SessionExpired)
-    assert wire.take(20) == []  # Never sent again.
-    wire.propose()
-    wire.open_session(78)
-    assert wire.take()[0][3][:3] == [78, 1, 1]
+    assert isinstance(error_of(future), OutcomeUnknown)
+
+
+@pytest.mark.parametrize(("name", "sequence", "sent"), [(None, None, [("close", [SESSION])]), ("job", 1, [])])
+def test_only_an_anonymous_session_is_released(name, sequence, sent) -> None:
+    wire = Wire(name=name)
+    wire.proposed(sequence=sequence)
+    wire.requester.close()
+    wire.requester.release_session()
+    wire.requester.release_session()
+    assert [request[2:] for request in wire.take(60)] == sent
 
 
 def test_a_session_that_expired_behind_an_unsettled_attempt_is_outcome_unknown() -> None:
@@ -680,7 +717,7 @@ def test_a_named_session_that_expired_is_not_opened_again_behind_the_callers_bac
 
 # -- against a model of the group, with a network that does its worst -------------------------------------------------
 
-CERTAIN = (NotLeader, Overloaded, Unavailable, TooLarge, SessionExpired)
+CERTAIN = (NotLeader, Overloaded, Unavailable, TooLarge)
 NODES = ("a", "b", "c")
 
 
@@ -847,6 +884,12 @@ class TruthUnderFaults(RuleBasedStateMachine):
     @rule(share=st.sampled_from([1, 2, 4]))
     def logged_time_leaps(self, share: int) -> None:
         self.group.time_us += SESSION_TIMEOUT_US // share + 1
+
+    @rule(tells=st.booleans())
+    def all_sessions_are_dropped(self, tells: bool) -> None:
+        self.group.sessions = Sessions(max_results=12)
+        if tells:
+            self.requester.forget_session("the cluster was recovered")
 
     @rule()
     def the_requester_is_closed(self) -> None:

@@ -12,7 +12,7 @@ import pytest
 from raftplug import codec
 from raftplug.constants import OK, REFUSED_OVERLOADED, SESSION_EXPIRED, SESSION_OPEN, SESSION_TIMEOUT_US, UNKNOWN
 from raftplug.core import Sessions, decode_bounds, decode_open, encode_open
-from raftplug.errors import InvalidArgument, MalformedMessage, OutcomeUnknown, SessionExpired
+from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.settings import Settings
 from test_apply import Adder, Batcher, Entry, applier, apply_all, once, plainly
 from world import GROUP, IDS, World
@@ -145,7 +145,7 @@ def test_who_was_pushed_out_and_who_was_idle_are_told_apart() -> None:
     assert restored.snapshot() == table.snapshot()
 
 
-def test_replicas_whose_settings_differ_do_not_diverge_and_a_client_hears_why_its_session_went(core: Any) -> None:
+def test_replicas_whose_settings_differ_do_not_diverge_and_an_evicted_client_goes_on(core: Any) -> None:
     """The leader's bounds count; whoever leads."""
     world = World(core, settings=Settings(max_sessions=2))
     for number, id in enumerate(IDS):
@@ -158,15 +158,7 @@ def test_replicas_whose_settings_differ_do_not_diverge_and_a_client_hears_why_it
         world.clients = [first, other]
         world.result(world.ask(other, {"add": 1, "tag": number}))
     world.clients = [first]
-    error = finished(world, world.ask(first, {"add": 1})).exception(0)
-    assert isinstance(error, SessionExpired)
-    assert "more than 2 sessions without a name were used since" in str(error) and "idle" not in str(error)
+    assert world.result(world.ask(first, {"add": 1})) == 5
     world.run(1_000)
     tables = [codec.encode(world.nodes[id].drivers[GROUP].sessions.snapshot()) for id in IDS]
     assert tables[0] == tables[1] == tables[2]
-    assert not isinstance(error, OutcomeUnknown)
-
-
-def finished(world: World, future: Any) -> Any:
-    world.until(future.done)
-    return future

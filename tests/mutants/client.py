@@ -3,10 +3,61 @@
 from mutants.mutant import Mutant
 
 LOOP = "client/loop.py"
+REQUESTER = "core/requester.py"
 DISCOVERY = "client/discovery.py"
 
 
 MUTANTS: tuple[Mutant, ...] = (
+    Mutant(
+        "a moved write keeps its sequence",
+        REQUESTER,
+        "Requester._leave_session",
+        "call.sequence = 0",
+        "pass",
+        tests=("tests/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
+    ),
+    Mutant(
+        "moved writes lose their order",
+        REQUESTER,
+        "Requester._leave_session",
+        "insort(self._writes, call, key=_number_of_call)",
+        "self._writes.append(call)",
+        tests=("tests/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
+    ),
+    Mutant(
+        "a moved write holds two places in the window",
+        REQUESTER,
+        "Requester._leave_session",
+        "self._writes_sent -= 1",
+        "pass",
+        tests=("tests/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
+    ),
+    Mutant(
+        "a write that two processes may have taken is moved",
+        REQUESTER,
+        "Requester._on_session_expired",
+        "call.tainted or call.blind",
+        "call.tainted",
+        tests=(
+            "tests/test_requester.py::test_a_write_that_two_processes_may_have_taken_does_not_move_to_a_new_session",
+        ),
+    ),
+    Mutant(
+        "a named session is released",
+        REQUESTER,
+        "Requester.release_session",
+        " and self._name is None",
+        "",
+        tests=("tests/test_requester.py::test_only_an_anonymous_session_is_released",),
+    ),
+    Mutant(
+        "a session outlives a recovery",
+        LOOP,
+        "ClientLoop._look",
+        "if cluster_id and found.cluster_id != cluster_id:",
+        "if False:",
+        tests=("tests/test_client.py::test_a_session_id_from_before_a_recovery_is_never_sent_again",),
+    ),
     Mutant(
         "replies to another process are taken",
         LOOP,

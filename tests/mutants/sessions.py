@@ -41,11 +41,12 @@ MUTANTS = (
         "Requester._on_session_expired",
         "if call.session is self._session:\n            self._session = None",
         "if call.session is self._session:",
+        tests=("tests/test_requester.py::test_writes_of_an_evicted_session_move_to_a_new_one_in_their_order",),
     ),
     Mutant(
         "what an ended session may have executed passes for not executed",
         REQUESTER,
-        "Requester._on_session_expired",
+        "Requester._leave_session",
         "if call.unsettled():",
         "if False:",
         tests=("tests/test_requester.py::test_a_session_that_expired_behind_an_unsettled_attempt_is_outcome_unknown",),

@@ -13,6 +13,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
 from functools import partial
 from typing import Any, Final
 
@@ -44,8 +45,6 @@ _POLL_S: Final = 0.05
 """The pause before a request is repeated that was refused, or whose effect is not there yet."""
 _FINISH_S: Final = 5.0
 """How long `close` waits for the callbacks of futures."""
-_FIND_S: Final = 4.0
-"""How long to search for a node of the group; each node renews its directory record every 3 s."""
 _LONGEST_WAIT_S: Final = 1.0
 """The longest wait in the transport."""
 
@@ -165,7 +164,8 @@ class Client(forks.OfOneProcess):
         Raises:
             InvalidTransition, InvalidArgument, TooLarge: the transition or an argument is invalid.
             TransitionFailed: the state machine raised; that is the transition's result.
-            NotLeader, Unavailable, Overloaded, SessionExpired: the transition was not executed, and will not be.
+            NotLeader, Unavailable, Overloaded: the transition was not executed, and will not be.
+            SessionExpired: likewise, since the group has dropped the named session.  An anonymous one is replaced.
             OutcomeUnknown: the transition may have been executed, or may still be.
         """
         self._may_wait()
@@ -515,7 +515,7 @@ class Client(forks.OfOneProcess):
 
         Raises:
             InvalidArgument: the file exists, or the state machine makes no snapshots.
-            Unavailable: no node of the group was found within seconds, or the backup did not end in time.
+            Unavailable: the backup did not end in time.
             StorageFailed, DiskFull: the file cannot be written.
         """
         self._may_wait()
@@ -550,18 +550,14 @@ class Client(forks.OfOneProcess):
         """`id`, or the leader's id if it is None.
 
         Raises:
-            Unavailable: no node of the group was found within `_FIND_S`, or there was no leader in time.
+            Unavailable: no node, or no leader, answered in time.
         """
-        if id is not None and self._loop.knows_nodes():
-            return self._loop.known_id(id)
-        while True:
-            leader: Id | None = self.status(min(_FIND_S, _left(until)))["leader"]
-            node = leader if id is None else self._loop.known_id(id)
-            if node is not None:
-                return node
-            if time.monotonic() >= until:
-                raise Unavailable("nobody leads the group")
-            time.sleep(_POLL_S)
+        if id is None:
+            leader: Id = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()[0]
+            return leader
+        if not self._loop.knows_nodes():
+            self.info(_left(until))
+        return self._loop.known_id(id)
 
     def _snapshot_at(self, node: Id, index: int | None, until: float) -> StoredSnapshot:
         """A snapshot of `node` at `index` or later, once it is durable there."""
@@ -582,7 +578,7 @@ class Client(forks.OfOneProcess):
         self._finalizer.detach()
 
     def close(self) -> None:
-        """End all pending requests, and close the transport.
+        """End all pending requests, free the session unless it has a name, and close the transport.
 
         A write that may have been executed ends with OutcomeUnknown, every other request with Unavailable.  It waits up
         to five seconds for the callbacks of futures, unless it is called by one.  In a forked child it does nothing.
@@ -697,7 +693,8 @@ class _Runner:
         self._ended = True
         self._loop.drain()
         try:
-            self._loop.cluster.close()
+            with closing(self._loop.cluster):
+                self._loop.release_session()
         except Exception as error:
             _logger.error("while a client was closed: %s", described(error))
         self.callbacks.stop(0)

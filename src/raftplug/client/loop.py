@@ -257,6 +257,11 @@ class ClientLoop:
         self._abandon(Unavailable(reason))
         self._end_sleeps(reason)
 
+    def release_session(self) -> None:
+        """After `close`: ask the group to drop the anonymous session, without waiting for the answer."""
+        self.requester.release_session()
+        self._outbox.flush()
+
     def abort(self, error: Exception) -> None:
         """End what is pending after a turn raised `error`; later requests are sent."""
         reason = f"the transport failed ({described(error)})"
@@ -299,13 +304,16 @@ class ClientLoop:
     def _look(self, now: int) -> None:
         """Read the directory: which nodes serve the group, and which of them leads."""
         self._look_at = now + _LOOK_US
-        found, names = self._discovery, self._discovery.names
+        found, names, cluster_id = self._discovery, self._discovery.names, self._discovery.cluster_id
         has_records = found.update(self.cluster.directory(), self.cluster.directory_is_complete)
         if found.conflict is not None:
             error = InvalidArgument(found.conflict)
             self.requester.abort("not executed", error)
             self._abandon(error)
             return
+        if cluster_id and found.cluster_id != cluster_id:
+            self.requester.forget_session("the cluster was recovered")
+            self._nonces.clear()
         if found.names != names:
             self.cluster.set_cluster(found.names)
         if found.names != NO_CLUSTER:

@@ -9,10 +9,14 @@ OutcomeUnknown.  Only if each attempt was refused for certain, or none was ever 
 Unavailable or TooLarge.  Asking again is safe, since every attempt carries the same session and sequence
 (`sessions.py`).  Reads change nothing, and are simply asked again.
 
+If the group has dropped an anonymous session, a write moves to a new one, but only once all its attempts are settled:
+the new session cannot recognize a duplicate from the old one.
+
 Like the rules this is written in Cython's pure-Python mode, and both cores have it.
 """
 
 import random
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
@@ -452,7 +456,7 @@ class Requester:
         if code == ALREADY and call.kind == _PROPOSE:
             self._finish(call, None, None)
         elif code == SESSION_EXPIRED and call.kind == _PROPOSE:
-            self._on_session_expired(call, _text(value, "it was idle for too long"))
+            self._on_session_expired(call, _text(value, "it was idle for too long"), newest)
         elif code == MOVED and call.kind == _ASK:
             self._refuse_for_good(call, ChangeRefused(_text(value, "the group has changed meanwhile")))
         elif code == UNDELIVERABLE:
@@ -510,6 +514,22 @@ class Requester:
         """End all calls, and later ones: as OutcomeUnknown if they may have been sent, else as Unavailable."""
         self._closed = reason
         self.abort(reason)
+
+    def release_session(self) -> None:
+        """After `close`: ask the group to drop the anonymous session.  Sent at once, with no retry: it also expires."""
+        session = self._session
+        self._session = None
+        if session is not None and self._name is None and self._target is not None:
+            self._counter += 1
+            self._send(self._target, pack([self._counter, "close", [session.id]]))
+
+    def forget_session(self, why: str) -> None:
+        """The group may have lost entries, so the session's id may be another client's by now: never send it again."""
+        call: _Call
+        self._session = None
+        for call in list(self._calls.values()):
+            if call.session is not None and call.state != _ENDED:
+                self._leave_session(call, why)
 
     def abort(self, reason: str, error: RaftplugError | None = None) -> None:
         """End everything that is pending, as `close` does, but go on taking calls.
@@ -662,23 +682,37 @@ class Requester:
             self._try_next()
         self._rest(call)
 
-    def _on_session_expired(self, call: _Call, why: str) -> None:
+    def _on_session_expired(self, call: _Call, why: str, newest: bool) -> None:
         if call.session is self._session:
             self._session = None
             self._expired = self._name is not None
             self._why_gone = why
-        error: RaftplugError = self._session_expired(why)
-        if call.unsettled():
-            text = f"the group forgot the session ({why}) before an earlier attempt was answered"
-            error = OutcomeUnknown(f"{text}: the transition may have been executed; look at the state")
-        self._finish(call, None, error, executed=False)
+        call.tainted = call.tainted or call.blind  # An earlier process of that node may have taken the same attempt.
+        if newest or not call.open:  # Otherwise the answer to a later attempt may still settle the call.
+            self._leave_session(call, why)
         if self._expired:
             for waiting in list(self._writes):
                 self._finish(waiting, None, self._session_expired(why), executed=False)
 
+    def _leave_session(self, call: _Call, why: str) -> None:
+        """End a write whose session is gone, or queue it for the next one, in the order of the calls."""
+        if call.unsettled():
+            text = f"the group forgot the session ({why}) before an earlier attempt was answered"
+            error = OutcomeUnknown(f"{text}: the transition may have been executed; look at the state")
+            self._finish(call, None, error, executed=False)
+        elif self._expired:
+            self._finish(call, None, self._session_expired(why), executed=False)
+        else:
+            self._writes_sent -= 1
+            call.session = None
+            if self._name is None:
+                call.sequence = 0
+            call.state = _QUEUED
+            call.due = call.deadline
+            call.refusal = Unavailable(f"not executed in time, after the group dropped the session: {why}")
+            insort(self._writes, call, key=_number_of_call)
+
     def _session_expired(self, why: str) -> SessionExpired:
-        if self._name is None:
-            return SessionExpired(f"the group forgot the session: {why}; this was not executed: propose it again")
         return SessionExpired(
             f"the group forgot session {self._name!r}: {why}; this was not executed, but what was executed earlier "
             "under that name is forgotten, too: look at the state, then go on under another name"
@@ -914,6 +948,10 @@ def _outcome(call: _Call, code: object, value: Any) -> tuple[Any, RaftplugError 
         return (decode(value), None) if type(value) is bytes else None
     except MalformedMessage:
         return None
+
+
+def _number_of_call(call: _Call) -> int:
+    return call.number
 
 
 def _text(value: Any, otherwise: str) -> str:
