@@ -846,6 +846,16 @@ def test_no_form_of_a_write_shows_an_eviction(hub: MemoryHub, node: FakeNode) ->
     assert node.executed == [1, 2, 3, 4, 5, 6, 7]
 
 
+def test_the_protocol_counts_as_upgraded_only_once_the_group_reports_it(hub: MemoryHub, node: FakeNode) -> None:
+    with connect(hub) as client:
+        for node.row in ({}, {"protocol": 1}):
+            with pytest.raises(Unavailable, match="on every member"):
+                client.upgrade_protocol(0.2)
+        node.row = {"protocol": 2}
+        client.upgrade_protocol(60)
+        client.upgrade_protocol(0)
+
+
 def test_requests_outlast_an_outage_that_is_shorter_than_their_timeout() -> None:
     world = World("n1")
     world.nodes[0].mute, world.nodes[0].row = True, {"machine": "kv"}

@@ -11,7 +11,7 @@ import pytest
 
 import raftplug
 from pages import PLUGIN_GUIDE
-from raftplug import errors
+from raftplug import codec, errors
 from raftplug.testing import ThreeNodes
 from raftplug.testing.kits import Check
 from raftplug.testing.kits.machine import checks
@@ -31,8 +31,8 @@ class Stock:
         return self.items[name]
 
     @raftplug.replicated
-    def note(self, what: Any) -> list[Any]:
-        self.log.append(what)
+    def note(self, what: Any, *, times: int = 1) -> list[Any]:
+        self.log += [what] * times
         return self.log
 
     @raftplug.replicated
@@ -64,8 +64,75 @@ def test_a_proxy_calls_replicated_methods_on_every_node_and_reads_with_the_other
     assert stock.count("apples") == 5
     assert stock.add.__doc__ == "Add to a thing."
     assert stock.note({"a": [1]}) == [{"a": [1]}]
+    assert stock.note(0, times=2) == [{"a": [1]}, 0, 0]
     three.kill(three.client.status()["leader"])
     assert stock.add("apples") == 6
+
+
+class Direct:
+    """A client that applies each request to one object, through the codec."""
+
+    def __init__(self, machine, is_mixed=False):
+        self.machine, self.is_mixed, self.log = machine, is_mixed, []
+
+    def upgrade_protocol(self, timeout):
+        if self.is_mixed:
+            raise errors.Unavailable("a member is too old")
+
+    def propose(self, request, timeout):
+        self.log.append(request)
+        return self.machine.apply_transition(codec.decode(codec.encode(request)))
+
+    def read(self, request, timeout):
+        return self.machine.query(codec.decode(codec.encode(request)))
+
+
+def random_class(random):
+    """A class whose three methods have one random signature, and return their arguments."""
+    defaults = ["=None", "=7", "='x'", "=(1,)", "=[]", "=..."]
+    required = random.randrange(3)
+    names = "abcd"[: random.randrange(5)]
+    parts = [name + (random.choice(defaults) if at >= required else "") for at, name in enumerate(names)]
+    if parts and random.random() < 0.3:
+        parts.insert(random.randint(1, len(parts)), "/")
+    parts += random.choice([[], [], ["*args"], ["*", "timeout"], ["*args", "timeout=3"], ["*", "name=()"]])
+    parts += random.choice([[], ["**more"]])
+    rest = ", ".join(parts) + ": repr({**locals(), 'self': 0})"
+    method, static = eval(f"(lambda self, {rest}), (lambda {rest})")  # noqa: S307
+    return type("Any", (), {"write": raftplug.replicated(method), "ask": method, "static": staticmethod(static)})
+
+
+def test_a_proxy_call_equals_the_plain_call_for_random_signatures() -> None:
+    random, compared = Random(1), 0
+    for _ in range(300):
+        machine = random_class(random)
+        proxy = raftplug.proxy(machine, Direct(machine()))
+        for name in ("write", "ask", "static") * 5:
+            args = range(random.randrange(5))
+            kwargs = {key: {key: 1} for key in random.sample([*"abcd", "timeout", "name"], random.randrange(4))}
+            try:
+                expected = getattr(machine(), name)(*args, **kwargs)
+            except TypeError:
+                with pytest.raises(TypeError):
+                    getattr(proxy, name)(*args, **kwargs)
+            else:
+                assert getattr(proxy, name)(*args, **kwargs) == expected
+                compared += bool(kwargs)
+    assert compared > 300
+
+
+def test_a_group_with_an_old_member_is_sent_only_lists() -> None:
+    class Account:
+        @raftplug.replicated
+        def withdraw(self, amount, note="", dry_run=False, **tags):
+            return dry_run
+
+    client = Direct(Account(), is_mixed=True)
+    account = raftplug.proxy(Account, client)
+    assert account.withdraw(30, dry_run=True) is True
+    with pytest.raises(errors.Unavailable):
+        account.withdraw(30, reason="rent")
+    assert client.log == [["withdraw", 30, "", True]]
 
 
 def test_a_wrong_call_changes_nothing_and_says_why(three: ThreeNodes) -> None:
@@ -92,8 +159,6 @@ def test_an_attribute_that_no_snapshot_holds_is_named_by_the_next_call() -> None
 
 
 def test_what_cannot_be_replicated_is_refused_when_it_is_written() -> None:
-    with pytest.raises(errors.InvalidArgument, match="takes arguments by name only"):
-        raftplug.replicated(lambda self, *, count: None)
     with pytest.raises(errors.InvalidArgument, match="replicated marks a method, not 7"):
         raftplug.replicated(7)  # type: ignore[type-var]
     with pytest.raises(errors.InvalidArgument, match="has no replicated method"):

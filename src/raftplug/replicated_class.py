@@ -18,17 +18,22 @@
     stock.add("apples", 3)            # a transition
     stock.count("apples")             # a linearizable read
 
-A transition or query is a list: the method's name, then its arguments.  The state is the attributes of the object.
+A transition or query is a list: the method's name, then its arguments.  A call whose keyword arguments cannot be given
+by position is {"raftplug.call": [name, args, kwargs]}.  Release 892cfac refuses that form, so `proxy` proposes it only
+when no member runs that release.  The state is the attributes of the object.
 """
 
 from __future__ import annotations
 
 import inspect
+import time
 from collections.abc import Callable
 from copy import deepcopy
 from functools import cache, wraps
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+from raftplug.arguments import seconds
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import short, type_name
 from raftplug.state_machine import Snapshot
@@ -39,7 +44,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
-_PLAIN: Final = (type(None), bool, int, float, str, bytes, list, dict)
+_SCALARS: Final = (type(None), bool, int, float, str, bytes)
+_PLAIN: Final = (*_SCALARS, list, dict)
+_CALL: Final = "raftplug.call"
 _NAMES: Final = "_replicated_methods"
 
 
@@ -64,12 +71,10 @@ def replicated(method: F) -> F:
     nothing else: no clock, no random numbers, no files.  It raises before it changes something, or not at all.
 
     Raises:
-        InvalidArgument: it is no function, or takes arguments by name only.
+        InvalidArgument: it is no function.
     """
     if not inspect.isfunction(method):
         raise InvalidArgument(f"replicated marks a method, not {short(method)}")
-    if any(each.kind is each.KEYWORD_ONLY for each in inspect.signature(method).parameters.values()):
-        raise InvalidArgument(f"{method.__name__} takes arguments by name only, which a replicated method cannot")
     return cast("F", _Mark(method))
 
 
@@ -78,6 +83,7 @@ def proxy(machine: type[T], client: Client, timeout: float | None = 10.0) -> T:
 
     A replicated method is a transition, any other one a linearizable read: it must change nothing.  Both block, and
     raise as `Client.propose` and `Client.read` do: an exception of the method is TransitionFailed or QueryFailed.
+    During an upgrade from release 892cfac, calls whose keyword arguments cannot be given by position are refused.
 
     Args:
         machine: a class with replicated methods, which the nodes run.
@@ -96,20 +102,47 @@ class _Proxy:
     def __init__(self, machine: type, client: Client, timeout: float | None) -> None:
         self._machine = machine
         self._client = client
-        self._timeout = timeout
+        self._timeout = seconds(timeout)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._machine, name, None)
         if name.startswith("_") or not inspect.isfunction(method):
             raise AttributeError(f"{self._machine.__name__} has no method {name!r}, and only methods can be called")
-        ask = self._client.propose if name in getattr(self._machine, _NAMES) else self._client.read
+        ask = self._propose if name in getattr(self._machine, _NAMES) else self._client.read
+        is_static = isinstance(inspect.getattr_static(self._machine, name), staticmethod)
+        signature = inspect.signature(method if is_static else MethodType(method, self))
 
         @wraps(method)
         def call(*args: Any, **kwargs: Any) -> Any:
-            bound = inspect.signature(method).bind(None, *args, **kwargs)
-            return ask([name, *bound.args[1:]], self._timeout)
+            return ask(_request(name, signature, args, kwargs), self._timeout)
 
         return call
+
+    def _propose(self, request: Any, timeout: float | None) -> Any:
+        if type(request) is dict:
+            began = time.monotonic()
+            self._client.upgrade_protocol(timeout)
+            if timeout is not None:
+                timeout = max(0.0, began + timeout - time.monotonic())
+        return self._client.propose(request, timeout)
+
+
+def _request(name: str, signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """The transition or query for a call: a list, which every release executes, where that means the same."""
+    parameters = list(signature.parameters.values())
+    checked = dict(kwargs)
+    for each in parameters:
+        if each.kind is each.POSITIONAL_ONLY and parameters[-1].kind is each.VAR_KEYWORD:
+            checked.pop(each.name, None)  # It belongs to **kwargs, but `bind` refuses it in some Python versions.
+    signature.bind(*args, **checked)
+    positional, rest = [name, *args], dict(kwargs)
+    for each in parameters[len(args) :]:
+        if not rest or each.kind is not each.POSITIONAL_OR_KEYWORD:
+            break
+        if each.name not in rest and type(each.default) not in _SCALARS:
+            break  # A tuple, a sentinel or a shared list would not arrive as itself.
+        positional.append(rest.pop(each.name, each.default))
+    return {_CALL: [name, list(args), kwargs]} if rest else positional
 
 
 # -- the methods of a state machine, which a marked class gets ---------------------------------------------------------
@@ -151,9 +184,14 @@ def _queries(machine: Any) -> frozenset[str]:
 
 
 def _call(machine: Any, request: Any, names: frozenset[str]) -> Any:
+    keywords: dict[str, Any] = {}
+    if type(request) is dict and len(request) == 1:
+        match request.get(_CALL):
+            case [name, list(arguments), dict(keywords)]:
+                request = [name, *arguments]
     if type(request) is not list or not request or type(request[0]) is not str or request[0] not in names:
         raise ValueError(
             f"a list is wanted: one of {', '.join(sorted(names))}, and its arguments, not {short(request)}"
         )
     name, *arguments = request
-    return deepcopy(getattr(machine, name)(*deepcopy(arguments)))
+    return deepcopy(getattr(machine, name)(*deepcopy(arguments), **deepcopy(keywords)))

@@ -9,6 +9,22 @@ DISCOVERY = "client/discovery.py"
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(
+        "keyword arguments are sent to old replicas",
+        "replicated_class.py",
+        "_Proxy._propose",
+        "self._client.upgrade_protocol(timeout)",
+        "pass",
+        tests=("tests/test_replicated_class.py::test_a_group_with_an_old_member_is_sent_only_lists",),
+    ),
+    Mutant(
+        "a default replaces a keyword argument",
+        "replicated_class.py",
+        "_request",
+        "rest.pop(each.name, each.default)",
+        "(rest.pop(each.name, None), each.default)[1]",
+        tests=("tests/test_replicated_class.py::test_a_group_with_an_old_member_is_sent_only_lists",),
+    ),
+    Mutant(
         "a moved write keeps its sequence",
         REQUESTER,
         "Requester._leave_session",

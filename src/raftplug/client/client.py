@@ -13,7 +13,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -24,13 +24,14 @@ from raftplug.client.download import Download
 from raftplug.client.loop import ClientLoop
 from raftplug.client.pipeline import Pipeline
 from raftplug.client.watch import Watch
-from raftplug.constants import LINEARIZABLE
+from raftplug.constants import LIMIT, LINEARIZABLE
 from raftplug.core import Future, Requester, encode, ends_at
 from raftplug.errors import ChangeRefused, InvalidArgument, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.foreign import described, log_raised, short
 from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, is_client
-from raftplug.operations import ChangeMembers, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
+from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
+from raftplug.protocol import CLOSES_SESSIONS
 from raftplug.replica.bulk import Request, gather, proposals
 from raftplug.replica.membership import Members
 from raftplug.replica.snapshots import from_fields
@@ -141,6 +142,7 @@ class Client(forks.OfOneProcess):
         )
         self._group = group
         self._settings = settings
+        self._is_upgraded = False
         self._runner = _Runner(self._loop, group)
         try:
             self._thread = threads.start(f"raftplug-client-{group}", self._runner.run)
@@ -355,6 +357,30 @@ class Client(forks.OfOneProcess):
     def info_async(self, timeout: float | None = 10.0) -> Future:
         """As `info`; the future gets the dict."""
         return self._submit(self._loop.info, timeout)
+
+    def upgrade_protocol(self, timeout: float | None = 10.0) -> None:
+        """Have the group log protocol 2, which it does once no member runs release 892cfac, and wait for that.
+
+        Call it before a transition that this old release would execute differently.  After one success it is free.
+
+        Raises:
+            Unavailable: a member is too old, or was not heard in time.
+        """
+        self._may_wait()
+        until = _until(timeout)
+        try:
+            while not self._is_upgraded:
+                with suppress(InvalidArgument):  # An old leader does not know the request.
+                    # The leader logs a protocol when a request first needs it.  No session has this id.
+                    self._submit(self._loop.ask, _left(until), CloseSession(LIMIT - 1)).result()
+                if (self.info(_left(until))["protocol"] or 1) >= CLOSES_SESSIONS:
+                    self._is_upgraded = True
+                else:
+                    time.sleep(min(_POLL_S, _left(until)))
+        except Unavailable as error:
+            raise Unavailable(
+                f"this call needs raftplug 0.2.0 or later on every member of the group ({error})"
+            ) from None
 
     def members(self, timeout: float | None = 10.0) -> dict[str, list[Id]]:
         """The ids of the members: {"voters", "outgoing", "learners", "joining", "witnesses"}.
