@@ -43,7 +43,7 @@ class Served:
 
     def start(self, id: str, *, join: bool = False) -> None:
         """Start a node, also again, or one that waits to join."""
-        data_dir = self._directory / id
+        data_dir = self._directory / str(id)
         options: dict[str, Any] = {"state_machine": self._machine(), "serve": [self.urls[id] + self._more]}
         if not data_dir.exists():
             options |= {"join": True} if join else {"peers": list(self.urls), "bootstrap": True}
@@ -61,9 +61,11 @@ def served(
     more: str = "",
     scheme: str = "http",
     machine: Callable[[], StateMachine] = Machine,
+    ids: Any = None,
 ) -> Iterator[Served]:
     """Run nodes until the end of the block; with http, each answers when it begins."""
     cluster = Served(directory, count, more, scheme, machine)
+    cluster.urls = dict(zip(ids or cluster.urls, cluster.urls.values(), strict=True))
     try:
         for id in cluster.urls:
             cluster.start(id)

@@ -17,10 +17,7 @@ from typing import Any
 
 import etcd_oracle
 import pytest
-from raftplug_http import raftplug_services
 from served import served
-
-from raftplug.errors import InvalidArgument
 
 
 @pytest.fixture(scope="module")
@@ -55,14 +52,14 @@ def test_the_lines_of_etcds_documentation_work(url: str) -> None:
     ("route", "request_", "status", "code", "text"),
     [
         ("kv/put", {}, 400, 3, "etcdserver: key is not provided"),
-        ("kv/put", b"{", 400, 3, "no JSON"),
+        ("kv/put", b"{", 400, 3, "invalid JSON"),
         ("kv/put", [], 400, 3, "put must be an object"),
         ("kv/put", {"key": "!"}, 400, 3, "illegal base64"),
         ("kv/put", {"key": "YQ==", "colour": 1}, 400, 3, "unknown field 'colour'"),
         ("kv/put", {"key": "YQ==", "lease": 7}, 404, 5, "etcdserver: requested lease not found"),
         ("kv/range", {"key": "YQ==", "revision": 1 << 40}, 400, 11, "required revision is a future revision"),
         ("lease/grant", {"ID": 1, "TTL": 1 << 40}, 400, 11, "etcdserver: too large lease TTL"),
-        ("watch", {"progress_request": {}}, 400, 3, "create_request is wanted"),
+        ("watch", {"progress_request": {}}, 400, 3, "field create_request"),
     ],
 )
 def test_a_bad_request_gets_etcds_status_and_code(
@@ -86,7 +83,8 @@ def test_a_watch_is_a_stream_of_events_and_ends_if_its_revision_was_compacted(ur
         assert event["type"] == "DELETE" and event["prev_kv"]["mod_revision"] == str(first)
     post(f"{url}/v3/kv/compaction", {"revision": first + 1})
     with urllib.request.urlopen(f"{url}/v3/watch", body, timeout=30) as stream:
-        result = json.loads(stream.readline())["result"]
+        created, result = (json.loads(stream.readline())["result"] for _ in range(2))
+        assert created.keys() == {"header", "created"} and "created" not in result
         assert result["canceled"] is True and result["compact_revision"] == str(first + 1)
         assert stream.readline() == b""
 
@@ -128,12 +126,6 @@ def test_metrics_have_the_state_and_the_work_of_the_node(url: str) -> None:
     assert {f"raftplug_{name}" for name in [*state.split(), *work]} <= found
     assert "process_resident_memory_bytes" in found
     assert 'raftplug_is_leader{group="default",node="n1"} 1.0' in text
-
-
-def test_it_listens_on_loopback_only() -> None:
-    serve: Any = raftplug_services()["http"]
-    with pytest.raises(InvalidArgument, match=r"192\.0\.2\.1 can be reached from other machines: give tokens=FILE and"):
-        serve(None, "default", "http://192.0.2.1:80").send(None)
 
 
 @pytest.mark.process

@@ -91,7 +91,7 @@ def test_the_page_shows_the_leader_the_nodes_and_keys_as_they_change(cluster: Se
     ask(f"{other}/key/a/2", method="DELETE")
     see(page, "#count", "1")
     page.fill("#prefix", "c")
-    see(page, "#empty", "No key begins so.")
+    see(page, "#empty", "No key has this prefix.")
     page.close()
 
 
@@ -113,10 +113,20 @@ def test_the_page_asks_for_a_token(tmp_path: Path, browser: Any) -> None:
     file.write_text("secret-of-the-shop")
     with served(tmp_path / "data", more=f"?tokens={file}") as cluster:
         page = opened(browser, cluster.urls["n1"])
+        page.fill("#token", "wrong €")
+        page.keyboard.press("Enter")
+        see(page, "#refused", "Invalid token")
         page.fill("#token", "secret-of-the-shop")
         page.keyboard.press("Enter")
         see(page, "#headline", "n1 leads")
         see(page, "#live", "live")
+        page.close()
+
+
+def test_the_page_shows_node_0_as_the_leader(tmp_path, browser):
+    with served(tmp_path, ids=[0]) as cluster:
+        page = opened(browser, cluster.urls[0])
+        see(page, "#headline", "0 leads")
         page.close()
 
 

@@ -1,4 +1,4 @@
-"""Tokens, TLS, limits, and requests of other sites."""
+"""TLS, limits, and requests of other sites."""
 
 from __future__ import annotations
 
@@ -16,43 +16,11 @@ from urllib.parse import urlsplit
 
 import pytest
 from raftplug_http.protocol import Protocol
-from raftplug_http.server import read_tokens, settings_of
 from served import ask, served, wait_until_ready
 
 from raftplug import Node
 from raftplug.errors import InvalidArgument
 from raftplug.plugins import Plugins
-
-WRITER, READER = "w" * 16, "r" * 16
-
-
-@pytest.fixture(scope="module")
-def tokens(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A file with a token that may do everything, and one that may read."""
-    file = tmp_path_factory.mktemp("tokens") / "tokens"
-    file.write_text(f"# of the shop\n{WRITER}\n\n{READER} read\n")
-    return file
-
-
-def test_a_token_decides_what_a_request_may_do(tmp_path: Path, tokens: Path) -> None:
-    with served(tmp_path, more=f"?tokens={tokens}") as cluster:
-        (url,) = cluster.urls.values()
-
-        def status(path: str, token: str | None, data: object = None, scheme: str = "Bearer ") -> int:
-            headers = {} if token is None else {"Authorization": scheme + token}
-            return ask(f"{url}/{path}", data, headers=headers)[0]
-
-        for path in ("healthz", "version", "", "page.js"):
-            assert status(path, None) == 200
-        put, get = {"key": "YQ=="}, {"key": "YQ=="}
-        for path, data in (("status", None), ("metrics", None), ("key/a", None), ("v3/kv/range", get)):
-            assert [status(path, token, data) for token in (None, "x" * 16, READER, WRITER)] == [401, 401, 200, 200]
-        for path, data in (("key", {"a": "1"}), ("v3/kv/put", put), ("v3/lease/grant", {"TTL": 5})):
-            assert [status(path, token, data) for token in (None, "x" * 16, READER, WRITER)] == [401, 401, 403, 200]
-        # As etcd's clients do it.
-        given = ask(f"{url}/v3/auth/authenticate", {"name": "root", "password": WRITER})[1]["token"]
-        assert status("v3/kv/put", given, put, scheme="") == 200
-        assert ask(f"{url}/v3/auth/authenticate", {"name": "root", "password": "guess"})[0] == 400
 
 
 def test_https_shows_the_certificate_and_wants_that_of_the_client(tmp_path: Path) -> None:
@@ -203,24 +171,6 @@ def test_a_request_has_the_same_answer_however_it_arrives(tmp_path: Path) -> Non
         assert answers([request("range", bodies[0], b"Connection: close\r\n")], 1) == whole[:1]
 
 
-@pytest.mark.parametrize(
-    ("url", "text"),
-    [
-        ("http://0.0.0.0", "0.0.0.0 can be reached from other machines: give tokens=FILE and https://"),
-        ("http://example.org?tokens=t", "give https:// with certificate=FILE, use 127.0.0.1, or say insecure=yes"),
-        ("https://0.0.0.0?certificate=c", "give tokens=FILE, use 127.0.0.1"),
-        ("https://127.0.0.1", "https:// needs certificate=FILE"),
-        ("http://127.0.0.1?certificate=c", "http:// has none"),
-        ("http://127.0.0.1?colour=red", "has no parameter colour; it has group, advertise, tokens"),
-        ("http://127.0.0.1?streams=many", "streams= must be a whole number, not 'many'"),
-    ],
-)
-def test_a_wrong_url_is_one_clear_error(url: str, text: str) -> None:
-    with pytest.raises(InvalidArgument) as raised:
-        settings_of(url)
-    assert text in str(raised.value) and "\n" not in str(raised.value)
-
-
 def test_a_missing_module_is_an_error_before_a_node_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("raftplug_http.server", "raftplug_http.protocol", "raftplug_http.heads"):
         monkeypatch.delitem(sys.modules, name)
@@ -229,20 +179,3 @@ def test_a_missing_module_is_an_error_before_a_node_starts(tmp_path: Path, monke
     with pytest.raises(InvalidArgument, match=r"service 'http'.*raftplug-http: .*ModuleNotFoundError: .*httptools"):
         Node("n1", bootstrap=True, serve=["http://127.0.0.1"], plugins=Plugins().load(), **options)
     assert not (tmp_path / "n1").exists()
-
-
-@pytest.mark.parametrize(
-    ("content", "text"),
-    [
-        ("short", "line 1: a token of 16 characters or more is wanted"),
-        (f"{WRITER} write", "line 1"),
-        ("\n#\n", "has no token"),
-        (None, "No such file"),
-    ],
-)
-def test_a_wrong_file_of_tokens_is_one_clear_error(tmp_path: Path, content: str | None, text: str) -> None:
-    file = tmp_path / "tokens"
-    if content is not None:
-        file.write_text(content)
-    with pytest.raises(InvalidArgument, match=text):
-        read_tokens(str(file))

@@ -3,6 +3,7 @@
 server.py       the server, and its settings
 protocol.py     one connection; bounds for clients that send no complete request
 heads.py        the requests that a connection answers by itself
+routes.py       routes, each with the right that it requires
 access.py       tokens, limits, and requests of other sites
 gateway.py      the routes of etcd's JSON gateway
 etcd_json.py    its JSON, and the requests and answers of the state machine
@@ -11,13 +12,14 @@ cluster.py      /status: the figures of all nodes
 remedies.py     what to do about the problems in it
 metrics.py      /metrics, /healthz, /readyz
 answers.py      bodies and errors
-results.py      reads and waits of several requests that are one for the node
+results.py      batches of reads and writes
+waits.py        the waiting queries of watches
 page/           the page at /
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any
 
 from raftplug import hookimpl
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 __all__ = ["application", "raftplug_services"]
 
 
-def application(node: Node, group: str, tokens: Mapping[str, bool] | None = None) -> Any:
+def application(node: Node, group: str, tokens: Collection[str] | None = None) -> Any:
     """Return the ASGI application for a group of a node, for a server of your own.
 
     It has no access control and no TLS: each client that reaches it can read and change all keys.
@@ -38,13 +40,11 @@ def application(node: Node, group: str, tokens: Mapping[str, bool] | None = None
         group: its name; its state machine is "kv".
         tokens: that etcd's clients get for a password that equals one.
     """
-    from starlette.applications import Starlette
-
     from raftplug_http import metrics, page
-    from raftplug_http.answers import Direct
     from raftplug_http.cluster import Cluster
     from raftplug_http.gateway import Gateway
     from raftplug_http.keys import Keys
+    from raftplug_http.routes import Routes
 
     cluster = Cluster(node, group)
     gateway = Gateway(node, group, cluster, tokens or {})
@@ -55,7 +55,7 @@ def application(node: Node, group: str, tokens: Mapping[str, bool] | None = None
         *metrics.routes(node, group),
         *page.routes(),
     ]
-    return Direct(Starlette(routes=routes), gateway.answers())
+    return Routes(routes)
 
 
 @hookimpl

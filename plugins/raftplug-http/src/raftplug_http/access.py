@@ -11,26 +11,10 @@ import hmac
 from collections.abc import Mapping
 from functools import lru_cache
 from ipaddress import ip_address
-from typing import Final
 from urllib.parse import urlsplit
 
-from raftplug_http.answers import Application, Channel, Scope, refusal
-
-PAGE: Final = frozenset(("/", "/page.css", "/page.js", "/icon.svg"))
-_OPEN: Final = PAGE | {"/healthz", "/readyz", "/health", "/version"}
-"""Paths that need no token: they show no data."""
-_AUTHENTICATE: Final = "/auth/authenticate"
-_READING: Final = frozenset(
-    (
-        "kv/range",
-        "watch",
-        "lease/timetolive",
-        "lease/leases",
-        "cluster/member/list",
-        "maintenance/status",
-        "maintenance/hash",
-    )
-)
+from raftplug_http.answers import Channel, Scope, refusal
+from raftplug_http.routes import Endpoint, Right, Routes
 
 
 class Access:
@@ -38,24 +22,27 @@ class Access:
 
     Args:
         application: gets the requests that are allowed.
-        tokens: for each token whether it may change keys; none: no request needs one.
+        tokens: the right of each token; none: no request needs one.
         is_local: whether only this machine reaches the service.
         most_requests: at the same time.
         most_streams: likewise, of watches and the like.
+        not_kv: the error for routes of the store, if the group has another state machine.
     """
 
     def __init__(
         self,
-        application: Application,
-        tokens: Mapping[str, bool],
+        application: Routes,
+        tokens: Mapping[str, Right],
         *,
         is_local: bool,
         most_requests: int,
         most_streams: int,
+        not_kv: str = "",
     ) -> None:
         self._is_local = is_local
+        self._not_kv = not_kv
         self._application = application
-        self._tokens = {token.encode(): may_write for token, may_write in tokens.items()}
+        self._tokens = {token.encode(): right for token, right in tokens.items()}
         self._most = {False: most_requests, True: most_streams}
         self._under_way = {False: 0, True: 0}
 
@@ -64,11 +51,12 @@ class Access:
         if scope["type"] != "http":
             return
         headers = dict(scope["headers"])
-        refused = self.refusal(scope["method"], scope["path"], headers)
+        endpoint = self._application.find(scope["method"], scope["path"])
+        refused = self.refusal(endpoint, headers)
         if refused is not None:
             await refusal(*refused)(scope, receive, send)
             return
-        is_stream = scope["path"].endswith("/watch") or b"text/event-stream" in headers.get(b"accept", b"")
+        is_stream = (endpoint is not None and endpoint.is_stream) or b"text/event-stream" in headers.get(b"accept", b"")
         if not self.enter(is_stream):
             await refusal("etcdserver: too many requests", 8)(scope, receive, send)
             return
@@ -88,34 +76,43 @@ class Access:
         """The request has ended."""
         self._under_way[is_stream] -= 1
 
-    def refusal(self, method: str, path: str, headers: Mapping[bytes, bytes]) -> tuple[str, int] | None:
-        """Why a request is refused, and the code."""
+    def refusal(self, endpoint: Endpoint | None, headers: Mapping[bytes, bytes]) -> tuple[str, int] | None:
+        """Why a request is refused, and the code.  Without an endpoint, a valid token is needed to get the 404."""
         host = headers.get(b"host", b"").decode("latin-1")
         origin = headers.get(b"origin")
-        if origin is not None and urlsplit(origin.decode("latin-1")).netloc != host:
-            return "a page of another site may not use this service", 7
-        if not self._tokens:
-            may_ask = not self._is_local or _is_address(host)
-            return None if may_ask else (f"{host!r} is not this machine's own name: use 127.0.0.1", 7)
-        if path in _OPEN or path.endswith(_AUTHENTICATE):
-            return None
-        may_write = self.may_write(headers.get(b"authorization", b"").removeprefix(b"Bearer "))
-        if may_write is None:
-            return "etcdserver: invalid auth token", 16
-        is_reading = method in ("GET", "HEAD") or path.split("/", 2)[-1] in _READING
-        return None if may_write or is_reading else ("etcdserver: permission denied", 7)
+        if origin is not None and origin.decode("latin-1").partition("://")[2] != host:
+            return "cross-origin requests are not allowed", 7
+        try:
+            is_address = _is_address(host)
+        except ValueError:
+            return "invalid Host header", 3
+        if not self._tokens and self._is_local and not is_address:
+            return f"the Host header must be localhost or an IP address, not {host!r}", 7
+        granted = self._granted(headers.get(b"authorization", b"")) if self._tokens else Right.ADMIN
+        if granted < (Right.READ if endpoint is None else endpoint.right):
+            return ("etcdserver: permission denied", 7) if granted else ("etcdserver: invalid auth token", 16)
+        if self._not_kv and endpoint is not None and endpoint.needs_kv:
+            return self._not_kv, 3
+        return None
 
-    def may_write(self, token: bytes) -> bool | None:
-        """Whether a token allows to change keys; None if there is no such token."""
-        found = [may_write for each, may_write in self._tokens.items() if hmac.compare_digest(each, token)]
-        return found[0] if found else None
+    def _granted(self, authorization: bytes) -> Right:
+        """The right of `Bearer TOKEN`, or of a bare token as etcd's clients send it."""
+        *scheme, token = authorization.split() or [b""]
+        if b" ".join(scheme).lower() not in (b"", b"bearer"):
+            return Right.NONE
+        rights = [right for each, right in self._tokens.items() if hmac.compare_digest(each, token)]
+        return rights[0] if rights else Right.NONE
 
 
 @lru_cache(100)
 def _is_address(host: str) -> bool:
-    """Whether a host, with or without a port, is an address or `localhost`, which no other site can point here."""
+    """Whether a host, with or without a port, is an address or `localhost`, which no other site can point here.
+
+    Raises:
+        ValueError: it is malformed.
+    """
+    name = urlsplit(f"//{host}").hostname or ""
     try:
-        name = urlsplit(f"//{host}").hostname or ""
         return name == "localhost" or bool(ip_address(name))
     except ValueError:
         return False

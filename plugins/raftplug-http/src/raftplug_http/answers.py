@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, Final
 
 from raftplug_kv.errors import InvalidRequest, KVError, LeaseExists, LeaseNotFound, OutOfRange
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 
-from raftplug.errors import CallerError, ClusterError, QueryFailed, TransitionFailed
+from raftplug.errors import CallerError, QueryFailed, RaftplugError, SessionExpired, TransitionFailed
 
 Json = dict[str, Any]
 Scope = MutableMapping[str, Any]
@@ -24,49 +24,14 @@ Answered = Callable[[int, bytes], object]
 Begin = Callable[[bytes, Answered], None]
 """Begins to answer the body of a request; from the event loop, which also gets the answer."""
 
-STATUSES: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 14: 503, 16: 401}
+STATUSES: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 405, 14: 503, 16: 401}
 """The HTTP status of each code of gRPC."""
 _CODES: Final = {each.__name__: each.code for each in (InvalidRequest, LeaseNotFound, LeaseExists, OutOfRange)}
 _MOST_BYTES: Final = 2 << 20  # Of a request; etcd takes 1.5 MB.
 _BODY_S: Final = 30.0
-_REFUSED: Final = (KVError, CallerError, ClusterError)
+_REFUSED: Final = (KVError, RaftplugError)
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _logger = logging.getLogger("raftplug.http")
-
-
-class Direct:
-    """An ASGI application for requests with one JSON object for the question and one for the answer.
-
-    Starlette would need more time for such a request than everything else together.
-
-    Args:
-        application: gets the other requests.
-        answers: by path; the requests are POST.
-    """
-
-    def __init__(self, application: Application, answers: Mapping[str, Begin]) -> None:
-        self.answers = answers
-        self._application = application
-
-    async def __call__(self, scope: Scope, receive: Channel, send: Channel) -> None:
-        """Answer a request."""
-        begin = self.answers.get(scope["path"]) if scope["type"] == "http" else None
-        if begin is None:
-            await self._application(scope, receive, send)
-            return
-        if scope["method"] != "POST":
-            status, data = 405, encoded({"error": "Method Not Allowed", "message": "Method Not Allowed", "code": 12})
-        else:
-            answered: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
-            try:
-                begin(await data_of(receive), lambda *answer: settle(answered, answer))
-            except InvalidRequest as error:
-                status, data = encoded_failure(error)
-            else:
-                status, data = await answered
-        headers = [(b"content-type", b"application/json"), (b"content-length", b"%d" % len(data))]
-        await send({"type": "http.response.start", "status": status, "headers": headers})
-        await send({"type": "http.response.body", "body": data})
 
 
 def settle(waiter: asyncio.Future[Any], value: Any) -> None:
@@ -97,7 +62,7 @@ def guarded(answer: Answer) -> Answer:
             return await answer(request)
         except _REFUSED as error:
             status, found = failure(error)
-            return JSONResponse(found, status)
+            return Response(encoded(found), status, media_type="application/json")
 
     return guard
 
@@ -109,7 +74,7 @@ def failure(error: Exception) -> tuple[int, Json]:
             return refused(str(error), error.code)
         case TransitionFailed() | QueryFailed():
             return refused(error.message, code_of(error))
-        case CallerError():
+        case CallerError() if not isinstance(error, SessionExpired):
             return refused(f"etcdserver: {error}", InvalidRequest.code)
     return refused(f"etcdserver: {error}", 14)
 
@@ -122,7 +87,8 @@ def refused(text: str, code: int) -> tuple[int, Json]:
 def refusal(text: str, code: int, status: int | None = None) -> Response:
     """The answer for a code of gRPC."""
     usual, found = refused(text, code)
-    return JSONResponse(found, status or usual)
+    headers = {"WWW-Authenticate": "Bearer"} if usual == 401 else None
+    return Response(encoded(found), status or usual, headers, "application/json")
 
 
 def code_of(error: TransitionFailed | QueryFailed) -> int:
@@ -163,7 +129,7 @@ def decoded(data: bytes) -> Any:
     try:
         return json.loads(data or b"{}")
     except (ValueError, RecursionError) as error:
-        raise InvalidRequest(f"no JSON: {error}") from None
+        raise InvalidRequest(f"invalid JSON: {error}") from None
 
 
 async def _rest(first: bytes, receive: Channel) -> bytes:

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
-from starlette.routing import Route
 
 from raftplug import Client, Node
 from raftplug.errors import RaftplugError
 from raftplug_http.keys import STREAM, event
 from raftplug_http.remedies import remedy
+from raftplug_http.routes import Endpoint, Right
 
 Json = dict[str, Any]
 _EVERY_S: Final = 1.0
@@ -47,9 +47,9 @@ class Cluster:
         self.urls: dict[Any, str] = {}
         """Where each node serves HTTP, as it said last."""
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Endpoint]:
         """The routes."""
-        return [Route("/status", self._status, methods=["GET"])]
+        return [Endpoint("GET", "/status", self._status, Right.READ)]
 
     async def latest(self) -> Json:
         """The newest sample; the first one takes as long as the nodes need to answer."""

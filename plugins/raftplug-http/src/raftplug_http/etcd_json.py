@@ -7,12 +7,14 @@ is zero, empty or false.
 from __future__ import annotations
 
 import base64
-import binascii
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.requests import COMPARED, ORDERS, RESULTS, TARGETS
+
+from raftplug import reading
+from raftplug.errors import InvalidArgument
 
 Json = dict[str, Any]
 _Read = Callable[[Any, str], Any]
@@ -24,6 +26,7 @@ _COMPARE_VALUES: Final = {
     "VALUE": "value",
     "LEASE": "lease",
 }
+_MAX_NESTING: Final = 48  # Each txn takes two of the 100 levels that a transition and its result may have.
 _KV_FIELDS: Final = ("value", "create_revision", "mod_revision", "version", "lease")
 
 
@@ -32,11 +35,11 @@ _KV_FIELDS: Final = ("value", "create_revision", "mod_revision", "version", "lea
 
 def _bytes(value: Any, what: str) -> bytes:
     if type(value) is not str:
-        raise InvalidRequest(f"{what} must be text in base64")
+        raise InvalidRequest(f"{what} must be a base64 string")
     try:
-        return base64.b64decode(value.replace("-", "+").replace("_", "/"), validate=True)
-    except (binascii.Error, ValueError) as error:
-        raise InvalidRequest(f"{what}: illegal base64 data: {error}") from None
+        return reading.base64(value)
+    except InvalidArgument:
+        raise InvalidRequest(f"{what}: illegal base64 data") from None
 
 
 def _int(value: Any, what: str) -> int:
@@ -47,7 +50,7 @@ def _int(value: Any, what: str) -> int:
     if type(value) is float and value.is_integer():
         number = int(value)
     if number is None or not -(1 << 63) <= number < 1 << 63:
-        raise InvalidRequest(f"{what} must be a whole number of 64 bits")
+        raise InvalidRequest(f"{what} must be a 64-bit integer")
     return number
 
 
@@ -91,12 +94,12 @@ def _compare(compare: Any) -> Json:
     return found if value is None else {**found, "value": value}
 
 
-def _operation(operation: Any) -> Json:
+def _operation(operation: Any, depth: int) -> Json:
     if type(operation) is dict:
         for name, request in operation.items():
             op = _OPERATIONS.get(name) or _OPERATIONS.get(_snake(name))
             if op is not None:
-                return read(op, request)
+                return read(op, request, depth)
     raise InvalidRequest("etcdserver: key not found")  # As etcd says it of an empty operation.
 
 
@@ -130,7 +133,7 @@ _KNOWN: Final[dict[str, dict[str, _Read]]] = {
         "ignore_lease": _bool,
     },
     "delete_range": {"key": _bytes, "range_end": _bytes, "prev_kv": _bool},
-    "txn": {"compare": _list(_compare), "success": _list(_operation), "failure": _list(_operation)},
+    "txn": {"compare": _list(_compare), "success": _list(lambda each: each), "failure": _list(lambda each: each)},
     "compact": {"revision": _int, "physical": _ignored},
     "lease_grant": {"ID": _int, "TTL": _int},
     "lease_revoke": {"ID": _int},
@@ -150,8 +153,8 @@ _WATCH: Final[dict[str, _Read]] = {
 }
 
 
-def read(op: str, request: Any) -> Json:
-    """A request for the state machine.
+def read(op: str, request: Any, depth: int = 0) -> Json:
+    """A request for the state machine; `depth` is the number of txns around it.
 
     Raises:
         InvalidRequest: a field is unknown, or has a wrong value.
@@ -160,6 +163,12 @@ def read(op: str, request: Any) -> Json:
     found = {name.lower(): value for name, value in fields.items() if value is not None}
     if op == "put":  # The state machine knows by its key that a put is for the store with revisions.
         found.setdefault("key", b"")
+    elif op == "txn":
+        if depth >= _MAX_NESTING:
+            raise InvalidRequest(f"txn is nested more than {_MAX_NESTING} deep")
+        for branch in ("success", "failure"):
+            if branch in found:
+                found[branch] = [_operation(each, depth + 1) for each in found[branch]]
     return {"op": op, **found}
 
 
@@ -167,7 +176,7 @@ def read_watch(request: Any) -> tuple[Json, bool]:
     """The query of a watch, and whether its events have what the keys had before.  Errors are those of `read`."""
     wanted = request.get("create_request", request.get("createRequest")) if type(request) is dict else None
     if type(wanted) is not dict:
-        raise InvalidRequest("watch: an object with create_request is wanted")
+        raise InvalidRequest("watch: the body must be an object with the field create_request")
     fields = _fields(wanted, _WATCH, "watch")
     filters = fields.get("filters", [])
     watch = {"op": "watch", "key": fields.get("key", b""), "range_end": fields.get("range_end", b"")}
@@ -182,7 +191,7 @@ def _fields(request: Any, known: Mapping[str, _Read], what: str) -> Json:
     for given, value in request.items():
         name = given if given in known else _snake(given)
         if name not in known:
-            raise InvalidRequest(f"unknown field {given!r} in {what}")
+            raise InvalidRequest(f"unknown field {given[:100]!r} in {what}")
         if value is not None:
             found[name] = known[name](value, f"{what}.{name}")
     return found

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import math
 import time
 from collections.abc import AsyncIterator, Collection
 from functools import partial
 from hashlib import blake2b
+from http import HTTPStatus
 from typing import Any, Final
 from zlib import crc32
 
@@ -16,43 +18,43 @@ from raftplug_kv.errors import OutOfRange
 from raftplug_kv.machine import QUERIES
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
-from starlette.routing import Route
 
 from raftplug import Node
-from raftplug.errors import ClusterError, QueryFailed, TransitionFailed
+from raftplug.errors import ClusterError, QueryFailed, RaftplugError, TransitionFailed
 from raftplug_http import etcd_json
 from raftplug_http.answers import (
     Answered,
-    Begin,
     body_of,
     code_of,
     decoded,
     encoded,
     encoded_failure,
-    guarded,
+    failure,
     refusal,
     settle,
 )
 from raftplug_http.cluster import Cluster
 from raftplug_http.etcd_json import Json
-from raftplug_http.results import MOST_BYTES, Ended, Outcomes, Waits, has_small_answer, together
+from raftplug_http.results import MOST_BYTES, Ended, Outcomes, has_small_answer, nothing, together
+from raftplug_http.routes import DirectEndpoint, Endpoint, Right
+from raftplug_http.waits import Waits
 
 VERSION: Final = "3.4.0"
 """Of etcd: clients choose by it what they ask."""
 
 _ROUTES: Final = {
-    "kv/range": "range",
-    "kv/put": "put",
-    "kv/deleterange": "delete_range",
-    "kv/txn": "txn",
-    "kv/compaction": "compact",
-    "lease/grant": "lease_grant",
-    "lease/revoke": "lease_revoke",
-    "lease/timetolive": "lease",
-    "lease/leases": "leases",
-    "kv/lease/revoke": "lease_revoke",
-    "kv/lease/timetolive": "lease",
-    "kv/lease/leases": "leases",
+    "kv/range": ("range", Right.READ),
+    "kv/put": ("put", Right.WRITE),
+    "kv/deleterange": ("delete_range", Right.WRITE),
+    "kv/txn": ("txn", Right.WRITE),
+    "kv/compaction": ("compact", Right.WRITE),
+    "lease/grant": ("lease_grant", Right.WRITE),
+    "lease/revoke": ("lease_revoke", Right.WRITE),
+    "lease/timetolive": ("lease", Right.READ),
+    "lease/leases": ("leases", Right.READ),
+    "kv/lease/revoke": ("lease_revoke", Right.WRITE),
+    "kv/lease/timetolive": ("lease", Right.READ),
+    "kv/lease/leases": ("leases", Right.READ),
 }
 _PREFIXES: Final = ("/v3", "/v3beta")
 _STATUS_S: Final = 1.0
@@ -81,25 +83,28 @@ class Gateway:
         self._own: Json = {}  # What each answer has beside its revision.
         self._looked_at = -math.inf
         self._look: asyncio.Task[None] | None = None
+        self._catching_up: asyncio.Task[None] | None = None
+        self._has_caught_up = False
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Endpoint]:
         """The routes, under /v3 and /v3beta."""
-        found = [Route("/version", self._version), Route("/health", self._health)]
-        for prefix in _PREFIXES:
-            others = {
-                "watch": self._watch,
-                "lease/keepalive": self._keepalive,
-                "cluster/member/list": self._members,
-                "maintenance/status": self._maintenance,
-                "maintenance/hash": self._hash,
-                "auth/authenticate": self._authenticate,
-            }
-            found += [Route(f"{prefix}/{path}", guarded(call), methods=["POST"]) for path, call in others.items()]
-        return found
-
-    def answers(self) -> dict[str, Begin]:
-        """For each path of a request to the state machine what answers it."""
-        return {f"{prefix}/{path}": partial(self._begin, op) for prefix in _PREFIXES for path, op in _ROUTES.items()}
+        found: list[Endpoint] = []
+        for v3 in _PREFIXES:
+            for path, (op, right) in _ROUTES.items():
+                found.append(DirectEndpoint(f"{v3}/{path}", partial(self._begin, op), right))
+            found += [
+                Endpoint("POST", f"{v3}/watch", self._watch, Right.READ, needs_kv=True, is_stream=True),
+                Endpoint("POST", f"{v3}/lease/keepalive", self._keepalive, Right.WRITE, needs_kv=True),
+                Endpoint("POST", f"{v3}/cluster/member/list", self._members, Right.READ),
+                Endpoint("POST", f"{v3}/maintenance/status", self._maintenance, Right.READ, needs_kv=True),
+                Endpoint("POST", f"{v3}/maintenance/hash", self._hash, Right.READ, needs_kv=True),
+                Endpoint("POST", f"{v3}/auth/authenticate", self._authenticate, Right.NONE),
+            ]
+        return [
+            *found,
+            Endpoint("GET", "/version", self._version, Right.NONE),
+            Endpoint("GET", "/health", self._health, Right.NONE),
+        ]
 
     # -- answers ---------------------------------------------------------------------------------------------------
 
@@ -166,16 +171,30 @@ class Gateway:
             self._look = asyncio.create_task(self._refresh())
         return self._look if age_s > 2 * _STATUS_S else None
 
+    async def _catch_up(self) -> None:
+        with contextlib.suppress(RaftplugError):
+            await self._node.read_async(nothing, group=self._group)
+            self._has_caught_up = True
+
     async def _refresh(self) -> None:
+        # A node that has just started may not have applied the entry with the epoch, so its status is not cached yet.
+        may_cache = self._has_caught_up
+        if not may_cache and (self._catching_up is None or self._catching_up.done()):
+            self._catching_up = asyncio.create_task(self._catch_up())
         try:
             status = await asyncio.to_thread(self._node.status, self._group)
         except ClusterError:
             if self._own:
                 return
             raise
-        self._status, self._looked_at = status, time.monotonic()
-        ids = {"cluster_id": str(_number(self._group)), "member_id": str(_number(self._node.id))}
-        self._own = {**ids, "raft_term": str(status["term"])}
+        self._status, self._looked_at = status, time.monotonic() if may_cache else -math.inf
+        # Clients such as Patroni shun a node whose term is below one they have seen, and a restore sets terms back.
+        epoch = status.get("epoch") or 0
+        self._own = {
+            "cluster_id": str(_number(f"{self._group}/{epoch}" if epoch else self._group)),
+            "member_id": str(_number(self._node.id)),
+            "raft_term": str(epoch + status["term"]),
+        }
 
     async def _members(self, request: Request) -> Response:
         """The members, with the URLs of their gateways."""
@@ -205,7 +224,7 @@ class Gateway:
             "version": VERSION,
             "leader": str(_number(status["leader"])) if status["leader"] is not None else "0",
             "raftIndex": str(status["commit"]),
-            "raftTerm": str(status["term"]),
+            "raftTerm": self._own["raft_term"],
             "raftAppliedIndex": str(status["applied"]),
         }
         return JSONResponse(answer)
@@ -223,7 +242,7 @@ class Gateway:
 
     async def _health(self, request: Request) -> Response:
         try:
-            await self._ask("status", {"op": "status"})
+            await self._node.read_async(nothing, group=self._group)
         except ClusterError as error:
             return JSONResponse({"health": "false", "reason": str(error)}, 503)
         return JSONResponse({"health": "true"})
@@ -238,36 +257,49 @@ class Gateway:
     async def _watch(self, request: Request) -> Response:
         """Each line of the answer is an object; it ends with the connection, or with an error."""
         watch, has_before = etcd_json.read_watch(await body_of(request.receive))
-        return StreamingResponse(self._events(watch, has_before), media_type="application/json")
+        try:
+            results = self._results(watch, has_before, await self._waits.first(watch))
+        except QueryFailed as error:
+            results = self._refused(error)
+        return StreamingResponse(self._lines(results), media_type="application/json")
 
-    async def _events(self, watch: Json, has_before: bool) -> AsyncIterator[str]:
-        cursor: Any = watch.pop("cursor")
-        is_created = False
+    async def _lines(self, results: AsyncIterator[tuple[int, Json]]) -> AsyncIterator[str]:
+        """A line for each result of a watch, which comes with its revision; an error is the last line."""
+        try:
+            async for revision, result in results:
+                # Patroni leaves a node whose watch has an older term than the other answers.
+                header = {**await self._header(), "revision": str(revision)}
+                yield json.dumps({"result": {"header": header, **result}}) + "\n"
+        except RaftplugError as error:
+            status, found = failure(error)
+            codes = {"grpc_code": found["code"], "http_code": status, "http_status": HTTPStatus(status).phrase}
+            yield json.dumps({"error": {**codes, "message": found["message"]}}) + "\n"
+
+    async def _results(self, watch: Json, has_before: bool, answer: Any) -> AsyncIterator[tuple[int, Json]]:
+        cursor, found = answer
+        yield found["revision"], {"created": True}
         while True:
+            if answer is not None:
+                cursor, found = answer
+                if found["events"]:
+                    yield found["revision"], {"events": [etcd_json.event(each, has_before) for each in found["events"]]}
             try:
                 answer = await self._waits.ask({**watch, "cursor": cursor})
             except QueryFailed as error:
-                found = await self._ask("status", {"op": "status"})
-                header = {**await self._header(), "revision": str(found["revision"])}
-                result: Json = {"header": header, "created": True, "canceled": True}
-                if code_of(error) == OutOfRange.code:
-                    result["compact_revision"] = str(found["compacted"])
-                yield json.dumps({"result": result}) + "\n"
+                yield await self._cancellation(error)
                 return
-            except ClusterError:
-                await asyncio.sleep(_STATUS_S)
-                continue
-            if answer is None:
-                continue
-            cursor, found = answer
-            # Patroni leaves a node whose watch has an older term than the other answers.
-            result = {"header": {**await self._header(), "revision": str(found["revision"])}}
-            if not is_created:
-                is_created = True
-                yield json.dumps({"result": {**result, "created": True}}) + "\n"
-            if found["events"]:
-                events = [etcd_json.event(each, has_before) for each in found["events"]]
-                yield json.dumps({"result": {**result, "events": events}}) + "\n"
+
+    async def _refused(self, error: QueryFailed) -> AsyncIterator[tuple[int, Json]]:
+        """As in etcd, `canceled` has its own line: some clients skip every line with `created`."""
+        revision, result = await self._cancellation(error)
+        yield revision, {"created": True}
+        yield revision, result
+
+    async def _cancellation(self, error: QueryFailed) -> tuple[int, Json]:
+        found = await self._ask("status", {"op": "status"})
+        if code_of(error) == OutOfRange.code:
+            return found["revision"], {"canceled": True, "compact_revision": str(found["compacted"])}
+        return found["revision"], {"canceled": True, "cancel_reason": error.message}
 
 
 def _number(name: Any) -> int:

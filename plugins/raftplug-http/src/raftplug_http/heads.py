@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 import httptools
 
 from raftplug_http.access import Access
-from raftplug_http.answers import Begin, Direct
+from raftplug_http.answers import Begin
+from raftplug_http.routes import DirectEndpoint, Routes
 
 _MOST_HEAD_BYTES: Final = 1 << 10
 _UNUSUAL: Final = frozenset((b"accept", b"connection", b"expect", b"transfer-encoding", b"upgrade"))
@@ -30,13 +31,13 @@ class Heads:
     """The heads of the requests to some routes, without their last empty line.
 
     Args:
-        direct: has the routes.
+        routes: those that are a `DirectEndpoint` are answered.
         access: says whether a request is allowed.
     """
 
-    def __init__(self, direct: Direct, access: Access) -> None:
+    def __init__(self, routes: Routes, access: Access) -> None:
         self.access = access
-        self._direct = direct
+        self._routes = routes
         self._find = lru_cache(1_000)(self._read)
 
     def find(self, head: bytes) -> Head | None:
@@ -48,17 +49,17 @@ class Heads:
         parser = httptools.HttpRequestParser(read)
         try:
             parser.feed_data(head + b"\r\n\r\n")
-            path = httptools.parse_url(read.url).path.decode("ascii")
+            path = (httptools.parse_url(read.url).path or b"").decode("ascii")
         except (httptools.HttpParserError, httptools.HttpParserUpgrade, UnicodeDecodeError):
             return None
-        begin, headers = self._direct.answers.get(path), dict(read.headers)
-        if begin is None or parser.get_method() != b"POST" or parser.get_http_version() != "1.1":
+        endpoint, headers = self._routes.find(parser.get_method().decode(), path), dict(read.headers)
+        if not isinstance(endpoint, DirectEndpoint) or parser.get_http_version() != "1.1":
             return None
         if any(name in _UNUSUAL and value.lower() not in _USUAL for name, value in read.headers):
             return None
-        if self.access.refusal("POST", path, headers) is not None:
+        if self.access.refusal(endpoint, headers) is not None:
             return None
-        return Head(begin, int(headers.get(b"content-length", b"0")))
+        return Head(endpoint.begin, int(headers.get(b"content-length", b"0")))
 
 
 class _Read:

@@ -9,21 +9,21 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from typing import Any, Final
+from urllib.parse import unquote_to_bytes
 
 from raftplug_kv.client import prefix_end
 from raftplug_kv.errors import InvalidRequest, OutOfRange
 from raftplug_kv.store import ALL
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
-from starlette.routing import Route
 
 from raftplug import Client, Node
-from raftplug.errors import ClusterError, QueryFailed
-from raftplug_http.answers import body_of, code_of, guarded, refusal
-from raftplug_http.results import Waits
+from raftplug.errors import QueryFailed, RaftplugError
+from raftplug_http.answers import body_of, code_of, failure, refusal
+from raftplug_http.routes import Endpoint, Right
+from raftplug_http.waits import Waits
 
 Json = dict[str, Any]
-_PAUSE_S: Final = 1.0
 _LISTED: Final = 100
 STREAM: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 """Headers of a stream, so that no server in between holds it up."""
@@ -42,16 +42,17 @@ class Keys:
         self._group = group
         self._waits = Waits(node, group)
 
-    def routes(self) -> list[Route]:
+    def routes(self) -> list[Endpoint]:
         """The routes."""
         return [
-            Route("/key", guarded(self._put), methods=["POST"]),
-            Route("/key", guarded(self._get), methods=["GET", "DELETE"]),
-            Route("/key/{key:path}", guarded(self._get), methods=["GET"]),
-            Route("/key/{key:path}", guarded(self._delete), methods=["DELETE"]),
-            Route("/keys", guarded(self._list), methods=["GET"]),
-            Route("/join", guarded(self._join), methods=["POST"]),
-            Route("/watch", guarded(self._watch), methods=["GET"]),
+            Endpoint("POST", "/key", self._put, Right.WRITE, needs_kv=True),
+            Endpoint("GET", "/key", self._get, Right.READ, needs_kv=True),
+            Endpoint("DELETE", "/key", self._delete, Right.WRITE, needs_kv=True),
+            Endpoint("GET", "/key/{key:path}", self._get, Right.READ, needs_kv=True),
+            Endpoint("DELETE", "/key/{key:path}", self._delete, Right.WRITE, needs_kv=True),
+            Endpoint("GET", "/keys", self._list, Right.READ, needs_kv=True),
+            Endpoint("GET", "/watch", self._watch, Right.READ, needs_kv=True, is_stream=True),
+            Endpoint("POST", "/join", self._join, Right.ADMIN),
         ]
 
     async def _put(self, request: Request) -> Response:
@@ -87,7 +88,7 @@ class Keys:
         """Make a node a member.  Nodes find each other through the transport, so the address is not used."""
         given = _texts(await body_of(request.receive))
         if given.keys() != {"id", "addr"}:
-            raise InvalidRequest('an object with "id" and "addr" is wanted')
+            raise InvalidRequest('the body must be a JSON object with the fields "id" and "addr"')
 
         def join() -> None:
             with Client(group=self._group, **self._node.client_options()) as client:
@@ -102,14 +103,14 @@ class Keys:
         cursor = 0 if after is None else _number(after, "after") + 1
         watch = {"op": "watch", **_prefix(request)}
         try:
-            first = await self._waits.ask({**watch, "cursor": cursor})
+            first = await self._waits.first({**watch, "cursor": cursor})
         except QueryFailed as error:
             gone = code_of(error) == OutOfRange.code
             return refusal(error.message, code_of(error), 410 if gone else None)
         return StreamingResponse(self._events(watch, first), media_type="text/event-stream", headers=STREAM)
 
     async def _events(self, watch: Json, answer: Any) -> AsyncIterator[str]:
-        """The changes, from the first answer on; the stream ends if those that follow are compacted."""
+        """The changes, from the first answer on; an `error` event ends the stream."""
         cursor, found = answer
         if not found["events"]:
             yield event({"revision": found["revision"], "set": {}, "deleted": []}, found["revision"])
@@ -127,10 +128,9 @@ class Keys:
             while answer is None:
                 try:
                     answer = await self._waits.ask({**watch, "cursor": cursor})
-                except QueryFailed:
+                except RaftplugError as error:
+                    yield f"event: error\ndata: {json.dumps(failure(error)[1])}\n\n"
                     return
-                except ClusterError:
-                    await asyncio.sleep(_PAUSE_S)
                 if answer is None:
                     yield ":\n\n"
             cursor, found = answer
@@ -145,6 +145,10 @@ def _key(request: Request) -> str:
     key: str = request.path_params.get("key", "")
     if not key:
         raise InvalidRequest("etcdserver: key is not provided")
+    try:
+        unquote_to_bytes(request.scope.get("raw_path") or b"").decode()
+    except UnicodeDecodeError:  # The server has replaced such bytes, which names another key.
+        raise InvalidRequest("the key is not valid UTF-8: use the /v3/kv routes for binary keys") from None
     return key
 
 
@@ -162,7 +166,11 @@ def _number(text: str, name: str) -> int:
 
 def _texts(body: Any) -> dict[str, str]:
     if type(body) is not dict or not all(type(value) is str for value in body.values()):
-        raise InvalidRequest("an object with texts is wanted")
+        raise InvalidRequest("the body must be a JSON object whose values are strings")
+    try:
+        "".join([*body, *body.values()]).encode()
+    except UnicodeEncodeError:
+        raise InvalidRequest("a string in the body is not valid Unicode: it has a lone surrogate") from None
     return body
 
 

@@ -19,10 +19,11 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
-from starlette.routing import Route
 
 from raftplug import Node
 from raftplug.errors import ClusterError, RaftplugError
+from raftplug_http.results import nothing
+from raftplug_http.routes import Endpoint, Right
 
 _LABELS: Final = ["group", "node"]
 _GAUGES: Final = {
@@ -99,11 +100,7 @@ class _Status(Collector):
         yield refused
 
 
-def _nothing(machine: Any) -> None:
-    """A read that any state machine can answer."""
-
-
-def routes(node: Node, group: str) -> list[Route]:
+def routes(node: Node, group: str) -> list[Endpoint]:
     """The routes for a group of a node."""
     process = CollectorRegistry()
     ProcessCollector(registry=process)
@@ -117,7 +114,7 @@ def routes(node: Node, group: str) -> list[Route]:
         try:
             found = await node.read_async({"op": "status"}, group=group, consistency="stale")
             store = {name: found[name] for name in ("keys", "leases", "revision")}
-        except RaftplugError:  # Such as a witness, which has no state.
+        except (RaftplugError, LookupError, TypeError):  # A witness, or another state machine.
             store = {}
         registry.register(_Status(group, row, store))
         return Response(generate_latest(registry) + generate_latest(process), media_type=CONTENT_TYPE_LATEST)
@@ -128,9 +125,13 @@ def routes(node: Node, group: str) -> list[Route]:
     async def ready(request: Request) -> Response:
         """A node is ready if it can answer a linearizable read."""
         try:
-            await node.read_async(_nothing, group=group, timeout=2)
+            await node.read_async(nothing, group=group, timeout=2)
         except ClusterError as error:
             return PlainTextResponse(f"{error}\n", 503)
         return PlainTextResponse("ok\n")
 
-    return [Route("/metrics", metrics), Route("/healthz", alive), Route("/readyz", ready)]
+    return [
+        Endpoint("GET", "/metrics", metrics, Right.READ),
+        Endpoint("GET", "/healthz", alive, Right.NONE),
+        Endpoint("GET", "/readyz", ready, Right.NONE),
+    ]

@@ -5,18 +5,18 @@ from __future__ import annotations
 import re
 from typing import Final
 
-_NOTHING: Final = "It goes on by itself."
+_NOTHING: Final = "No action is needed."
 _REMEDIES: Final = (
-    (r"cut off|it runs, and", "Look at its connection to the Redis."),
+    (r"cut off|it runs, and", "Check its connection to Redis."),
     (
         r"^(down: )?no answer",
         "Start it again on its data directory. If that is lost: raftplug members replace {} NEW",
     ),
-    (r"disk full", "Make room on the disk of its data directory; it goes on by itself."),
+    (r"disk full", "Free space on the disk of its data directory; the node resumes automatically."),
     (r"^repairs its damaged log|^fetches the snapshot|^loads the snapshot", _NOTHING),
     (r"makes no snapshots", "Implement create_snapshot and set_snapshot in the state machine."),
     (r"failed to make a snapshot", "Look at its log for the error, correct the state machine, and start it again."),
-    (r"redis", "Look at the Redis that carries the messages; the nodes go on once they reach it."),
+    (r"redis", "Check the Redis server; the nodes resume once they reach it."),
 )
 
 

@@ -1,7 +1,7 @@
 """Asks a node many things at a time, from the event loop of a service.
 
 Each call of a node wakes its thread.  With many requests under way this costs more than the requests, so reads that
-arrive together are one, and so are equal queries that wait.
+arrive together are one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ Json = dict[str, Any]
 MOST_BYTES: Final = 64 << 10
 """About the most in one request to a node."""
 _PATIENCE_S: Final = 0.1  # After so long without an answer, further requests do not wait for it.
-_BEAT_S: Final = 15.0  # A client that is gone is noticed by the next write.
 
 
 class Outcomes:
@@ -136,34 +135,5 @@ def has_small_answer(transition: Json) -> bool:
     return all(each["op"] in ("put", "delete_range") and not each.get("prev_kv") for each in changes)
 
 
-class Waits:
-    """Waits for changes of the state; equal queries share one, as those of many watches of a key.
-
-    Args:
-        node: runs.
-        group: its name.
-    """
-
-    def __init__(self, node: Node, group: str) -> None:
-        self._node = node
-        self._group = group
-        self._shared: dict[str, asyncio.Task[Any]] = {}
-
-    async def ask(self, query: Json) -> Any:
-        """The answer of `Node.wait_async`; None if there is none within 15 s."""
-        if type(query["cursor"]) is int:  # A watch begins: with the state of now.
-            return await self._wait(query)
-        key = repr(query)
-        shared = self._shared.get(key)
-        if shared is None:
-            shared = self._shared[key] = asyncio.create_task(self._wait(query))
-            shared.add_done_callback(lambda task: self._forget(key, task))
-        return await asyncio.shield(shared)
-
-    async def _wait(self, query: Json) -> Any:
-        return await self._node.wait_async(query, group=self._group, timeout=_BEAT_S)
-
-    def _forget(self, key: str, task: asyncio.Task[Any]) -> None:
-        del self._shared[key]
-        if not task.cancelled():
-            task.exception()  # All that have waited for it may be gone.
+def nothing(machine: Any) -> None:
+    """A read that any state machine can answer."""

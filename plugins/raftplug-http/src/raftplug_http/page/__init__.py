@@ -7,9 +7,11 @@ from typing import Final
 
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from raftplug_http.answers import Answer
+from raftplug_http.results import nothing
+from raftplug_http.routes import DirectEndpoint, Endpoint, Right, Routes
+from raftplug_http.waits import Waits
 
 _FILES: Final = {
     "/": ("index.html", "text/html"),
@@ -25,9 +27,9 @@ _HEADERS: Final = {
 }
 
 
-def routes() -> list[Route]:
+def routes() -> list[Endpoint]:
     """The routes of the page's files."""
-    return [Route(path, _serving(*file), methods=["GET"]) for path, file in _FILES.items()]
+    return [Endpoint("GET", path, _serving(*file), Right.NONE) for path, file in _FILES.items()]
 
 
 def _serving(name: str, media_type: str) -> Answer:

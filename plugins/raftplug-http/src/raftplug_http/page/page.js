@@ -43,6 +43,8 @@ async function ask(path, options = {}) {
   const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
   const answer = await fetch(path, { ...options, headers });
   if (answer.status === 401) {
+    if (token !== sessionStorage.getItem("token")) return ask(path, options); // Another one was entered meanwhile.
+    write($("#refused"), token ? "Invalid token. Try again." : "");
     $("#access").hidden = false;
     await new Promise((resolve) => $("#access").addEventListener("submit", resolve, { once: true }));
     return ask(path, options);
@@ -53,7 +55,8 @@ async function ask(path, options = {}) {
 
 $("#access").addEventListener("submit", (event) => {
   event.preventDefault();
-  sessionStorage.setItem("token", $("#token").value.trim());
+  const bytes = new TextEncoder().encode($("#token").value.trim()); // fetch throws on characters beyond Latin-1.
+  sessionStorage.setItem("token", String.fromCharCode(...bytes));
   $("#access").hidden = true;
 });
 
@@ -67,6 +70,7 @@ async function listen(path, signal, take) {
     const events = (rest + value).split("\n\n");
     rest = events.pop();
     for (const event of events) {
+      if (event.startsWith("event: error")) return;
       const data = event.split("\n").find((line) => line.startsWith("data: "));
       if (data) take(JSON.parse(data.slice(6)));
     }
@@ -78,7 +82,7 @@ const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 // -- the cluster ------------------------------------------------------------------------------------------------------
 
 const PLOTS = [
-  { name: "Writes", unit: "a second", value: writes },
+  { name: "Writes", unit: "per second", value: writes },
   { name: "Commit latency", unit: "ms", value: latency },
   { name: "Largest lag", unit: "entries", value: lag },
 ];
@@ -150,7 +154,7 @@ function showPlot(plot) {
 
 function showSummary(now) {
   const { needed, reachable } = now.quorum;
-  const leader = now.leader.id;
+  const leader = `${now.leader.id}`; // As a string: 0 is a valid id.
   const spare = reachable - needed;
   const more = spare > 0 ? `survives ${spare} more failure${spare > 1 ? "s" : ""}` : "survives no more failure";
   const missing = `${needed} must run`;
@@ -209,7 +213,7 @@ function showGroups(now) {
   const left = now.group_count - now.groups.length;
   const more = left > 0 ? [{ name: `and ${number(left)} more` }] : [];
   fill($("#groups ul"), [...now.groups, ...more], ({ name, leader }) =>
-    make("li", {}, name, make("span", {}, leader ? `${leader} leads` : leader === null ? "no leader" : "")),
+    make("li", {}, name, make("span", {}, leader === undefined ? "" : leader === null ? "no leader" : `${leader} leads`)),
   );
 }
 
@@ -282,7 +286,7 @@ function showKeys() {
   $("#count").textContent = number(total);
   $("#more").hidden = total <= rows.length;
   $("#empty").hidden = total > 0;
-  $("#empty").textContent = $("#prefix").value ? "No key begins so." : "There are no keys yet.";
+  $("#empty").textContent = $("#prefix").value ? "No key has this prefix." : "There are no keys yet.";
   $("#keys").hidden = !total;
   place($("#keys tbody"), rows.map(([key, entry]) => (entry.row ??= keyRow(key, entry))));
 }

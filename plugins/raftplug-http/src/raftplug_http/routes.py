@@ -1,0 +1,91 @@
+"""Routes that declare the right they require, and the ASGI application that consists of them."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from enum import IntEnum
+from functools import partial
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from raftplug_http.answers import Answer, Begin, Channel, Scope, data_of, guarded, refusal, settle
+
+
+class Right(IntEnum):
+    """What a route requires, or a token grants.  Each right includes the lower ones."""
+
+    NONE = 0
+    READ = 1
+    WRITE = 2
+    ADMIN = 3
+
+
+class Endpoint(Route):
+    """A route with its access rule.  Errors of its handler are answered in etcd's format.
+
+    Args:
+        method: GET includes HEAD.
+        path: in Starlette's syntax.
+        answer: the handler.
+        right: what a token must grant.
+        needs_kv: whether it works only with the state machine "kv".
+        is_stream: whether the response always stays open.
+    """
+
+    def __init__(
+        self, method: str, path: str, answer: Answer, right: Right, *, needs_kv: bool = False, is_stream: bool = False
+    ) -> None:
+        super().__init__(path, guarded(answer), methods=[method])
+        # Starlette's pattern ignores a final newline, so /key/a%0A would address the key "a".
+        self.path_regex = re.compile(self.path_regex.pattern.removesuffix("$") + r"\Z", re.DOTALL)
+        self.right = right
+        self.needs_kv = needs_kv
+        self.is_stream = is_stream
+
+
+class DirectEndpoint(Endpoint):
+    """A POST route of the store that needs only the request's body, so that a connection can answer it without ASGI."""
+
+    def __init__(self, path: str, begin: Begin, right: Right) -> None:
+        super().__init__("POST", path, partial(_answer, begin), right, needs_kv=True)
+        self.begin = begin
+
+
+class Routes:
+    """An ASGI application.  It serves nothing but its endpoints, so no handler lacks a declared right."""
+
+    def __init__(self, endpoints: Sequence[Endpoint]) -> None:
+        self.endpoints = endpoints
+        self._starlette = Starlette(routes=endpoints, exception_handlers={405: _wrong_method})
+
+    def find(self, method: str, path: str) -> Endpoint | None:
+        """The endpoint that handles a request; `path` is percent-decoded."""
+        matches = (each for each in self.endpoints if each.path_regex.match(path) and method in (each.methods or ()))
+        return next(matches, None)
+
+    async def __call__(self, scope: Scope, receive: Channel, send: Channel) -> None:
+        """Answer a request."""
+        endpoint = self.find(scope["method"], scope["path"]) if scope["type"] == "http" else None
+        if isinstance(endpoint, DirectEndpoint):  # Starlette's middleware would cost more than the request itself.
+            response = await endpoint.endpoint(Request(scope, receive))
+            await response(scope, receive, send)
+        else:
+            await self._starlette(scope, receive, send)
+
+
+async def _answer(begin: Begin, request: Request) -> Response:
+    answered: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
+    begin(await data_of(request.receive), lambda *answer: settle(answered, answer))
+    status, data = await answered
+    return Response(data, status, media_type="application/json")
+
+
+async def _wrong_method(request: Request, error: Exception) -> Response:
+    response = refusal("Method Not Allowed", 12)
+    response.headers.update(getattr(error, "headers", None) or {})
+    return response

@@ -1,0 +1,91 @@
+"""`Waits`: the waiting queries of watches, which fail when their node is cut off from the quorum."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raftplug import Node
+from raftplug.errors import ClusterError, Overloaded, RaftplugError, Unavailable
+from raftplug_http.answers import Json
+from raftplug_http.results import nothing
+
+_BEAT_S: Final = 15.0  # A client that is gone is noticed by the next write.
+_RETRY_S: Final = 1.0
+_NO_LEADER: Final = "no leader"  # etcd's clients compare this text.
+
+
+class Waits:
+    """Waits for changes of the state; equal queries share one, as those of many watches of a key.
+
+    A node that is cut off applies nothing, which looks like an idle store.  So while any query waits, one periodic
+    linearizable read checks that the node is still current.
+
+    Args:
+        node: runs.
+        group: its name.
+    """
+
+    probe_interval_s = 2.0
+    probe_timeout_s = 8.0  # Several elections fit into it.
+
+    def __init__(self, node: Node, group: str) -> None:
+        self._node = node
+        self._group = group
+        self._shared: dict[str, asyncio.Task[Any]] = {}
+        self._limits: set[asyncio.Timeout] = set()
+        self._probing: asyncio.Task[None] | None = None
+
+    async def first(self, query: Json) -> Any:
+        """The first answer to a watch, which does not wait for a change.  Errors are those of `Node.read`."""
+        return await self._node.read_async(query, group=self._group, timeout=self.probe_timeout_s)
+
+    async def ask(self, query: Json) -> Any:
+        """The answer of `Node.wait_async`; None if there is none yet, after at most 15 s.
+
+        Raises:
+            Unavailable: the node is cut off.
+            QueryFailed: the state machine refused the query.
+        """
+        key = repr(query)
+        shared = self._shared.get(key)
+        if shared is None:
+            shared = self._shared[key] = asyncio.create_task(self._wait_while_current(query))
+            shared.add_done_callback(lambda task: self._forget(key, task))
+        return await asyncio.shield(shared)
+
+    async def _wait_while_current(self, query: Json) -> Any:
+        if self._probing is None or self._probing.done():
+            self._probing = asyncio.create_task(self._probe())
+        limit = asyncio.timeout(None)
+        self._limits.add(limit)
+        try:
+            async with limit:
+                return await self._wait(query)
+        except TimeoutError:
+            raise Unavailable(_NO_LEADER) from None
+        finally:
+            self._limits.discard(limit)
+
+    async def _wait(self, query: Json) -> Any:
+        try:
+            return await self._node.wait_async(query, group=self._group, timeout=_BEAT_S)
+        except ClusterError:
+            await asyncio.sleep(_RETRY_S)
+            return None
+
+    async def _probe(self) -> None:
+        while self._limits:
+            await asyncio.sleep(self.probe_interval_s)
+            try:
+                await self._node.read_async(nothing, group=self._group, timeout=self.probe_timeout_s)
+            except Overloaded:
+                continue
+            except RaftplugError:
+                while self._limits:
+                    self._limits.pop().reschedule(0)
+
+    def _forget(self, key: str, task: asyncio.Task[Any]) -> None:
+        del self._shared[key]
+        if not task.cancelled():
+            task.exception()  # All that have waited for it may be gone.

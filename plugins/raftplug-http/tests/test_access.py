@@ -1,0 +1,102 @@
+"""Rights of tokens, token files, and access settings."""
+
+import random
+import re
+
+import pytest
+from raftplug_http import application
+from raftplug_http.routes import Right
+from raftplug_http.server import check, read_tokens
+from served import ask, served
+
+from raftplug.errors import InvalidArgument
+
+READER, WRITER, ADMIN = "r" * 16, "w" * 16, "a" * 16
+# The requests that each right adds, stated independently of the routes' own declarations.
+ALLOWED = [
+    r"GET /(|page.css|page.js|icon.svg|healthz?|readyz|version)|POST /v3/auth/authenticate",
+    r"GET .*|POST /v3/(kv/range|watch|(kv/)?lease/(timetolive|leases)|cluster/member/list|maintenance/(status|hash))",
+    r"(POST|DELETE) /key.*|POST /v3/(kv|lease)/.*",
+    r"POST /join",
+]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("access")
+    (directory / "tokens").write_text(f"{ADMIN}\n{READER} read\n{WRITER} write\n")
+    with served(directory, more=f"?tokens={directory}/tokens") as found:
+        yield found
+
+
+def test_every_route_requires_its_right_whatever_a_key_is_called(cluster):
+    endpoints = application(cluster.nodes["n1"], "default").endpoints
+    names = ["watch", "kv/range", "app/auth/authenticate", "v3/auth/authenticate", "../healthz", "healthz", "a%0A"]
+    requests = {(min(each.methods), each.path.replace("{key:path}", name)) for each in endpoints for name in names}
+    for method, path in sorted(requests):
+        request = f"{method} {path.replace('v3beta', 'v3')}"
+        needed = next(level for level, pattern in enumerate(ALLOWED) if re.fullmatch(pattern, request))
+        for level, token in [(0, ""), *enumerate(["x" * 16, READER, WRITER, ADMIN])]:
+            url = f"{cluster.urls['n1']}{path}?after=x"  # An invalid cursor, so that no stream stays open.
+            status, _ = ask(url, method=method, headers={"Authorization": token})
+            assert status in ((200, 400, 404) if level >= needed else (403,) if level else (401,)), (request, token)
+    assert ask(f"{cluster.urls['n1']}/other/auth/authenticate")[0] == 401
+
+
+def test_a_token_is_accepted_as_clients_send_it(cluster):
+    url = cluster.urls["n1"]
+    token = ask(f"{url}/v3/auth/authenticate", {"name": "root", "password": WRITER})[1]["token"]
+    for scheme, status in {"": 200, "Bearer ": 200, "bearer ": 200, "BEARER  ": 200, "Basic ": 401}.items():
+        assert ask(f"{url}/v3/kv/put", {"key": "YQ=="}, headers={"Authorization": scheme + token})[0] == status
+    assert ask(f"{url}/v3/auth/authenticate", {"name": "root", "password": "guess"})[0] == 400
+
+
+def test_a_token_file_means_the_same_however_an_editor_saves_it(tmp_path):
+    choose, file = random.Random(1).choice, tmp_path / "tokens"
+    for _ in range(200):
+        lines = [ADMIN + choose(["", " admin"]), READER + choose([" read", "\tREAD"]), f"{WRITER}  write"]
+        text = "".join(choose(["", " ", "\n", "# é\n"]) + line + choose(["", " \t", " # ci"]) + "\n" for line in lines)
+        file.write_text(text, choose(["utf-8", "utf-8-sig", "utf-16"]), newline=choose(["\n", "\r\n", "\r"]))
+        assert read_tokens(str(file)) == {ADMIN: Right.ADMIN, READER: Right.READ, WRITER: Right.WRITE}
+
+
+@pytest.mark.parametrize(
+    ("content", "text"),
+    [
+        ("short", "line 1: a token must have at least 16 characters"),
+        (f"{WRITER} readonly", "line 1: expected read, write"),
+        (f"{WRITER} read\n\n{WRITER}", "line 3: .* another right"),
+        ("\n#\n", "has no token"),
+    ],
+)
+def test_an_invalid_token_file_is_one_error_that_quotes_no_token(tmp_path, content, text):
+    (tmp_path / "tokens").write_text(content)
+    with pytest.raises(InvalidArgument, match=text) as raised:
+        read_tokens(str(tmp_path / "tokens"))
+    assert WRITER not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("url", "text"),
+    [
+        ("http://0.0.0.0", "can be reached from other machines: give tokens=FILE and https://"),
+        ("http://0.0.0.0?tokens=t&insecure=no", "give https:// with certificate=FILE"),
+        ("https://0.0.0.0?certificate=c", "give tokens=FILE, use 127.0.0.1"),
+        ("https://127.0.0.1", "https:// needs certificate=FILE"),
+        ("https://127.0.0.1?certificate=missing", "certificate missing .* No such file"),
+        *[(f"http://127.0.0.1?{name}=c", f"{name} has no effect") for name in ("certificate", "key", "clients")],
+        ("http://127.0.0.1?token=t", "did you mean 'tokens'"),
+        ("http://127.0.0.1?tokens=", "tokens is empty"),
+        ("http://127.0.0.1?tokens=a&tokens=b", "tokens is given twice"),
+        ("http://127.0.0.1?tokens=missing", "missing: No such file"),
+        ("http://127.0.0.1/&tokens=t", "a path .* has no effect"),
+        ("http://127.0.0.1#tokens=t", "invalid"),
+        ("http://127.0.0.1?advertise=http://localhost?tokens=t", "separate options with &"),
+        ("http://me:secret@127.0.0.1", "password .* has no effect"),
+        ("http://127.0.0.1?insecure=maybe", "insecure: invalid boolean"),
+        ("http://127.0.0.1?streams=many", "streams: invalid number 'many'"),
+    ],
+)
+def test_a_wrong_or_ineffective_setting_is_refused(url, text):
+    with pytest.raises(InvalidArgument, match=text):
+        check(url)
