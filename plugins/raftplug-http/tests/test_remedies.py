@@ -20,11 +20,11 @@ def problem(peers: list[list[object]], age_ms: float = 9_000.0) -> str:
     [
         (problem([["n2", 9_000, True]]), "replace n2 NEW"),
         (problem([]), "replace n2 NEW"),
-        (problem([["n2", 10, False]]), "connection to the Redis"),
-        (problem([["n2", 9_000, True]], 100.0), "connection to the Redis"),
-        ("redis 127.0.0.1:6379: no answer yet: does the server run?", "Look at the Redis"),
-        ("disk full: this node acknowledges nothing until there is space (1 times)", "Make room"),
-        ("repairs its damaged log: 1 of 2 entries; no vote until then", "by itself"),
+        (problem([["n2", 10, False]]), "connection to Redis"),
+        (problem([["n2", 9_000, True]], 100.0), "connection to Redis"),
+        ("redis 127.0.0.1:6379: no answer yet: does the server run?", "Check the Redis"),
+        ("disk full: this node acknowledges nothing until there is space (1 times)", "Free space"),
+        ("repairs its damaged log: 1 of 2 entries; no vote until then", "No action"),
         ("n3 has lost entries. Replace it: raftplug members remove n3", None),
     ],
 )

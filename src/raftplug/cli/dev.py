@@ -261,5 +261,6 @@ def _print(summary: dict[str, Any], *, is_kept: bool) -> None:
         leader = group["leader"]
         click.echo(f"group   {name}  machine {group['machine']}  leader {leader} (pid {nodes[leader]['pid']})")
     click.echo(f"\nPaste into another terminal:\nexport RAFTPLUG_REDIS={summary['redis']}")
-    click.echo("raftplug status" + ("" if "default" in groups else f" --group {next(iter(groups))}"))
+    for name in groups:
+        click.echo("raftplug status" + ("" if name == "default" else f" --group {name}"))
     click.echo("\nReady. Press Ctrl-C to stop.")

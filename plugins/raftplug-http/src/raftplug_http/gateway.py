@@ -260,7 +260,7 @@ class Gateway:
         try:
             results = self._results(watch, has_before, await self._waits.first(watch))
         except QueryFailed as error:
-            results = self._refused(error)
+            results = self._refused(error, watch["cursor"])
         return StreamingResponse(self._lines(results), media_type="application/json")
 
     async def _lines(self, results: AsyncIterator[tuple[int, Json]]) -> AsyncIterator[str]:
@@ -286,19 +286,22 @@ class Gateway:
             try:
                 answer = await self._waits.ask({**watch, "cursor": cursor})
             except QueryFailed as error:
-                yield await self._cancellation(error)
+                yield await self._cancellation(error, cursor[0])
                 return
 
-    async def _refused(self, error: QueryFailed) -> AsyncIterator[tuple[int, Json]]:
+    async def _refused(self, error: QueryFailed, start: int) -> AsyncIterator[tuple[int, Json]]:
         """As in etcd, `canceled` has its own line: some clients skip every line with `created`."""
-        revision, result = await self._cancellation(error)
+        revision, result = await self._cancellation(error, start)
         yield revision, {"created": True}
         yield revision, result
 
-    async def _cancellation(self, error: QueryFailed) -> tuple[int, Json]:
+    async def _cancellation(self, error: QueryFailed, start: int) -> tuple[int, Json]:
         found = await self._ask("status", {"op": "status"})
         if code_of(error) == OutOfRange.code:
-            return found["revision"], {"canceled": True, "compact_revision": str(found["compacted"])}
+            oldest = found["compacted"]
+            if start >= oldest:  # The revision may have been lost in a restore.
+                oldest = max(oldest, found.get("restored", 0))
+            return found["revision"], {"canceled": True, "compact_revision": str(oldest)}
         return found["revision"], {"canceled": True, "cancel_reason": error.message}
 
 

@@ -9,9 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raftplug_http.answers import Answer
-from raftplug_http.results import nothing
-from raftplug_http.routes import DirectEndpoint, Endpoint, Right, Routes
-from raftplug_http.waits import Waits
+from raftplug_http.routes import Endpoint, Right
 
 _FILES: Final = {
     "/": ("index.html", "text/html"),

@@ -324,7 +324,6 @@ async function browse() {
   while (!signal.aborted) {
     try {
       const revision = await loadKeys(prefix, signal);
-      $("#live").textContent = `live, revision ${number(revision)}`;
       await listen(`/watch?prefix=${encodeURIComponent(prefix)}&after=${revision}`, signal, takeChange);
     } catch (error) {
       $("#browser").hidden = error.status === 400; // The group has another state machine.
