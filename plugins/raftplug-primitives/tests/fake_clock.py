@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftplug_primitives import barrier, contender, lease
+from raftplug_primitives import contender, lease, requests
 
 from faulty_world import FakeClient
 from raftplug.kit import keepalive
@@ -15,7 +15,7 @@ from raftplug.kit import keepalive
 @contextmanager
 def fake_clock() -> Iterator[None]:
     """Let the primitives see the clock of the client that has its turn."""
-    modules = [module for module in (barrier, contender, keepalive, lease) if hasattr(module, "clock")]
+    modules = contender, keepalive, lease, requests
     patches = [patch.object(module, "clock", lambda: FakeClient.present.now_us() / 1e6) for module in modules]
     for each in patches:
         each.start()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
+from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
 from raftplug_primitives import Election, Primitives
 from raftplug_primitives.apscheduler import LeaderOnly
@@ -11,6 +13,22 @@ from raftplug_primitives.apscheduler import LeaderOnly
 from raftplug import Client
 from raftplug.testing import ThreeNodes
 from servers import PATIENCE_S, wait_until
+
+
+def test_a_job_that_a_standby_adds_runs(client):
+    store, looked, ran = MemoryJobStore(), threading.Event(), threading.Event()
+    next_run_time = store.get_next_run_time
+    store.get_next_run_time = lambda: (next_run_time(), looked.set())[0]
+    schedulers = [BackgroundScheduler(jobstores={"default": store}) for _ in range(2)]
+    for scheduler in schedulers:
+        LeaderOnly(scheduler, Election(client, "added"))
+        scheduler.start()
+        assert looked.wait(PATIENCE_S)  # The first leads and has found no job.
+    schedulers[1].add_job(ran.set, misfire_grace_time=None)
+    assert ran.wait(PATIENCE_S)
+    wait_until(lambda: not store.get_all_jobs(), "the job is removed")
+    for scheduler in schedulers:
+        scheduler.shutdown()
 
 
 def test_jobs_run_only_while_the_process_leads() -> None:

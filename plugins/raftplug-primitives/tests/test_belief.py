@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftplug_primitives import Lock, Primitives
+from raftplug_primitives import Lock, Map, Primitives
+from raftplug_primitives.observer import AsyncObserver
 
 from raftplug.core import Future
-from raftplug.errors import ClusterError
+from raftplug.errors import ClusterError, Unavailable
 from raftplug.facade import Steps
 
 sys.path.append(str(Path(__file__).parent))
@@ -97,6 +98,32 @@ def test_a_shorter_ttl_is_believed_in_although_the_answer_to_it_was_lost() -> No
     two.first.running[two.first.extend(1)] = None
     two.until(two.second.lock.is_held)
     assert two.believers == [[], ["~1"], [], ["~2"]]
+
+
+def test_an_acquire_outlasts_an_outage_and_an_observer_is_told_of_it():
+    two, seen = Two(ttl=1), []
+    world, late = two.world, two.second
+    FakeClient.present = late
+    observer = AsyncObserver(late, {"op": "map", "name": "map/m"}, None, dict)
+
+    def observe():
+        while True:
+            try:
+                seen.extend((yield from observer._advance()))
+            except Unavailable:
+                seen.append("cut off")
+
+    late.running[observe()] = None
+    two.until(lambda: seen)
+    world.cut, end = {late.id}, world.now + 20_000_000
+    lock = Lock(late, "b", ttl=1)
+    late.running[lock._acquire()] = None
+    while world.now < end:
+        world.step()
+    assert seen[:2] == [{}, "cut off"]
+    world.cut = set()
+    two.first.running[Map(two.first, "m")._put("k", 1)] = None
+    two.until(lambda: lock.is_held() and seen[-1] == {"k": 1})
 
 
 def test_a_dead_holder_is_replaced_within_its_ttl_and_a_second() -> None:

@@ -8,19 +8,23 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 import redis
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 from celery.signals import after_task_publish
+from kombu.exceptions import OperationalError
 from raftplug_primitives import Election, Map, Primitives
 from raftplug_primitives.celery import TOKEN, Scheduler
 
 from raftplug import Client, Node
+from raftplug.errors import SessionExpired
 from raftplug.testing import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
 from servers import PATIENCE_S, valkey_server  # noqa: F401  (a fixture)
@@ -29,6 +33,10 @@ PERIOD_S, TTL_S, TICK_S = 1, 2, 1
 BUSY_S = 2  # What a busy machine may add.
 SHOP = """
 from time import time
+from datetime import UTC, datetime
+from unittest.mock import Mock, patch
+from kombu.exceptions import OperationalError
+from raftplug.errors import SessionExpired
 
 from celery import Celery
 from celery.beat import BeatLazyFunc
@@ -119,6 +127,43 @@ def test_what_a_process_sent_just_before_its_end_is_sent_again_with_the_same_id(
     finally:
         after_task_publish.disconnect(end)
     assert len(sent) == 2 and len(set(sent)) == 1
+
+
+def overdue(three, name, *tasks, **settings):
+    """A scheduler whose daily tasks are overdue, and whose `send_task` is a mock."""
+    app = Celery(name, broker="memory://", set_as_current=False)
+    entry = {"schedule": 86400, "last_run_at": datetime(2020, 1, 1, tzinfo=UTC)}
+    schedule = {task: {"task": task, **entry} for task in tasks}
+    app.conf.update(raftplug_redis=three.url, beat_schedule=schedule, result_expires=None, **settings)
+    scheduler = Scheduler(app, max_interval=0.1)
+    scheduler.send_task = Mock()
+    return scheduler
+
+
+@pytest.mark.parametrize("error", [OperationalError, TypeError])
+def test_a_task_that_was_not_sent_stays_due_and_blocks_no_other(three, error, monkeypatch):
+    monkeypatch.setattr("raftplug_primitives.celery._RESEND_S", 3600)
+    first, second = (overdue(three, error.__name__, "a", "b") for _ in range(2))
+    first.send_task.side_effect = [error("failed"), None]
+    first.tick()
+    assert first._election.is_leader() == (error is TypeError)
+    first.tick()
+    first.close()
+    for _ in range(3):
+        second.tick()
+    failed, sent = (call.args[0] for call in first.send_task.call_args_list)
+    assert failed != sent and [call.args[0] for call in second.send_task.call_args_list] == [failed]
+
+
+def test_a_standby_survives_errors_and_names_the_application_that_blocks_it(three, caplog):
+    leader, blocked = overdue(three, "same", "a"), overdue(three, "same", "b")
+    named = overdue(three, "same", "b", raftplug_name="other")
+    with patch.object(Election, "campaign", side_effect=SessionExpired("evicted")):
+        assert blocked.tick() > 0
+    for each in (leader, blocked, blocked, named):
+        each.tick()
+    assert [each.send_task.call_count for each in (leader, blocked, named)] == [1, 0, 1]
+    assert caplog.text.count("its own raftplug_name") == 1
 
 
 def run(scheduler: Scheduler) -> None:

@@ -29,7 +29,7 @@ from raftplug_primitives import (
 )
 
 from raftplug import Client
-from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.errors import Unavailable
 from raftplug.testing import ThreeNodes
 from servers import wait_until
 
@@ -115,10 +115,7 @@ def test_of_threads_that_share_an_object_one_gets_the_lock(client: Client) -> No
 
                 def take(lock: Lock = lock, start: threading.Barrier = start) -> bool:
                     start.wait()
-                    try:
-                        return lock.acquire(0)
-                    except InvalidArgument:
-                        return False
+                    return lock.acquire(0)
 
                 assert sum(each.result() for each in [pool.submit(take) for _ in range(8)]) == 1
                 assert lock.release()
@@ -141,7 +138,7 @@ def test_of_those_who_wait_for_one_item_one_gets_it(client: Client, kind: type[Q
         waiting = [pool.submit(kind(client, "one").get, 0.5) for _ in range(3)]
         queue.put("item")
         assert sorted(map(str, (each.result() for each in waiting))) == ["None", "None", "item"]
-    assert len(queue) == int(kind is LockingQueue) and queue
+    assert len(queue) == int(kind is LockingQueue) == bool(queue)
 
 
 def test_a_lock_is_renewed_while_the_event_loop_is_blocked(client: Client) -> None:

@@ -144,10 +144,10 @@ def test_a_broken_lock_is_lost_soon(client: Client, other: Client) -> None:
     assert Lock(other, "broken").break_lock() is False
 
 
-def test_one_object_is_one_contender(client: Client) -> None:
+def test_only_an_rlock_is_reentrant(client: Client) -> None:
     with Lock(client, "one") as lock:
-        with pytest.raises(InvalidArgument, match="this object holds 'one' already"):
-            lock.acquire(0)
+        with pytest.raises(InvalidArgument, match="already holds 'one'"):
+            lock.acquire()
         assert lock.is_held()
     with RLock(client, "one") as again:
         with again:

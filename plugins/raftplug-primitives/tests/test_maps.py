@@ -50,7 +50,7 @@ def test_a_map_has_the_methods_of_a_dict(client: Client) -> None:
     assert list(map.items()) == list(dictionary.items())
     assert list(map.values()) == list(dictionary.values()) and map.keys() == dictionary.keys()
     map.clear()
-    assert len(map) == 0 and map
+    assert len(map) == 0 and not map
     with pytest.raises(InvalidArgument, match=r"must be text, a whole number or bytes, not 1\.5"):
         map[1.5] = 1  # type: ignore[index]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from raftplug_primitives.fields import lease_ticket
 from raftplug_primitives.machine import Primitives
 
 from raftplug import ApplyContext, Wait
@@ -168,6 +169,37 @@ def test_a_counter_is_exact_and_keeps_its_type() -> None:
             log.apply("counter_add", name="a", amount=amount, default=0)
     assert log.machine.query({"op": "counter", "name": "a"}) == top
     assert log.apply("counter_add", name="b", amount=0.5, default=1.0) == [1.0, 1.5]
+
+
+def test_the_snapshot_layout_is_numbered_after_the_upgrade_and_a_newer_one_is_refused():
+    log, copy = Log(), Primitives()
+    log.acquire()
+    old = log.machine.create_snapshot(1, 1)
+    log.at.version = 2
+    log.machine.upgraded(log.at)
+    new = log.machine.create_snapshot(1, 1)
+    assert "layout" not in old.data and new.data == {**old.data, "layout": 2}
+    for snapshot in (new, old):
+        copy.set_snapshot(snapshot)
+        assert copy.create_snapshot(1, 1) == snapshot
+    new.data["layout"] = 3
+    with pytest.raises(ValueError, match="layout 3 is not supported"):
+        copy.set_snapshot(new)
+    assert copy.digest() == log.machine.digest()
+
+
+def test_tokens_and_cursors_jump_after_a_restore_and_held_locks_stay():
+    log, lease = Log(), lease_ticket("b", "h")
+    held, waiting = log.acquire(), log.acquire()
+    log.apply("acquire", kind="lock", name="b", ticket=lease, ttl=9, limit=1, holder="h", value=None, wait=False)
+    log.at.epoch = epoch = 10**15
+    for ticket in (held, lease):
+        log.apply("extend", ticket=ticket, ttl=9)
+    assert log.token(held) == held and log.token(lease) > epoch
+    log.apply("release", ticket=held)
+    assert log.token(waiting) > epoch
+    log.apply("store", name="m", expect=[], put=[["k", 1]], remove=[], owner=None)
+    assert log.machine.query({"op": "map", "name": "m", "cursor": log.at.index})[0] > epoch
 
 
 def test_what_is_refused_changes_nothing() -> None:

@@ -4,6 +4,9 @@ machine.py      the state machine "primitives"
 fields.py       what its transitions and queries must be
 items.py        its maps
 tickets.py      the client's side of a ticket
+arguments.py    validates the arguments of the client classes
+requests.py     sends requests and explains refusals
+observer.py     the iterators of `observe`
 contender.py    what locks, semaphores and elections have in common
 locks.py        Lock, RLock, ReadLock, WriteLock, Semaphore, and their forms for asyncio
 election.py     Election, Group: whose holders others want to know
@@ -16,6 +19,8 @@ tooz.py         the driver for OpenStack's tooz
 celery.py       for Celery beat: Scheduler
 apscheduler.py  for APScheduler 3: LeaderOnly
 commands.py     raftplug lock, raftplug election, raftplug primitives
+job.py          raftplug lock run
+supervisor.py   the process that ends its job in time
 demo.py         raftplug primitives demo
 errors.py       NotAcquired, LockLost, NotHeld
 """

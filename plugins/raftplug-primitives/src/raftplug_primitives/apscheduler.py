@@ -17,6 +17,8 @@ _logger = logging.getLogger("raftplug.primitives")
 
 _PAUSE_S: Final = 1.0
 """Between two attempts to lead, and between two looks of a scheduler that must not run jobs."""
+_POLL_S: Final = 0.5
+"""How often the leader looks for jobs that other processes added: within the default `misfire_grace_time` of 1 s."""
 
 
 class LeaderOnly:
@@ -45,9 +47,12 @@ class LeaderOnly:
         scheduler.add_listener(self._start, EVENT_SCHEDULER_STARTED)
         scheduler.add_listener(self._stop, EVENT_SCHEDULER_SHUTDOWN)
 
-    def _process_if_leader(self) -> float | None:
-        """Start the jobs that are due.  Returns the seconds until the next call; None is no limit."""
-        return self._process_jobs() if self._election.is_leader() else _PAUSE_S
+    def _process_if_leader(self) -> float:
+        """Start the jobs that are due.  Returns the seconds until the next call."""
+        if not self._election.is_leader():
+            return _PAUSE_S
+        delay: float | None = self._process_jobs()
+        return _POLL_S if delay is None else min(delay, _POLL_S)
 
     def _start(self, _: Any) -> None:
         self._stopped.clear()

@@ -8,9 +8,10 @@ from typing import Any
 from raftplug import Client
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.kit.keepalive import clock
-from raftplug_primitives.contender import Contender, end_of, seconds_of
+from raftplug_primitives.arguments import seconds_of
+from raftplug_primitives.contender import Contender
 from raftplug_primitives.maps import Items
+from raftplug_primitives.requests import answered, end_of, left_until
 
 
 class _Gate(Items):
@@ -92,7 +93,7 @@ class _Meeting(Contender):
         Returns:
             False if the time is over; this client does not count then.
         """
-        return (yield from self._take(seconds_of(timeout))) is None
+        return (yield from self._acquire(seconds_of(timeout)))
 
     def _leave(self, timeout: float | None = None) -> Steps[bool]:
         """Wait until all who entered together have called `leave`, or died.
@@ -107,7 +108,7 @@ class _Meeting(Contender):
             NotHeld: this object has not entered.
         """
         until, token = end_of(seconds_of(timeout)), self.token
-        yield from self._give()
+        yield from self._give(self._hold)
         query = {"op": "holders", "kind": self._kind, "name": self.name}
 
         def have_left(holders: list[dict[str, Any]]) -> bool:
@@ -132,6 +133,8 @@ class DoubleBarrier(_Meeting):
 class AsyncDoubleBarrier(_Meeting):
     """As `DoubleBarrier`, for asyncio."""
 
+    _is_async = True
+
     enter = coroutine(_Meeting._enter)
     leave = coroutine(_Meeting._leave)
 
@@ -140,7 +143,7 @@ def _wait_for(client: Client, query: dict[str, Any], is_over: Callable[[Any], bo
     """Watch a part of the state until `is_over` holds for it.  Returns False if it does not before `until`."""
     cursor = None
     while True:
-        answer = yield client.wait_async({**query, "cursor": cursor}, max(0.0, until - clock()))
+        answer = yield from answered(client, client.wait_async({**query, "cursor": cursor}, left_until(until)))
         if answer is None:
             return False
         cursor, found = answer

@@ -6,6 +6,7 @@ celery -A shop beat -S raftplug_primitives.celery:Scheduler
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -15,9 +16,12 @@ from uuid import NAMESPACE_URL, uuid5
 from celery import beat
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.time import maybe_make_aware
+from kombu.exceptions import OperationalError
 
 from raftplug import Client
-from raftplug.errors import ClusterError, RaftplugError, SessionExpired
+from raftplug.errors import ClusterError, RaftplugError
+from raftplug_primitives.arguments import ttl_of
+from raftplug_primitives.contender import Holder
 from raftplug_primitives.election import Election
 from raftplug_primitives.maps import Map
 
@@ -28,6 +32,8 @@ TOKEN: Final = "raftplug_token"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PAUSE_S: Final = 1.0
 """After a request that failed."""
+_RESEND_S: Final = 5.0
+"""Until a task that could not be sent is retried; other tasks are sent meanwhile."""
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
@@ -38,7 +44,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
     the task again, with the same id.
 
     Celery's configuration names the group: `raftplug_redis`, `raftplug_group` ("default") and `raftplug_ttl` (10), the
-    seconds after which a dead leader is replaced.
+    seconds after which a dead leader is replaced.  Applications that share a group need different names:
+    `raftplug_name`, by default the name of the Celery app.
 
     Raises:
         ImproperlyConfigured: `raftplug_redis` is missing.
@@ -46,6 +53,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
 
     _election: Election
     _runs: Map
+    _heap: list[Any] | None
 
     def __init__(self, app: Any, *arguments: Any, **options: Any) -> None:
         if not app.conf.get("raftplug_redis"):
@@ -53,47 +61,122 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
                 "raftplug_redis is missing in Celery's configuration: set it to the URL of the Redis that the raftplug "
                 'group uses, such as app.conf.raftplug_redis = "redis://localhost:6379"'
             )
+        self._ttl = ttl_of(app.conf.get("raftplug_ttl", 10))
+        self._client: Client | None = None
+        self._resend_at: dict[str, float] = {}
+        self._followed = 0  # The token of the last leader that was logged.
         super().__init__(app, *arguments, **options)
 
     def setup_schedule(self) -> None:
         super().setup_schedule()
-        conf, name = self.app.conf, f"celery beat {self.app.main}"
-        client = Client(conf.raftplug_redis, conf.get("raftplug_group", "default"))
-        self._election = Election(client, name, ttl=conf.get("raftplug_ttl", 10))
-        self._runs = Map(client, name)
+        with self.app.connection_for_write() as broker:
+            tasks = sorted((name, entry.task) for name, entry in self.schedule.items())
+            application = broker.as_uri(), self.app.conf.task_default_queue, tasks  # The URI has no password.
+        self._fingerprint = uuid5(NAMESPACE_URL, repr(application)).hex
+        with suppress(ClusterError):  # `tick` retries; invalid settings stop beat here.
+            self._connect()
 
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send a task that is due, or wait until this process leads.  Returns the seconds until the next call."""
+        for name, when in list(self._resend_at.items()):
+            if time.monotonic() >= when:
+                del self._resend_at[name]
+                self._heap = None
         try:
+            self._connect()
             if not self._leads():
                 return 0.0
-        except ClusterError as error:
+            delay: float = super().tick(*arguments, **options)
+        except RaftplugError as error:
             _logger.warning("Celery beat waits for its raftplug group: %s", error)
-            return _PAUSE_S
-        return super().tick(*arguments, **options)  # type: ignore[no-any-return]
+        except OperationalError as error:
+            _logger.warning("Celery beat is a standby until it can reach its broker: %s", error)
+            self._resign()
+            vars(self).pop("producer", None)
+            if (broken := vars(self).pop("connection", None)) is not None:
+                broken.collect()
+        else:
+            return min(delay, _PAUSE_S) if self._resend_at else delay
+        self._heap = None
+        return _PAUSE_S
+
+    def populate_heap(self, *arguments: Any, **options: Any) -> None:
+        """Plan all entries except those that wait for a retry, which would block the others."""
+        super().populate_heap(*arguments, **options)
+        self._heap = sorted(event for event in self._heap or () if event.entry.name not in self._resend_at)
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
-        """Send a task, and store that it ran."""
+        """Send a task, and store the run only if it was sent."""
         if not self._election.is_leader():
             return  # This process was paused.  What it has planned is forgotten when it leads again.
         last = _microseconds(entry)
         options = {"task_id": str(uuid5(NAMESPACE_URL, f"{self._runs.name}/{entry.name}/{last}")), **entry.options}
         options["headers"] = {**(options.get("headers") or {}), TOKEN: self._election.token}
-        super().apply_entry(self.Entry(**dict(entry, options=options)), producer=producer)
+        _logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
+        stuck = threading.Timer(self._ttl, self._resign)  # A broker that hangs must not block the standbys too.
+        stuck.start()
+        try:
+            self.apply_async(self.Entry(**dict(entry, options=options)), producer=producer, advance=False)
+        except beat.SchedulingError as error:
+            _logger.error("task %r was not sent and stays due: %s", entry.name, error)
+            self.schedule[entry.name], self._heap = entry, None
+            self._resend_at[entry.name] = time.monotonic() + _RESEND_S
+            if isinstance(error.__context__, (OperationalError, *self.connection.connection_errors)):
+                raise OperationalError(str(error.__context__)) from error
+            return
+        finally:
+            stuck.cancel()
         self._store(entry.name, last, _microseconds(self.schedule[entry.name]))
 
     def close(self) -> None:
         """Let another process lead.  Celery calls it in a signal handler too, and then once more."""
         super().close()
-        with suppress(RaftplugError):
-            self._election.resign()
+        self._resign()
+
+    def _connect(self) -> None:
+        if self._client is None:
+            conf = self.app.conf
+            name = f"celery beat {conf.get('raftplug_name') or self.app.main}"
+            client = Client(conf.raftplug_redis, conf.get("raftplug_group", "default"))
+            self._election = Election(client, name, self._fingerprint, ttl=self._ttl)
+            self._runs = Map(client, name)
+            self._client = client
+
+    def _ensure_connected(self) -> Any:
+        """Connect to the broker, or raise OperationalError.  Celery's own method would retry for an hour as leader."""
+        return self.connection.ensure_connection(max_retries=0)
+
+    def _resign(self) -> None:
+        if self._client is not None:
+            with suppress(RaftplugError):
+                self._election.resign()
+
+    def _follow(self, leader: Holder) -> None:
+        """Log, once per leader, why this process sends nothing."""
+        if leader.token == self._followed:
+            return
+        self._followed = leader.token
+        if leader.value in (None, self._fingerprint):
+            _logger.info("Celery beat is a standby: %s leads %r", leader.name, self._election.name)
+        else:
+            _logger.warning(
+                "Celery beat sends no tasks: %s leads %r with a different schedule or broker. If that is another "
+                "application, give each its own raftplug_name",
+                leader.name,
+                self._election.name,
+            )
 
     def _leads(self) -> bool:
         """Whether this process leads.  If another one does, wait for its end, as long as Celery lets a tick wait."""
         election = self._election
         if not election.is_leader():
-            if election.leader() is not None and None not in election.observe(self.max_interval):
+            for leader in election.observe(self.max_interval):
+                if leader is None:
+                    break
+                self._follow(leader)
+            else:
                 return False
+            self._ensure_connected()
             if not election.campaign(0):
                 return False
             _logger.info("this process sends the tasks from now on")
@@ -115,7 +198,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
                 if not self._runs.compare_and_set(name, last, run):
                     self._runs.setdefault(name, run)  # The program has added the entry.
                 return
-            except (ClusterError, SessionExpired) as error:
+            except RaftplugError as error:
                 _logger.warning("the run of %r is not stored yet: %s", name, error)
                 time.sleep(_PAUSE_S)
 

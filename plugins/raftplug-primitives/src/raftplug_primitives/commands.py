@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-import os
-import signal
-import subprocess
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
 import click
 
-from raftplug.cli import Target, emit, request_options, target
+from raftplug.cli import Target, emit, output, request_options, target
+from raftplug.errors import InvalidArgument
+from raftplug.facade import sync
+from raftplug_primitives.arguments import seconds_of
 from raftplug_primitives.demo import demo
+from raftplug_primitives.errors import NotAcquired
+from raftplug_primitives.fields import MOST_TTL_S
 from raftplug_primitives.locks import Lock
+from raftplug_primitives.requests import proposed, read
 
 
 @click.group("lock")
 def lock() -> None:
-    """Show, break and use locks."""
+    """Inspect and break locks, or run a command under one."""
 
 
 @lock.command("ls")
@@ -34,7 +36,7 @@ def list_locks(target: Target, timeout: float, as_json: bool) -> None:
 def show_lock(name: str, target: Target, timeout: float, as_json: bool) -> None:
     """Show who holds a lock, and who waits for it."""
     with target.connect() as client:
-        queue = client.read({"op": "queue", "kind": "lock", "name": name}, timeout)
+        queue = sync(read)(client, {"op": "queue", "kind": "lock", "name": name}, timeout)
     rows = [{"state": state, **_row(each)} for state in ("holders", "waiting") for each in queue[state]]
     emit([{**row, "state": {"holders": "holds", "waiting": "waits"}[row["state"]]} for row in rows], as_json)
 
@@ -43,61 +45,76 @@ def show_lock(name: str, target: Target, timeout: float, as_json: bool) -> None:
 @click.argument("name")
 @request_options()
 def break_lock(name: str, target: Target, timeout: float, as_json: bool) -> None:
-    """Take a lock from its holder, which notices within a third of its TTL."""
+    """Force-release a lock.
+
+    The next waiter gets it at once; the previous holder notices within a third of its TTL.
+    """
     with target.connect() as client:
-        tokens = client.propose({"op": "break", "kind": "lock", "name": name}, timeout)
+        tokens = sync(proposed)(client, {"op": "break", "kind": "lock", "name": name}, timeout)
     emit({"name": name, "broken": tokens}, as_json)
+
+
+def _duration(context: click.Context, parameter: click.Parameter, value: str | None) -> float | None:
+    try:
+        return seconds_of(value)
+    except InvalidArgument:
+        raise click.BadParameter(f"{value!r} is not a duration such as 30, 500ms, 10s or 5m") from None
+
+
+_DURATION: dict[str, Any] = {"metavar": "DURATION", "callback": _duration, "show_default": True}
 
 
 @lock.command("run")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--ttl", type=float, default=10.0, show_default=True, metavar="S", help="The lock's TTL, in seconds.")
-@click.option("--wait", type=float, metavar="S", help="Wait for the lock so many seconds at most; 0 only tries.")
+@click.option("--ttl", default="10s", help="How long the lock outlives this process if it dies.", **_DURATION)
+@click.option("--wait", help="Give up after this time; 0 tries once. The default is to wait forever.", **_DURATION)
+@click.option(
+    "--hold-at-least",
+    default="0",
+    help="Leave the lock held until this time after it was acquired, even if the command exits earlier, so that "
+    "cron on a host with a late clock does not repeat the job.",
+    **_DURATION,
+)
+@click.option(
+    "-E",
+    "--conflict-exit-code",
+    type=click.IntRange(0, 255),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="The exit code if another process still holds the lock after --wait. With 0, nothing is printed.",
+)
 @target
-@click.pass_context
 def run(
-    context: click.Context, name: str, command: tuple[str, ...], ttl: float, wait: float | None, target: Target
+    name: str,
+    command: tuple[str, ...],
+    ttl: float,
+    wait: float | None,
+    hold_at_least: float,
+    conflict_exit_code: int,
+    target: Target,
 ) -> None:
-    """Run a command while holding a lock: raftplug lock run NAME -- COMMAND…
+    """Run a command while holding a lock: raftplug lock run NAME -- COMMAND...
 
-    The command finds its fencing token in RAFTPLUG_LOCK_TOKEN.  If the lock is lost it gets SIGTERM, and soon SIGKILL.
-    The exit code is the command's, or 1 if the lock was not granted or was lost.
+    The command runs in its own process group, with its fencing token in RAFTPLUG_LOCK_TOKEN. The whole group gets
+    SIGTERM and then SIGKILL when the command exits, the lock is lost, or this process is killed.
+
+    The exit code is the command's; 1 if the lock was lost or the cluster is unreachable; 126 or 127 if the command
+    cannot be run.
     """
-    with target.connect() as client, Lock(client, name, ttl, wait) as held:
-        code = _run(held, command, ttl)
-    context.exit(code)
+    from raftplug_primitives.job import run_locked  # POSIX only.
 
-
-def _run(held: Lock, command: tuple[str, ...], ttl: float) -> int:
-    """Run the command until it ends.  Returns its exit code as a shell does."""
-    children: list[subprocess.Popen[bytes]] = []
-    stops: list[int] = []
-
-    def stop(number: int, _: Any) -> None:
-        stops.append(number)
-        for child in children:
-            child.terminate()
-
-    def end(_: Any) -> None:
-        child.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            child.wait(ttl / 20)  # Another client can get the lock after a tenth of the TTL.
-        child.kill()
-
-    before = signal.signal(signal.SIGTERM, stop)
-    try:
-        child = subprocess.Popen(command, env={**os.environ, "RAFTPLUG_LOCK_TOKEN": str(held.token)})
-        children.append(child)
-        if stops:
-            child.terminate()
-        held.lost.add_done_callback(end)
-        while True:
-            with suppress(KeyboardInterrupt):  # The command got it, too; it holds the lock until it ends.
-                code = child.wait()
-                return code if code >= 0 else 128 - code
-    finally:
-        signal.signal(signal.SIGTERM, before)
+    if hold_at_least > MOST_TTL_S:
+        raise click.BadParameter("the maximum is 24h", param_hint="--hold-at-least")
+    with target.connect() as client:
+        try:
+            code = run_locked(Lock(client, name, ttl, wait), command, hold_at_least)
+        except NotAcquired as error:
+            code = conflict_exit_code
+            if code:
+                output.error(str(error))
+    raise click.exceptions.Exit(code)
 
 
 @click.group("election")
@@ -114,7 +131,7 @@ def list_elections(target: Target, timeout: float, as_json: bool) -> None:
 
 @click.group("primitives")
 def primitives() -> None:
-    """Show what a fencing token is for."""
+    """Demonstrate fencing tokens."""
 
 
 primitives.add_command(demo)
@@ -122,7 +139,7 @@ primitives.add_command(demo)
 
 def _list(kind: str, target: Target, timeout: float, as_json: bool) -> None:
     with target.connect() as client:
-        found = client.read({"op": "list", "kind": kind}, timeout)
+        found = sync(read)(client, {"op": "list", "kind": kind}, timeout)
     emit([{"name": each["name"], **_row(each), "waiting": each["waiting"]} for each in found], as_json)
 
 

@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-import math
 import os
-import socket
 import threading
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftplug import Client, Future
-from raftplug.errors import ClusterError, InvalidArgument, TransitionFailed
+from raftplug.errors import (
+    ClusterError,
+    InvalidArgument,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    RaftplugError,
+    SessionExpired,
+    TransitionFailed,
+    Unavailable,
+)
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import clock, keepalive
+from raftplug_primitives.arguments import Duration, check_place, holder_of, leading_flag, seconds_of, ttl_of
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
-from raftplug_primitives.tickets import Ticket, renew_tickets
+from raftplug_primitives.requests import answered, end_of, left_until, proposed, read
+from raftplug_primitives.tickets import Owner, Ticket, renew_tickets
 
 _logger = logging.getLogger("raftplug.primitives")
 
 _LEAST_PATIENCE_S: Final = 2.0
 """A request has this much time at least, also if the caller does not wait for the resource: a leader may have to be
 elected."""
+_ATTEMPT_S: Final = 10.0  # After this time without a reply, a warning is logged and the request is retried.
+_RETRY_S: Final = 0.2
+_TRANSIENT: Final = (NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable)
 
 
 class Holder(NamedTuple):
@@ -39,7 +53,9 @@ class Holder(NamedTuple):
 
 
 class Contender:
-    """Contends for one resource, and holds it at most once.  Any thread may release what another one acquired.
+    """Contends for one resource.  Threads or tasks may share the object: each acquisition takes its own ticket.
+
+    Methods act on the caller's own acquisition; if it has none, on the object's latest one.
 
     A ticket in the resource's queue has a lease of `ttl` seconds, which the client renews in its own thread.
 
@@ -58,13 +74,15 @@ class Contender:
 
     _kind = "lock"
     _limit = 1
+    _is_async = False  # Whether tickets belong to tasks instead of threads.
+    _is_single = False  # Whether the object stands for one participant, and so has one ticket at most.
 
     def __init__(
         self,
         client: Client,
         name: str,
-        ttl: float = 10.0,
-        timeout: float | None = None,
+        ttl: Duration = 10.0,
+        timeout: Duration | None = None,
         renew: bool = True,
         *,
         holder: str | None = None,
@@ -79,15 +97,19 @@ class Contender:
         self._holder = holder_of(holder)
         self._value = value
         self._keepalive = keepalive(client, renew_tickets)
-        self._hold: Ticket | None = None
-        self._taking = threading.Lock()  # Locked while a thread or task waits with this object.
+        # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
+        self._granted: list[Ticket] = []  # Not yet released, but possibly lost.
+        self._waiting: list[Ticket] = []
+        self._blocks: list[Ticket] = []  # One for each open `with` block.
+        self._taking = threading.Lock()  # Locked while a single participant waits.
         self._is_cancelled = False
 
     # -- without I/O -----------------------------------------------------------------------------------------------
 
     def is_held(self) -> bool:
-        """Whether this object holds the resource for certain.  It asks nobody, and costs less than a microsecond."""
-        return self._hold is not None and self._hold.is_held()
+        """Whether this object holds the resource for certain.  It sends no request."""
+        hold = self._hold
+        return hold is not None and hold.is_held()
 
     @property
     def token(self) -> int:
@@ -113,31 +135,73 @@ class Contender:
         What this object holds, it keeps.
         """
         self._is_cancelled = True
-        hold = self._hold
-        if hold is not None and self._keepalive.abandon(hold):
-            self._withdraw(hold, None)
+        for hold in self._waiting.copy():
+            if self._keepalive.abandon(hold):
+                self._withdraw(hold, None)
+
+    def _caller(self) -> Owner:
+        if self._is_async:
+            with suppress(RuntimeError):  # No event loop runs in this thread.
+                return asyncio.current_task() or threading.current_thread()
+        return threading.current_thread()
+
+    def _own(self, tickets: list[Ticket]) -> Ticket | None:
+        """The caller's latest ticket."""
+        caller = self._caller()
+        return next((each for each in tickets[::-1] if each.owner is caller), None)
+
+    def _meant(self, tickets: list[Ticket]) -> Ticket | None:
+        """The caller's latest ticket, or else the latest of all."""
+        tickets = tickets.copy()
+        if len(tickets) > 1:
+            return self._own(tickets) or tickets[-1]
+        return tickets[0] if tickets else None
+
+    @property
+    def _hold(self) -> Ticket | None:
+        return self._meant(self._granted)
 
     def _held(self) -> Ticket:
-        if self._hold is None or not self._hold.token:
+        hold = self._hold
+        if hold is None:
             raise NotHeld(self.name)
-        return self._hold
+        return hold
+
+    def _forget(self, hold: Ticket) -> bool:
+        """Stop tracking and renewing a granted ticket.  Returns False if another thread did so first."""
+        try:
+            self._granted.remove(hold)
+        except ValueError:
+            return False
+        if hold.is_held():  # Otherwise the keepalive still has to complete `lost`.
+            self._keepalive.remove(hold)
+        return True
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
-    def _acquire(self, timeout: float | None = None) -> Steps[bool]:
-        """Wait until this object holds the resource.
+    @leading_flag("blocking")
+    def _acquire(self, timeout: Duration | None = None, *, blocking: bool = True) -> Steps[bool]:
+        """Wait until the caller holds the resource.  `acquire(False)` and `acquire(True, 5)` work as in threading.
 
         Args:
-            timeout: seconds; None waits without limit, 0 only tries.
+            timeout: seconds; None or -1 waits without limit, also through an outage; 0 only tries.
+            blocking: False only tries.
 
         Returns:
-            False if the time is over, or `cancel` was called; nothing of the request is left then.
+            False after the timeout or `cancel`; the caller has then left the queue.
 
         Raises:
-            InvalidArgument: this object holds the resource already, or another thread or task waits with it.
-            ClusterError: the group cannot be reached.
+            InvalidArgument: the caller would wait forever for itself.
+            ClusterError: the group was unreachable until the timeout, or the client is closed.
         """
-        return (yield from self._take(seconds_of(timeout))) is None
+        seconds = seconds_of(None if timeout == -1 else timeout)
+        if seconds and not blocking:
+            raise InvalidArgument("a non-blocking acquire takes no timeout")
+        return isinstance((yield from self._take(seconds if blocking else 0)), Ticket)
+
+    def _locked(self) -> Steps[bool]:
+        """Whether any client holds the lock; for a semaphore, whether all slots are taken.  It sends a request."""
+        return len((yield from self._holders())) >= max(1, self._limit)
 
     def _release(self) -> Steps[bool]:
         """Give the resource back, to the next one that waits.
@@ -148,9 +212,9 @@ class Contender:
         Raises:
             ClusterError: the group cannot be reached; the resource is free when the TTL is over.
         """
-        return (yield from self._give())
+        return (yield from self._give(self._hold))
 
-    def _extend(self, ttl: float | None = None) -> Steps[None]:
+    def _extend(self, ttl: Duration | None = None) -> Steps[None]:
         """Let the lease begin again now, with `ttl` seconds from now on; None is the TTL that it has.
 
         Raises:
@@ -171,76 +235,100 @@ class Contender:
     def _holders(self) -> Steps[list[Holder]]:
         """Who holds the resource, in the order in which they got it."""
         request = {"op": "holders", "kind": self._kind, "name": self.name, "cursor": None}
-        return holders_of((yield self._client.read_async(request))[1])
+        return holders_of((yield from read(self._client, request))[1])
 
     def _contenders(self) -> Steps[list[str]]:
         """Who holds the resource, then who waits for it, in their order."""
-        queue = yield self._client.read_async({"op": "queue", "kind": self._kind, "name": self.name})
+        queue = yield from read(self._client, {"op": "queue", "kind": self._kind, "name": self.name})
         return [each["holder"] for each in (*queue["holders"], *queue["waiting"])]
 
     def _break_lock(self) -> Steps[bool]:
         """Take the resource from its holders, which lose it.  Returns whether there was one."""
-        return bool((yield self._client.propose_async({"op": "break", "kind": self._kind, "name": self.name})))
+        return bool((yield from proposed(self._client, {"op": "break", "kind": self._kind, "name": self.name})))
 
     def _enter_block(self) -> Steps[None]:
-        refused = yield from self._take(self._timeout)
-        if refused is not None:
-            raise NotAcquired(self.name, refused["holder"], refused["since"])
+        taken = yield from self._take(self._timeout)
+        if not isinstance(taken, Ticket):
+            raise NotAcquired(self.name, taken["holder"], taken["since"])
+        self._blocks.append(taken)
 
     def _exit_block(self, error: BaseException | None) -> Steps[None]:
-        if self._hold is None:
-            return  # The program has released it.
-        token, was_held = self.token, self.is_held()
+        hold = self._meant(self._blocks)
+        if hold is not None:
+            self._blocks.remove(hold)
+        if hold not in self._granted:  # It was released inside the block, and perhaps acquired again.
+            hold = self._own([each for each in self._granted.copy() if each not in self._blocks])
+        if hold is None:
+            return
+        token, was_held = hold.token, hold.is_held()
         try:
-            was_held = yield from self._give()
+            was_held = yield from self._give(hold)
         except ClusterError as reason:
-            _logger.warning("%r ends by its TTL, since it could not be released: %s", self.name, reason)
+            _logger.warning("%r could not be released and will expire after its TTL: %s", self.name, reason)
         if not was_held and error is None:
             raise LockLost(self.name, token)
 
     # -- inside ----------------------------------------------------------------------------------------------------
 
-    def _take(self, timeout: float | None) -> Steps[dict[str, Any] | None]:
-        """Wait for the resource.  Returns None once it is held, or who holds it when the time is over."""
-        is_free = self._taking.acquire(blocking=False)
+    def _take(self, timeout: float | None) -> Steps[Ticket | dict[str, Any]]:
+        """Wait for the resource.  Returns the granted ticket, or after the timeout who holds the resource."""
+        if not self._is_single:
+            own = self._own(self._granted)
+            if timeout is None and self._kind == "lock" and self._limit and own is not None and own.is_held():
+                raise InvalidArgument(f"deadlock: the caller already holds {self.name!r}; use an RLock")
+            return (yield from self._contend(end_of(timeout)))
+        if self.is_held() or not self._taking.acquire(blocking=False):
+            raise InvalidArgument(f"this object holds {self.name!r} already, or waits for it: use one per participant")
         try:
-            if not is_free or self.is_held():
-                raise InvalidArgument(
-                    f"this object holds {self.name!r} already, or waits for it: make one for each use"
-                )
-            until = end_of(timeout)
-            answer = None
-            while answer is None:  # Its ticket has ended, since the lease could not be renewed in time: take another.
-                if self._is_cancelled:
-                    return {"holder": None, "since": 0}
-                hold = self._hold = Ticket(self._ttl)
-                try:
-                    answer = yield from self._wait(hold, until)
-                finally:
-                    if not hold.token:
-                        self._hold = None
-            return None if answer["token"] else answer
+            return (yield from self._contend(end_of(timeout)))
         finally:
-            if is_free:
-                self._taking.release()
+            self._taking.release()
+
+    def _contend(self, until: float) -> Steps[Ticket | dict[str, Any]]:
+        """Take tickets until one is granted: a ticket may expire while it waits, and a request may fail."""
+        caller = self._caller()
+        for old in self._granted.copy():
+            is_replaced = self._is_single or old.owner is caller or old.is_orphan()
+            is_counted = self._kind == "semaphore" and old in self._blocks  # Its block must still raise LockLost.
+            if is_replaced and not is_counted and not old.is_held():
+                self._forget(old)
+        while not self._is_cancelled:
+            hold = Ticket(self._ttl, caller)
+            self._waiting.append(hold)
+            try:
+                answer = yield from self._wait(hold, until)
+            except _TRANSIENT as error:
+                if clock() >= until:
+                    raise
+                yield self._client.sleep_async(_RETRY_S)  # Raises once the client is closed.
+                _logger.warning("still waiting for %r: %s", self.name, error)
+                continue
+            finally:
+                self._waiting.remove(hold)
+            if hold.token:
+                self._granted.append(hold)
+                return hold
+            if answer is not None:
+                return answer
+        return {"holder": None, "since": 0}
 
     def _wait(self, hold: Ticket, until: float) -> Steps[dict[str, Any] | None]:
         """Take a ticket, and wait until it is granted.  Returns the last answer about it, or None if it has ended."""
         asked, waits, sent = None, clock() < until, clock()
         try:
             asked = self._client.propose_async(self._request(hold, waits), self._patience(until))
-            answer: dict[str, Any] | None = yield asked
+            answer: dict[str, Any] | None = yield from answered(self._client, asked)
             if answer is None or (answer["token"] is None and not waits):
                 return answer
             self._keepalive.add(hold, sent)
             has_waited = answer["token"] is None
             # `cancel` finds the ticket once it is added, so a look after that misses no call.
             while answer is not None and answer["token"] is None and clock() < until and not self._is_cancelled:
-                answer = yield self._client.wait_async({"op": "ticket", "ticket": hold.id}, until - clock())
+                answer = yield self._client.wait_async({"op": "ticket", "ticket": hold.id}, left_until(until))
             if answer is not None and answer["token"] is not None:
                 if clock() >= hold.deadline or (has_waited and not self._renew):
                     sent = clock()
-                    if not (yield self._client.propose_async({"op": "renew", "tickets": [hold.id]}, hold.ttl)):
+                    if not (yield from renew_tickets(self._client, [hold.id], self._patience(until))):
                         self._keepalive.add(hold, sent)
                 hold.item = answer.get("item")
                 if not self._is_cancelled and self._keepalive.grant(hold, answer["token"], self._renew):
@@ -252,21 +340,22 @@ class Contender:
             return answer
         except TransitionFailed as error:  # There is no ticket.
             raise InvalidArgument(error.message) from None
-        except BaseException:
+        except BaseException as error:
             self._withdraw(hold, asked)
+            if isinstance(error, KeyboardInterrupt | SystemExit):  # The process may exit before that is sent.
+                with suppress(RaftplugError):
+                    yield self._client.propose_async({"op": "release", "ticket": hold.id}, _LEAST_PATIENCE_S)
             raise
 
-    def _give(self, op: str = "release") -> Steps[bool]:
-        """Release the resource, or consume it.  Returns whether it was held until now."""
-        hold = self._hold
-        if hold is None or not hold.token or hold.pid != os.getpid():
+    def _give(self, hold: Ticket | None, op: str = "release", until: float = 0.0) -> Steps[bool]:
+        """Release or consume a ticket, trying for its TTL or up to `until`.  Returns whether it was still held."""
+        if hold is None or hold.pid != os.getpid() or not self._forget(hold):
             return False
-        self._hold = None
         if not hold.is_held():
             self._withdraw(hold, None)
             return False
-        self._keepalive.remove(hold)
-        return bool((yield self._client.propose_async({"op": op, "ticket": hold.id}, hold.ttl)))
+        timeout = max(hold.ttl, left_until(until))
+        return bool((yield self._client.propose_async({"op": op, "ticket": hold.id}, timeout)))
 
     def _withdraw(self, hold: Ticket, asked: Future | None) -> None:
         """End a ticket, and do not wait for it.
@@ -298,75 +387,39 @@ class Contender:
 
     def _patience(self, until: float) -> float:
         """How long to wait until a ticket is made: seconds."""
-        return max(_LEAST_PATIENCE_S, min(until - clock(), self._ttl))
+        return max(_LEAST_PATIENCE_S, min(until - clock(), _ATTEMPT_S))
 
 
 class Reentrant(Contender):
-    """A contender that may acquire again what it holds, and releases it with the last release."""
+    """A contender whose owning thread or task may acquire it again; the last release gives it back."""
 
-    _count = 0
+    def _take(self, timeout: float | None) -> Steps[Ticket | dict[str, Any]]:
+        own = self._own(self._granted)
+        if own is None:
+            return (yield from super()._take(timeout))
+        if not own.is_held():
+            raise LockLost(self.name, own.token)
+        own.depth += 1
+        return own
 
-    def _take(self, timeout: float | None) -> Steps[dict[str, Any] | None]:
-        if self._count:
-            if not self.is_held():
-                raise LockLost(self.name, self.token)
-            self._count += 1
-            return None
-        refused = yield from super()._take(timeout)
-        self._count = int(refused is None)
-        return refused
+    def _release_owned(self) -> Steps[bool]:
+        """Undo one `acquire`.  Returns False if the lock was not held any more.
 
-    def _give(self, op: str = "release") -> Steps[bool]:
-        self._count = max(0, self._count - 1)
-        return self.is_held() if self._count else (yield from super()._give(op))
+        Raises:
+            NotHeld: another running thread or task owns the lock.  This is a RuntimeError, as in threading.
+        """
+        hold = self._hold
+        if hold is not None and hold.owner is not self._caller() and not hold.is_orphan():
+            raise NotHeld(self.name)
+        return (yield from self._give(hold))
+
+    def _give(self, hold: Ticket | None, op: str = "release", until: float = 0.0) -> Steps[bool]:
+        if hold is not None and hold.depth > 1:
+            hold.depth -= 1
+            return hold.is_held()
+        return (yield from super()._give(hold, op, until))
 
 
 def holders_of(found: list[dict[str, Any]]) -> list[Holder]:
     """Of an answer of the state machine."""
     return [Holder(each["holder"], each["value"], each["token"]) for each in found]
-
-
-def proposed(client: Client, transition: dict[str, Any]) -> Steps[Any]:
-    """Propose a transition, and return its result.  A refusal by the state machine is raised as InvalidArgument."""
-    try:
-        return (yield client.propose_async(transition))
-    except TransitionFailed as error:
-        raise InvalidArgument(error.message) from None
-
-
-def check_place(client: Any, name: Any) -> None:
-    """Raise InvalidArgument if one of them is of another type."""
-    if not isinstance(client, Client):
-        raise InvalidArgument(f"client must be a raftplug.Client, not {type(client).__name__}")
-    if type(name) is not str:
-        raise InvalidArgument(f"name must be text, not {type(name).__name__}")
-
-
-def holder_of(holder: Any) -> str:
-    """The text that the caller gave, or host and process id; or InvalidArgument."""
-    if holder is None:
-        return f"{socket.gethostname()}:{os.getpid()}"
-    if type(holder) is not str:
-        raise InvalidArgument(f"holder must be text, not {type(holder).__name__}")
-    return holder
-
-
-def ttl_of(ttl: Any) -> float:
-    """A TTL as the caller gave it, or InvalidArgument."""
-    if type(ttl) not in (int, float) or not 1 <= ttl <= 86_400:
-        raise InvalidArgument(f"ttl must be 1 to 86,400 seconds, not {ttl!r}")
-    return float(ttl)
-
-
-def end_of(timeout: float | None) -> float:
-    """When a time that begins now is over, by `clock`."""
-    return math.inf if timeout is None else clock() + timeout
-
-
-def seconds_of(timeout: Any) -> float | None:
-    """A timeout as the caller gave it, or InvalidArgument."""
-    if timeout is None:
-        return None
-    if type(timeout) not in (int, float) or not timeout >= 0:
-        raise InvalidArgument(f"timeout must be a number of seconds from 0 on, or None for no limit, not {timeout!r}")
-    return float(timeout)

@@ -6,7 +6,8 @@ from typing import Any
 
 from raftplug import Client
 from raftplug.facade import Steps, coroutine, sync
-from raftplug_primitives.contender import check_place, proposed
+from raftplug_primitives.arguments import check_place
+from raftplug_primitives.requests import proposed, read
 
 
 class _Calls:
@@ -38,7 +39,7 @@ class _Calls:
 
     def _value(self) -> Steps[int | float]:
         """The value, with every change that was acknowledged before the call."""
-        value = yield self._client.read_async({"op": "counter", "name": self.name})
+        value = yield from read(self._client, {"op": "counter", "name": self.name})
         return self._default if value is None else value
 
     def _compare_and_set(self, expect: int | float, value: int | float) -> Steps[bool]:

@@ -9,6 +9,7 @@ from raftplug import Client
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.contender import Contender, Holder, holders_of
 from raftplug_primitives.locks import AsyncLock, Lock
+from raftplug_primitives.observer import AsyncObserver, Observer
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -21,11 +22,13 @@ class _Public(Contender):
         value: plain data that others see while this object holds the resource, such as an address.
     """
 
+    _is_single = True
+
     def __init__(self, client: Client, name: str, value: Any = None, **options: Any) -> None:
         super().__init__(client, name, value=value, **options)
 
-    def _watch(self, timeout: float | None) -> Any:
-        return self._client.watch({"op": "holders", "kind": self._kind, "name": self.name}, None, timeout)
+    def _query(self) -> dict[str, Any]:
+        return {"op": "holders", "kind": self._kind, "name": self.name}
 
 
 class _Candidate(_Public):
@@ -67,7 +70,7 @@ class Election(_Candidate, Lock):
         Args:
             timeout: seconds without a change after which the iteration ends; None is no limit.
         """
-        return (_first(holders_of(found)) for found in self._watch(timeout))
+        return Observer(self._client, self._query(), timeout, lambda found: _first(holders_of(found))).started()
 
 
 class AsyncElection(_Candidate, AsyncLock):
@@ -84,7 +87,7 @@ class AsyncElection(_Candidate, AsyncLock):
 
     def observe(self, timeout: float | None = None) -> AsyncIterator[Holder | None]:
         """As `Election.observe`, for `async for`."""
-        return (_first(holders_of(found)) async for found in self._watch(timeout))
+        return AsyncObserver(self._client, self._query(), timeout, lambda found: _first(holders_of(found)))
 
 
 class _Member(_Public):
@@ -114,7 +117,7 @@ class Group(_Member, Lock):
         Args:
             timeout: seconds without a change after which the iteration ends; None is no limit.
         """
-        return map(holders_of, self._watch(timeout))
+        return Observer(self._client, self._query(), timeout, holders_of).started()
 
 
 class AsyncGroup(_Member, AsyncLock):
@@ -126,7 +129,7 @@ class AsyncGroup(_Member, AsyncLock):
 
     def observe(self, timeout: float | None = None) -> AsyncIterator[list[Holder]]:
         """As `Group.observe`, for `async for`."""
-        return (holders_of(found) async for found in self._watch(timeout))
+        return AsyncObserver(self._client, self._query(), timeout, holders_of)
 
 
 def _first(holders: list[Holder]) -> Holder | None:

@@ -46,7 +46,7 @@ class LockLost(RaftplugError):
         return f"{self.name!r} was lost while it was held with token {self.token}"
 
 
-class NotHeld(RaftplugError):
+class NotHeld(RaftplugError, RuntimeError):
     """This object does not hold the resource.
 
     Attributes:
@@ -58,4 +58,4 @@ class NotHeld(RaftplugError):
         self.name = name
 
     def __str__(self) -> str:
-        return f"{self.name!r} is not held by this object: acquire it first"
+        return f"{self.name!r} is not held by the caller: acquire it first"

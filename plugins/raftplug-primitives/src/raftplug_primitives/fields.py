@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from hashlib import blake2b
 from typing import Any, Final
 
 LEAST_TTL_S: Final = 1.0
 MOST_TTL_S: Final = 86_400.0
 KINDS: Final = ("lock", "semaphore", "election", "group", "queue", "barrier")
+
+
+def lease_ticket(name: str, holder: str) -> int:
+    """The ticket of a `Lease`: the same in every process of one holder."""
+    return int.from_bytes(blake2b(f"{name}\n{holder}".encode(), digest_size=8).digest()) >> 1
 
 
 def check(request: Any, known: dict[str, dict[str, Callable[[Any, str], Any]]]) -> str:
@@ -154,6 +160,7 @@ QUERIES: Final[dict[str, dict[str, Callable[[Any, str], Any]]]] = {
     "counter": {"name": _text},
     "item": {"name": _text, "key": _key},
     "map": {"name": _text, "cursor": _whole_or_none},
+    "last_key": {"name": _text},
     "map_size": {"name": _text},
 }
 

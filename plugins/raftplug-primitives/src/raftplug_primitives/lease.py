@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
-from hashlib import blake2b
 from typing import Any
 
 from raftplug import Client
 from raftplug.errors import TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import BELIEF, clock
-from raftplug_primitives.contender import check_place, holder_of, ttl_of
+from raftplug_primitives.arguments import Duration, check_place, holder_of, ttl_of
 from raftplug_primitives.errors import NotHeld
+from raftplug_primitives.fields import lease_ticket
+from raftplug_primitives.requests import proposed, read
 
 
 class _Lease:
@@ -27,13 +28,13 @@ class _Lease:
         InvalidArgument: an argument is invalid.
     """
 
-    def __init__(self, client: Client, name: str, ttl: float = 10.0, holder: str | None = None) -> None:
+    def __init__(self, client: Client, name: str, ttl: Duration = 10.0, holder: str | None = None) -> None:
         check_place(client, name)
         self.name = name
         self._client = client
         self._ttl = ttl_of(ttl)
         self._holder = holder_of(holder)
-        self._ticket = int.from_bytes(blake2b(f"{name}\n{self._holder}".encode(), digest_size=8).digest()) >> 1
+        self._ticket = lease_ticket(name, self._holder)
         self._token = 0
         self._deadline = 0.0
         self._pid = os.getpid()
@@ -73,8 +74,8 @@ class _Lease:
         answer: dict[str, Any] | None = None
         while answer is None:
             sent = clock()
-            if (yield self._client.propose_async({"op": "extend", "ticket": self._ticket, "ttl": self._ttl})):
-                answer = yield self._client.read_async({"op": "ticket", "ticket": self._ticket})
+            if (yield from proposed(self._client, {"op": "extend", "ticket": self._ticket, "ttl": self._ttl})):
+                answer = yield from read(self._client, {"op": "ticket", "ticket": self._ticket})
             else:
                 try:
                     answer = yield self._client.propose_async(acquire)
@@ -91,7 +92,7 @@ class _Lease:
             ClusterError: the group cannot be reached; the lease ends when the TTL is over.
         """
         self._token = 0
-        return (yield self._client.propose_async({"op": "release", "ticket": self._ticket}))  # type: ignore[no-any-return]
+        return (yield from proposed(self._client, {"op": "release", "ticket": self._ticket}))  # type: ignore[no-any-return]
 
 
 class Lease(_Lease):

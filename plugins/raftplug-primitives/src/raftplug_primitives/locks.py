@@ -25,6 +25,7 @@ class Lock(Contender):
 
     acquire = sync(Contender._acquire)
     release = sync(Contender._release)
+    locked = sync(Contender._locked)
     extend = sync(Contender._extend)
     holders = sync(Contender._holders)
     contenders = sync(Contender._contenders)
@@ -43,8 +44,11 @@ class Lock(Contender):
 class AsyncLock(Contender):
     """As `Lock`, for asyncio: its methods are awaited, and it is used with `async with`."""
 
+    _is_async = True
+
     acquire = coroutine(Contender._acquire)
     release = coroutine(Contender._release)
+    locked = coroutine(Contender._locked)
     extend = coroutine(Contender._extend)
     holders = coroutine(Contender._holders)
     contenders = coroutine(Contender._contenders)
@@ -63,11 +67,15 @@ class AsyncLock(Contender):
 
 
 class RLock(Reentrant, Lock):
-    """A lock that this object may acquire again while it holds it; the last release gives it back."""
+    """A lock that its owning thread may acquire again; the last release gives it back."""
+
+    release = sync(Reentrant._release_owned)
 
 
 class AsyncRLock(Reentrant, AsyncLock):
-    """As `RLock`, for asyncio."""
+    """As `RLock`, for asyncio: the owner is a task."""
+
+    release = coroutine(Reentrant._release_owned)
 
 
 class WriteLock(Lock):

@@ -11,13 +11,13 @@ import heapq
 from collections import OrderedDict
 from collections.abc import Iterable
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, islice
 from random import Random
 from typing import Any, Final
 
 from raftplug import ApplyContext, Snapshot, StateMachine, Wait
 from raftplug.leases import Leases
-from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, check, number, same_type
+from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, check, lease_ticket, number, same_type
 from raftplug_primitives.items import Item, Key, Maps, Place, copied
 
 _LIMITS: Final = {
@@ -30,6 +30,7 @@ _LIMITS: Final = {
 }
 """The least and the highest limit; 0 is none: for readers, who share a lock."""
 
+_LAYOUT: Final = 2  # Layout 1 has the same fields, but no number.
 _MOST_CHANGED: Final = 4_096
 _Resource = tuple[str, str]  # Its kind and its name.
 _Changed = int | str | Place  # A ticket, a counter, or an item of a map.
@@ -44,7 +45,7 @@ class _Ticket:
         holder: who asks, for people.
         value: plain data of the client.
         index: of the entry that made the ticket.
-        token: the index of the entry that granted it; 0 while it waits.
+        token: `at.serial` of the entry that granted it; 0 while it waits.
         since: the wall clock at the grant, µs since 1970.
         item: of a queue: what was granted.
     """
@@ -117,9 +118,12 @@ class _Queue:
 
 
 class Primitives(StateMachine):
-    """Locks, elections, queues, maps and more; README.md lists the transitions and queries."""
+    """Locks, elections, queues, maps and more; docs/primitives.md lists the transitions and queries."""
+
+    version = 2  # Version 2 numbers its snapshot layout.
 
     def __init__(self) -> None:
+        self._layout = 1
         self._leases = Leases()  # One for each ticket, with the same number.
         self._tickets: dict[int, _Ticket] = {}
         self._queues: dict[_Resource, _Queue] = {}
@@ -163,7 +167,9 @@ class Primitives(StateMachine):
             return self._describe(queue)
         self._leases.grant(ticket, ttl, at)
         self._queues[resource] = queue
-        made = self._tickets[ticket] = queue.waiting[ticket] = _Ticket(resource, limit, holder, copied(value), at.index)
+        made = self._tickets[ticket] = queue.waiting[ticket] = _Ticket(
+            resource, limit, holder, copied(value), at.serial
+        )
         self._note(ticket)
         self._grant(resource, at)
         return made.granted() if made.token else self._describe(queue)
@@ -191,6 +197,11 @@ class Primitives(StateMachine):
         if ticket not in self._tickets:
             return False
         self._leases.renew(ticket, at, ttl)
+        found = self._tickets[ticket]
+        if 0 < found.token < at.epoch and ticket == lease_ticket(found.resource[1], found.holder):
+            # A restored `Lease`, which its holder could extend forever: higher tokens may have followed the backup.
+            found.token = at.serial
+            at.touch(_topic(found.resource))
         self._note(ticket)
         return True
 
@@ -228,7 +239,7 @@ class Primitives(StateMachine):
         resource = "queue", name
         queue = self._queues.setdefault(resource, _Queue("queue"))
         for place, value in enumerate(values):
-            self._add_item(queue, (priority, at.index, place, copied(value)))
+            self._add_item(queue, (priority, at.serial, place, copied(value)))
         self._grant(resource, at)
 
     def _consume(self, at: ApplyContext, ticket: int) -> bool:
@@ -261,9 +272,9 @@ class Primitives(StateMachine):
         if any(([items[key].value] if key in items else []) != value for key, *value in expect):
             return [False, before]
         for key in removed:
-            self._maps.remove((name, key), at.index)
+            self._maps.remove((name, key), at.serial)
         for key, value in put:
-            self._maps.set((name, key), Item(copied(value), owner), at.index)
+            self._maps.set((name, key), Item(copied(value), owner), at.serial)
         for key in (*removed, *keys):
             self._note((name, key))
         at.touch(_map_topic(name))
@@ -308,6 +319,9 @@ class Primitives(StateMachine):
         found.value = copied(value)
         self._note(ticket)
         return True
+
+    def upgraded(self, at: ApplyContext) -> None:
+        self._layout = _LAYOUT
 
     def due(self) -> int | None:
         return self._leases.due()
@@ -390,6 +404,10 @@ class Primitives(StateMachine):
             return Wait(_map_topic(name))
         return [index, [[key, copied(item.value)] for key, item in self._maps.items(name).items()]]
 
+    def _ask_last_key(self, name: str) -> list[Key]:
+        """A list with the newest key of a map, or an empty one."""
+        return list(islice(reversed(self._maps.items(name)), 1))
+
     def _ask_map_size(self, name: str) -> int:
         return len(self._maps.items(name))
 
@@ -397,6 +415,7 @@ class Primitives(StateMachine):
 
     def create_snapshot(self, last_included_index: int, last_included_term: int) -> Snapshot:
         data = {
+            **({"layout": self._layout} if self._layout > 1 else {}),
             "leases": self._leases.snapshot(),
             "tickets": [[id, ticket.data()] for id, ticket in self._tickets.items()],
             "counters": dict(self._counters),
@@ -412,6 +431,13 @@ class Primitives(StateMachine):
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
         data = snapshot.data
+        layout = data.get("layout", 1)
+        if layout not in (1, _LAYOUT):
+            raise ValueError(
+                f"primitives snapshot layout {layout!r} is not supported (this release reads up to {_LAYOUT}): "
+                "upgrade raftplug-primitives"
+            )
+        self._layout = layout
         self._tickets, self._queues, self._hashes, self._sum = {}, {}, {}, 0
         self._leases.restore(data["leases"])
         self._counters = dict(data["counters"])
@@ -504,6 +530,7 @@ class Primitives(StateMachine):
                 {"op": "counter", "name": name},
                 {"op": "item", "name": name, "key": random.choice("xyz")},
                 {"op": "map", "name": name, "cursor": random.choice((None, self._maps.changed_at(name)))},
+                {"op": "last_key", "name": name},
                 {"op": "map_size", "name": name},
             ]
         )
@@ -535,7 +562,7 @@ class Primitives(StateMachine):
                 self._add_item(queue, ticket.item)
             changed[ticket.resource] = None
             for place in self._maps.owned(id):
-                self._maps.remove(place, at.index)
+                self._maps.remove(place, at.serial)
                 self._note(place)
                 at.touch(_map_topic(place[0]))
             self._note(id)
@@ -552,7 +579,7 @@ class Primitives(StateMachine):
             for _ in range(count):
                 id, ticket = queue.waiting.popitem(last=False)
                 queue.holders[id] = ticket
-                ticket.token, ticket.since = at.index, at.wall_us
+                ticket.token, ticket.since = at.serial, at.wall_us
                 if queue.items is not None:
                     ticket.item = heapq.heappop(queue.items)
                     self._sum -= _hash(ticket.item)

@@ -6,10 +6,14 @@ from collections.abc import AsyncIterator, ItemsView, Iterable, Iterator, KeysVi
 from typing import Any, Final
 
 from raftplug import Client
+from raftplug.errors import QueryFailed
 from raftplug.facade import Steps, coroutine, sync
-from raftplug_primitives.contender import Contender, check_place, proposed
+from raftplug_primitives.arguments import check_place
+from raftplug_primitives.contender import Contender
 from raftplug_primitives.errors import LockLost
 from raftplug_primitives.items import Key
+from raftplug_primitives.observer import AsyncObserver, Observer
+from raftplug_primitives.requests import proposed, read
 
 _ABSENT: Final[Any] = object()
 
@@ -62,7 +66,7 @@ class Items:
 
     def _size(self) -> Steps[int]:
         """How many items there are."""
-        return (yield self._client.read_async({"op": "map_size", "name": self._place}))  # type: ignore[no-any-return]
+        return (yield from read(self._client, {"op": "map_size", "name": self._place}))  # type: ignore[no-any-return]
 
     def _has(self, key: Key) -> Steps[bool]:
         """Whether there is such a key, or member."""
@@ -70,14 +74,27 @@ class Items:
 
     def _item(self, key: Key) -> Steps[list[Any]]:
         """A list with the value, or an empty one."""
-        return (yield self._client.read_async({"op": "item", "name": self._place, "key": key}))  # type: ignore[no-any-return]
+        return (yield from read(self._client, {"op": "item", "name": self._place, "key": key}))  # type: ignore[no-any-return]
 
     def _all(self) -> Steps[dict[Key, Any]]:
-        _, items = yield self._client.read_async({"op": "map", "name": self._place, "cursor": None})
+        _, items = yield from read(self._client, {"op": "map", "name": self._place, "cursor": None})
         return dict(items)
 
-    def _watch(self, timeout: float | None) -> Any:
-        return self._client.watch({"op": "map", "name": self._place}, None, timeout)
+    def _popitem(self) -> Steps[tuple[Key, Any]]:
+        """Remove and return the newest item; no two callers get the same one.  Raises KeyError if there is none."""
+        while True:
+            try:
+                keys = yield self._client.read_async({"op": "last_key", "name": self._place})
+            except QueryFailed:  # A node of release 0.1 lacks this query.
+                keys = list((yield from self._all()))[-1:]
+            if not keys:
+                raise KeyError(f"{self.name!r} is empty")
+            _, before = yield from self._store(remove=keys)
+            if before:
+                return before.popitem()
+
+    def _query(self) -> dict[str, Any]:
+        return {"op": "map", "name": self._place}
 
 
 class _Collection(Items):
@@ -90,9 +107,6 @@ class _Collection(Items):
 
     def __len__(self) -> int:
         return self.size()
-
-    def __bool__(self) -> bool:
-        return True  # Without a request: the object is there.
 
 
 class _AsyncCollection(Items):
@@ -174,6 +188,14 @@ class Map(_Map, _Collection):
     setdefault = sync(_Map._setdefault)
     compare_and_set = sync(_Map._compare_and_set)
     copy = sync(_Map._copy)
+    popitem = sync(Items._popitem)
+    __hash__ = object.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return self.copy() == other if isinstance(other, Mapping) else NotImplemented
+
+    def __reversed__(self) -> Iterator[Key]:
+        return reversed(self.copy())
 
     def __getitem__(self, key: Key) -> Any:
         value = self.get(key, _ABSENT)
@@ -211,7 +233,7 @@ class Map(_Map, _Collection):
         Args:
             timeout: seconds without a change after which the iteration ends; None is no limit.
         """
-        return map(dict, self._watch(timeout))
+        return Observer(self._client, self._query(), timeout, dict).started()
 
 
 class AsyncMap(_Map, _AsyncCollection):
@@ -224,10 +246,11 @@ class AsyncMap(_Map, _AsyncCollection):
     setdefault = coroutine(_Map._setdefault)
     compare_and_set = coroutine(_Map._compare_and_set)
     copy = coroutine(_Map._copy)
+    popitem = coroutine(Items._popitem)
 
     def observe(self, timeout: float | None = None) -> AsyncIterator[dict[Key, Any]]:
         """As `Map.observe`, for `async for`."""
-        return (dict(found) async for found in self._watch(timeout))
+        return AsyncObserver(self._client, self._query(), timeout, dict)
 
 
 class _Set(Items):
@@ -254,6 +277,15 @@ class _Set(Items):
         _, before = yield from self._store(remove=[member])
         return bool(before)
 
+    def _remove(self, member: Key) -> Steps[None]:
+        """As `discard`, but raises KeyError if there is no such member."""
+        if not (yield from self._discard(member)):
+            raise KeyError(member)
+
+    def _pop(self) -> Steps[Key]:
+        """Remove and return a member; no two callers get the same one.  Raises KeyError if there is none."""
+        return (yield from self._popitem())[0]
+
     def _copy(self) -> Steps[set[Key]]:
         """All members at one moment."""
         return set((yield from self._all()))
@@ -271,13 +303,19 @@ class Set(_Set, _Collection):
     update = sync(_Set._update)
     discard = sync(_Set._discard)
     copy = sync(_Set._copy)
+    remove = sync(_Set._remove)
+    pop = sync(_Set._pop)
+    __hash__ = object.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return self.copy() == other if isinstance(other, set | frozenset) else NotImplemented
 
     def __iter__(self) -> Iterator[Key]:
         return iter(self.copy())
 
     def observe(self, timeout: float | None = None) -> Iterator[set[Key]]:
         """Iterate over copies of the set, as `Map.observe`."""
-        return ({key for key, _ in found} for found in self._watch(timeout))
+        return Observer(self._client, self._query(), timeout, lambda found: set(dict(found))).started()
 
 
 class AsyncSet(_Set, _AsyncCollection):
@@ -287,10 +325,12 @@ class AsyncSet(_Set, _AsyncCollection):
     update = coroutine(_Set._update)
     discard = coroutine(_Set._discard)
     copy = coroutine(_Set._copy)
+    remove = coroutine(_Set._remove)
+    pop = coroutine(_Set._pop)
 
     def observe(self, timeout: float | None = None) -> AsyncIterator[set[Key]]:
         """As `Set.observe`, for `async for`."""
-        return ({key for key, _ in found} async for found in self._watch(timeout))
+        return AsyncObserver(self._client, self._query(), timeout, lambda found: set(dict(found)))
 
 
 class _Value(Items):
@@ -332,7 +372,7 @@ class Value(_Value):
 
     def observe(self, timeout: float | None = None) -> Iterator[Any]:
         """Iterate over the values: first the present one, or None, then each change, as `Map.observe`."""
-        return (_only(dict(found)) for found in self._watch(timeout))
+        return Observer(self._client, self._query(), timeout, lambda found: _only(dict(found))).started()
 
 
 class AsyncValue(_Value):
@@ -344,7 +384,7 @@ class AsyncValue(_Value):
 
     def observe(self, timeout: float | None = None) -> AsyncIterator[Any]:
         """As `Value.observe`, for `async for`."""
-        return (_only(dict(found)) async for found in self._watch(timeout))
+        return AsyncObserver(self._client, self._query(), timeout, lambda found: _only(dict(found)))
 
 
 def _only(items: dict[Key, Any]) -> Any:

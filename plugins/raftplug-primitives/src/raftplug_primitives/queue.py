@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from asyncio import QueueEmpty
+from collections.abc import Callable, Iterable
+from queue import Empty
 from typing import Any
 
 from raftplug import Client
+from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
-from raftplug_primitives.contender import Contender, check_place, proposed, seconds_of
+from raftplug_primitives.arguments import Duration, check_place, leading_flag, seconds_of
+from raftplug_primitives.contender import Contender
+from raftplug_primitives.requests import end_of, proposed, read
+from raftplug_primitives.tickets import Ticket
 
 
 class _Calls:
@@ -17,6 +23,8 @@ class _Calls:
         client: of a group that runs the state machine "primitives".
         name: of the queue.
     """
+
+    _empty_error: type[Exception] = Empty
 
     def __init__(self, client: Client, name: str) -> None:
         check_place(client, name)
@@ -44,25 +52,41 @@ class _Calls:
 
     def _size(self) -> Steps[int]:
         """How many items the queue has, with those that clients hold."""
-        return (yield self._client.read_async({"op": "size", "name": self.name}))  # type: ignore[no-any-return]
+        return (yield from read(self._client, {"op": "size", "name": self.name}))  # type: ignore[no-any-return]
+
+    def _empty(self) -> Steps[bool]:
+        """Whether `size` is 0."""
+        return not (yield from self._size())
+
+    def _no_item(self, block: bool | None) -> Any:
+        if block is not None:
+            raise self._empty_error
+        return None
 
 
 class _Shared(_Calls):
-    put = sync(_Calls._put)
+    put = put_nowait = sync(_Calls._put)
     put_all = sync(_Calls._put_all)
-    size = sync(_Calls._size)
+    size = qsize = sync(_Calls._size)
+    empty = sync(_Calls._empty)
+
+    get: Callable[..., Any]
+
+    def get_nowait(self) -> Any:
+        """As `get`, without waiting.  Raises `queue.Empty` if there is no item."""
+        return self.get(block=False)
 
     def __len__(self) -> int:
         return self.size()
 
-    def __bool__(self) -> bool:
-        return True  # Without a request: the object is there.
-
 
 class _AsyncShared(_Calls):
+    _empty_error = QueueEmpty
+
     put = coroutine(_Calls._put)
     put_all = coroutine(_Calls._put_all)
-    size = coroutine(_Calls._size)
+    size = qsize = coroutine(_Calls._size)
+    empty = coroutine(_Calls._empty)
 
 
 class _LockedItem(Contender, _Calls):
@@ -71,18 +95,22 @@ class _LockedItem(Contender, _Calls):
     _kind = "queue"
     _limit = 0
 
-    def _get(self, timeout: float | None = None) -> Steps[Any]:
-        """Wait for an item, and hold it until `consume` or `release`; while one is held, return that.
+    @leading_flag("block")
+    def _get(self, timeout: Duration | None = None, *, block: bool | None = None) -> Steps[Any]:
+        """Wait for an item, and hold it until `consume` or `release`; if the caller holds one, return that.
 
         Args:
             timeout: seconds; None waits without limit, 0 only tries.
+            block: if given, as in `queue.Queue.get`: False only tries, and no item raises `queue.Empty`.
 
         Returns:
             the item; None if the time is over.
         """
-        if not self.is_held() and (yield from self._take(seconds_of(timeout))) is not None:
-            return None
-        return self._held().item
+        own = self._own(self._granted)
+        if own is not None and own.is_held():
+            return own.item
+        taken = yield from self._take(0 if block is False else seconds_of(timeout))
+        return taken.item if isinstance(taken, Ticket) else self._no_item(block)
 
     def _consume(self) -> Steps[bool]:
         """Remove the item that this object holds.
@@ -90,11 +118,13 @@ class _LockedItem(Contender, _Calls):
         Returns:
             False if it was lost, so that another client gets it.
         """
-        return (yield from self._give("consume"))
+        if len(self._granted) > 1 and self._own(self._granted) is None:
+            raise InvalidArgument(f"several items of {self.name!r} are held: consume in the thread or task of the get")
+        return (yield from self._give(self._hold, "consume"))
 
 
 class LockingQueue(_LockedItem, _Shared):
-    """A queue whose items are held while they are worked on.  One object holds one item at a time.
+    """A queue whose items are held while they are worked on.  Each thread holds one item at a time.
 
     ::
 
@@ -115,6 +145,8 @@ class LockingQueue(_LockedItem, _Shared):
 class AsyncLockingQueue(_LockedItem, _AsyncShared):
     """As `LockingQueue`, for asyncio."""
 
+    _is_async = True
+
     get = coroutine(_LockedItem._get)
     consume = coroutine(_LockedItem._consume)
     release = coroutine(Contender._release)
@@ -122,13 +154,15 @@ class AsyncLockingQueue(_LockedItem, _AsyncShared):
 
 
 class _Items(_Calls):
-    def _get(self, timeout: float | None = None) -> Steps[Any]:
+    @leading_flag("block")
+    def _get(self, timeout: Duration | None = None, *, block: bool | None = None) -> Steps[Any]:
         """Wait for an item, and remove it from the queue.
 
         An `await` that is cancelled may have removed it: use `timeout`, or a `LockingQueue`.
 
         Args:
             timeout: seconds; None waits without limit, 0 only tries.
+            block: if given, as in `queue.Queue.get`: False only tries, and no item raises `queue.Empty`.
 
         Returns:
             the item; None if the time is over.
@@ -137,13 +171,12 @@ class _Items(_Calls):
             Unavailable, Overloaded: the group cannot be reached; the item stays in the queue.
             OutcomeUnknown: the item may have been removed, or not.
         """
-        while True:
-            one = _LockedItem(self._client, self.name)
-            if (yield from one._take(seconds_of(timeout))) is not None:
-                return None
-            item = one._held().item
-            if (yield from one._consume()):
-                return item
+        until = end_of(0 if block is False else seconds_of(timeout))
+        one = _LockedItem(self._client, self.name)
+        while isinstance(taken := (yield from one._contend(until)), Ticket):
+            if (yield from one._give(taken, "consume", until)):
+                return taken.item
+        return self._no_item(block)
 
 
 class Queue(_Items, _Shared):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
 from typing import Any
 
 from raftplug import Client
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold
+
+Owner = threading.Thread | asyncio.Task[Any]
 
 
 def new_ticket() -> int:
@@ -20,13 +24,21 @@ class Ticket(Hold):
 
     Attributes:
         item: the queue item that the ticket holds, if any.
+        owner: the thread or task that asked for it.
+        depth: how many releases a reentrant lock needs.
     """
 
-    __slots__ = ("item",)
+    __slots__ = ("depth", "item", "owner")
 
-    def __init__(self, ttl: float) -> None:
+    def __init__(self, ttl: float, owner: Owner) -> None:
         super().__init__(new_ticket(), ttl)
         self.item: Any = None
+        self.owner = owner
+        self.depth = 1
+
+    def is_orphan(self) -> bool:
+        """Whether its thread or task has ended."""
+        return not self.owner.is_alive() if isinstance(self.owner, threading.Thread) else self.owner.done()
 
 
 def renew_tickets(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:

@@ -5,6 +5,7 @@ Groups, leaders and locks are those of `Group`, `Election` and `Lock` with the s
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -17,13 +18,16 @@ from tooz.coordination import Characteristics, CoordinatorResult
 
 from raftplug import Client
 from raftplug.errors import ClusterError, InvalidArgument, OutcomeUnknown, RaftplugError
-from raftplug_primitives.contender import ttl_of
+from raftplug.facade import sync
+from raftplug_primitives.arguments import ttl_of
 from raftplug_primitives.election import Election
 from raftplug_primitives.errors import LockLost, NotHeld
 from raftplug_primitives.locks import Lock, ReadLock, WriteLock
+from raftplug_primitives.requests import read
 from raftplug_primitives.tickets import new_ticket
 
 _TIMEOUT_S: Final = 30.0
+_read_now = sync(read)
 
 
 class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[misc]  # mypy does not see tooz.
@@ -57,6 +61,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         self._url = f"{parsed_url.scheme.removeprefix('raftplug+')}://{parsed_url.netloc}{parsed_url.path}{query}"
         self._client: Client | None = None
         self._tickets: dict[str, int] = {}  # Of the groups that this object has joined.
+        self._capabilities: dict[str, Any] = {}  # By group, for rejoining.
         self._elections: dict[bytes, Election] = {}
         self._locks: set[Lock] = set()  # Those that this object holds.
 
@@ -86,7 +91,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         with suppress(ClusterError):  # What is left ends with its lease.
             for held in (*self._elections.values(), *self._locks):
                 held.release()
-        for each in (self._tickets, self._elections, self._locks):
+        for each in (self._tickets, self._capabilities, self._elections, self._locks):
             each.clear()
         self._close()
 
@@ -117,23 +122,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         return self._submit(lambda: [name.encode() for name in self._read("groups")])
 
     def join_group(self, group_id: bytes, capabilities: dict[str, Any] | None = None) -> CoordinatorResult[None]:
-        def join() -> None:
-            name, ticket = _text(group_id), new_ticket()
-            member = {"ttl": self.timeout, "holder": self._member_id.decode(), "value": capabilities}
-            try:
-                answer = self._propose("join", name=name, ticket=ticket, **member)
-            except ToozError as error:
-                if isinstance(error.__cause__, OutcomeUnknown):  # Another try would find this member.
-                    self.client.propose_async({"op": "release", "ticket": ticket})
-                raise
-            if answer is None:
-                raise coordination.GroupNotCreated(group_id)
-            if answer["token"] is None:
-                raise coordination.MemberAlreadyExist(group_id, self._member_id)
-            self._tickets[name] = ticket
-            self._joined_groups.add(name.encode())
-
-        return self._submit(join)
+        return self._submit(lambda: self._join(group_id, capabilities))
 
     def join_group_create(self, group_id: bytes, capabilities: dict[str, Any] | None = None) -> None:
         """Join a group, and create it if necessary: first, since tooz's own method pauses for a second after that."""
@@ -146,8 +135,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
         def leave() -> None:
             name = _text(group_id)
-            ticket = self._tickets.pop(name, None)
-            self._joined_groups.discard(name.encode())
+            ticket = self._forget(name)
             if ticket is None:
                 ticket = self._member(group_id, self._member_id)["ticket"]
             if not self._propose("release", ticket=ticket):
@@ -160,6 +148,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
             ticket = self._tickets.get(_text(group_id))
             if ticket is None or not self._propose("update", ticket=ticket, value=capabilities):
                 raise coordination.MemberNotJoined(group_id, self._member_id)
+            self._capabilities[_text(group_id)] = capabilities
 
         return self._submit(update)
 
@@ -185,7 +174,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
     # -- liveness and leaders --------------------------------------------------------------------------------------
 
     def heartbeat(self) -> float:
-        """Renew the membership in all groups, and the leadership.
+        """Renew the membership in all groups, and the leadership.  A member that has expired rejoins.
 
         Returns:
             Seconds until the next call is due: half of the timeout.
@@ -193,9 +182,8 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         tickets = dict(self._tickets)
         ended = set(self._propose("renew", tickets=list(tickets.values()))) if tickets else set()
         for name, ticket in tickets.items():
-            if ticket in ended and self._tickets.get(name) == ticket:
-                del self._tickets[name]
-                self._joined_groups.discard(name.encode())
+            if ticket in ended:
+                self._executor.submit(self._rejoin, name, ticket).result()  # Ordered with `leave_group`.
         for election in list(self._elections.values()):
             with _errors(), suppress(LockLost, NotHeld):
                 election.extend()
@@ -241,6 +229,37 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
     # -- inside ----------------------------------------------------------------------------------------------------
 
+    def _join(self, group_id: bytes, capabilities: dict[str, Any] | None) -> None:
+        name, ticket = _text(group_id), new_ticket()
+        member = {"ttl": self.timeout, "holder": self._member_id.decode(), "value": capabilities}
+        try:
+            answer = self._propose("join", name=name, ticket=ticket, **member)
+        except ToozError as error:
+            if isinstance(error.__cause__, OutcomeUnknown):  # Another try would find this member.
+                self.client.propose_async({"op": "release", "ticket": ticket})
+            raise
+        if answer is None:
+            raise coordination.GroupNotCreated(group_id)
+        if answer["token"] is None:
+            raise coordination.MemberAlreadyExist(group_id, self._member_id)
+        self._tickets[name], self._capabilities[name] = ticket, capabilities
+        self._joined_groups.add(name.encode())
+
+    def _rejoin(self, name: str, expired: int) -> None:
+        if self._tickets.get(name) != expired:
+            return
+        try:
+            with suppress(coordination.MemberAlreadyExist):  # The next heartbeat retries.
+                self._join(name.encode(), self._capabilities[name])
+        except coordination.GroupNotCreated:
+            self._forget(name)
+
+    def _forget(self, name: str) -> int | None:
+        """Stop renewing a membership.  Returns its ticket."""
+        self._joined_groups.discard(name.encode())
+        self._capabilities.pop(name, None)
+        return self._tickets.pop(name, None)
+
     def _election(self, group_id: bytes) -> Election:
         options: dict[str, Any] = {"ttl": self.timeout, "renew": False, "holder": self._member_id.decode()}
         return Election(self.client, _text(group_id), **options)
@@ -267,19 +286,19 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
     def _read(self, op: str, **fields: Any) -> Any:
         with _errors():
-            return self.client.read({"op": op, **fields})
+            return _read_now(self.client, {"op": op, **fields})
 
 
 class _ToozLock(locking.Lock):  # type: ignore[misc]
     """A lock, shared or not.  Threads may use one object together.
 
-    Each `acquire` makes a `Lock`, and `release` releases the last one.
+    Each `acquire` makes a `Lock`, and `release` releases the calling thread's last one, or else the last of all.
     """
 
     def __init__(self, driver: Driver, name: bytes) -> None:
         super().__init__(name)
         self._driver = driver
-        self._held: list[Lock] = []
+        self._held: list[tuple[int, Lock]] = []
 
     def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
         """Wait for the lock.
@@ -297,15 +316,16 @@ class _ToozLock(locking.Lock):  # type: ignore[misc]
         with _errors():
             if not lock.acquire(timeout if waits else 0):
                 return False
-        self._held.append(lock)
+        self._held.append((threading.get_ident(), lock))
         self._driver._locks.add(lock)
         return True
 
     def release(self) -> bool:
         """Release the lock.  Returns False if this object does not hold it, or has lost it."""
         try:
-            lock = self._held.pop()
-        except IndexError:
+            thread, lock = self._meant()[-1]
+            self._held.remove((thread, lock))
+        except (IndexError, ValueError):
             return False
         self._driver._locks.discard(lock)
         with _errors():
@@ -313,12 +333,16 @@ class _ToozLock(locking.Lock):  # type: ignore[misc]
 
     def is_still_owner(self) -> bool:
         """Whether this object holds the lock for certain.  It sends no request."""
-        return any(lock.is_held() for lock in list(self._held))
+        return any(lock.is_held() for _, lock in self._meant())
 
     def break_(self) -> bool:
         """Take the lock from its holder.  Returns whether there was one."""
         with _errors():
             return self._lock(Lock).break_lock()
+
+    def _meant(self) -> list[tuple[int, Lock]]:
+        held = self._held.copy()
+        return [each for each in held if each[0] == threading.get_ident()] or held
 
     def _lock(self, kind: type[Lock]) -> Lock:
         driver = self._driver
@@ -346,6 +370,6 @@ def _text(id: bytes | str) -> str:
 
 def _seconds(timeout: Any) -> float:
     try:
-        return ttl_of(float(timeout))
-    except (TypeError, ValueError, InvalidArgument):
+        return ttl_of(timeout)
+    except InvalidArgument:
         raise ToozError(f"timeout must be 1 to 86,400 seconds, not {timeout!r}") from None

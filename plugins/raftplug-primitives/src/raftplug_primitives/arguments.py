@@ -1,0 +1,80 @@
+"""Validates the arguments that the client classes share."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from datetime import timedelta
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from raftplug import Client
+from raftplug.errors import InvalidArgument
+from raftplug.reading import duration
+from raftplug_primitives.fields import LEAST_TTL_S, MOST_TTL_S
+
+Duration = float | str | timedelta
+"""Seconds, a timedelta, or text such as "500ms" or "5m"."""
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def check_place(client: Any, name: Any) -> None:
+    """Raise InvalidArgument if one of them is of another type."""
+    if not isinstance(client, Client):
+        raise InvalidArgument(f"client must be a raftplug.Client, not {type(client).__name__}")
+    if type(name) is not str:
+        raise InvalidArgument(f"name must be text, not {type(name).__name__}")
+
+
+def holder_of(holder: Any) -> str:
+    """The text that the caller gave, or host and process id; or InvalidArgument."""
+    if holder is None:
+        return f"{socket.gethostname()}:{os.getpid()}"
+    if type(holder) is not str:
+        raise InvalidArgument(f"holder must be text, not {type(holder).__name__}")
+    return holder
+
+
+def ttl_of(ttl: Any) -> float:
+    """A TTL in seconds, or InvalidArgument."""
+    seconds = _seconds(ttl)
+    if seconds is None or not LEAST_TTL_S <= seconds <= MOST_TTL_S:
+        raise InvalidArgument(f"ttl must be 1 to 86,400 seconds, not {ttl!r}")
+    return float(seconds)
+
+
+def seconds_of(timeout: Any) -> float | None:
+    """A timeout in seconds, or InvalidArgument."""
+    if timeout is None:
+        return None
+    seconds = _seconds(timeout)
+    if seconds is None or not seconds >= 0:
+        raise InvalidArgument(f"timeout must be a non-negative duration, or None for no limit, not {timeout!r}")
+    return float(seconds)
+
+
+def _seconds(value: Any) -> float | None:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, str):
+        try:
+            return duration(value)
+        except InvalidArgument:
+            return None
+    return value if type(value) in (int, float) else None
+
+
+def leading_flag(name: str) -> Callable[[_Method], _Method]:
+    """Pass a leading bool as the keyword `name`, so that the standard library's `acquire(True, 5)` works too."""
+
+    def decorate(method: _Method) -> _Method:
+        @wraps(method)
+        def call(self: Any, *arguments: Any, **options: Any) -> Any:
+            if arguments and type(arguments[0]) is bool:
+                return method(self, *arguments[1:], **{name: arguments[0]}, **options)
+            return method(self, *arguments, **options)
+
+        return cast(_Method, call)
+
+    return decorate

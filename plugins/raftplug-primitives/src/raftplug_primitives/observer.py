@@ -1,0 +1,91 @@
+"""The iterators that `observe` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Generic, Self, TypeVar
+
+from raftplug import Client, Future
+from raftplug.facade import Steps, coroutine, sync
+from raftplug_primitives.arguments import seconds_of
+from raftplug_primitives.requests import answered, end_of, left_until
+
+T = TypeVar("T")
+
+_CONTACT_S: Final = 7.0
+"""The length of one wait.  Each starts with a linearizable read, so it fails if the group is unreachable throughout."""
+
+
+class _Observer(Generic[T]):
+    """Yields the state at its creation, then the state after each change.
+
+    It raises Unavailable when it is cut off from the group.  Iterating again resumes where it stopped.
+    """
+
+    def __init__(
+        self, client: Client, query: dict[str, Any], timeout: float | None, convert: Callable[[Any], T]
+    ) -> None:
+        self._client = client
+        self._query = {**query, "cursor": None}
+        self._timeout = seconds_of(timeout)
+        self._convert = convert
+        self._is_closed = False
+        self._asked: Future | None = self._ask(end_of(self._timeout))
+
+    def _ask(self, until: float) -> Future:
+        return self._client.wait_async(self._query, min(_CONTACT_S, left_until(until)))
+
+    def _advance(self) -> Steps[list[T]]:
+        """A list with the next state; empty after the timeout."""
+        until = end_of(self._timeout)
+        while not self._is_closed:
+            asked, self._asked = self._asked or self._ask(until), None
+            answer = yield from answered(self._client, asked)
+            if answer is not None:
+                self._query["cursor"], found = answer
+                return [self._convert(found)]
+            if not left_until(until):
+                break
+        return []
+
+
+class Observer(_Observer[T]):
+    """For `for`."""
+
+    def started(self) -> Self:
+        """Wait for the first state, so that the caller's next write is seen as a change.  `next` raises any error."""
+        if self._asked is not None:
+            self._asked.exception()
+        return self
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        found: list[T] = _advance(self)
+        return next(iter(found))
+
+    def close(self) -> None:
+        """End the iteration."""
+        self._is_closed = True
+
+
+class AsyncObserver(_Observer[T]):
+    """For `async for`."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        found: list[T] = await _advance_async(self)
+        if not found:
+            raise StopAsyncIteration
+        return found[0]
+
+    async def aclose(self) -> None:
+        """End the iteration."""
+        self._is_closed = True
+
+
+_advance = sync(_Observer[Any]._advance)
+_advance_async = coroutine(_Observer[Any]._advance)

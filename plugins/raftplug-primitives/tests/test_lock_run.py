@@ -1,0 +1,86 @@
+"""`raftplug lock run`: no process of the job outlives the lock."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from raftplug_primitives import Lock, Primitives
+
+from raftplug import Client, Node
+from raftplug.transport.embedded_server import EmbeddedServer
+from servers import PATIENCE_S, wait_until
+
+pytestmark = pytest.mark.process
+
+STUBBORN = """sh -c 'trap "" TERM; echo $$; exec sleep 100' & wait"""
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    options = {"data_dir": tmp_path_factory.mktemp("run") / "n1", "state_machine": Primitives(), "bootstrap": True}
+    with EmbeddedServer() as server, Node("n1", peers=["n1"], url=server.url, **options):
+        yield server.url
+
+
+@pytest.fixture
+def lock(url, request):
+    with Client(url) as client:
+        yield Lock(client, request.node.name)
+
+
+@pytest.fixture
+def run(url, lock):
+    started = []
+
+    def start(*words):
+        command = [sys.executable, "-m", "raftplug", "lock", "run", "--redis", url, lock.name, *words]
+        started.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process:
+            process.kill()
+
+
+@pytest.mark.parametrize(
+    ("number", "job", "code"),
+    [
+        (signal.SIGKILL, STUBBORN, -9),
+        (signal.SIGSTOP, STUBBORN, 1),
+        (signal.SIGTERM, "sleep 100 & echo $!; wait", 143),
+        (0, "sleep 100 & echo $!; exit 7", 7),
+    ],
+    ids=["killed", "stopped", "terminated", "exited"],
+)
+def test_the_whole_job_has_ended_when_the_next_holder_gets_the_lock(run, lock, number, job, code):
+    runner = run("--ttl", "3s", "--", "sh", "-c", job)
+    worker = int(runner.stdout.readline())
+    runner.send_signal(number)
+    with lock, pytest.raises(ProcessLookupError):
+        os.kill(worker, 0)
+    runner.send_signal(signal.SIGCONT)
+    assert runner.wait(PATIENCE_S) == code
+
+
+def test_a_broken_lock_ends_the_whole_job(run, lock):
+    runner = run("--ttl", "3s", "--", "sh", "-c", STUBBORN)
+    assert runner.stdout.readline() and lock.break_lock()
+    assert "was lost" in runner.communicate(timeout=PATIENCE_S)[1]  # The worker has closed the pipes too.
+    assert runner.returncode == 1
+
+
+def test_a_terminated_waiter_withdraws_its_ticket(run, lock):
+    with lock:
+        runner = run("--ttl", "1h", "true")
+        wait_until(lambda: len(lock.contenders()) == 2, "it waits")
+        runner.terminate()
+        assert runner.wait(PATIENCE_S) == 143 and len(lock.contenders()) == 1
+
+
+def test_hold_at_least_keeps_out_a_late_host(run):
+    assert run("./missing").wait(PATIENCE_S) == 127
+    assert run("--hold-at-least", "1h", "--ttl", "2", "true").wait(PATIENCE_S) == 0
+    assert run("--wait", "2500ms", "--conflict-exit-code", "75", "true").wait(PATIENCE_S) == 75
