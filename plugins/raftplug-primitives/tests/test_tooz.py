@@ -58,11 +58,11 @@ def test_tooz_passes_its_own_test(name: str, url: str, monkeypatch: pytest.Monke
         pytest.skip(SKIPPED[name])
 
 
-def test_the_lines_of_the_readme_work(url: str) -> None:
-    text = (Path(__file__).parents[1] / "README.md").read_text()
+def test_the_lines_of_the_manual_work(url: str) -> None:
+    text = (Path(__file__).parents[3] / "docs/primitives.md").read_text()
     lines = next(block for block in text.split("```") if block.startswith("python\nfrom tooz"))
     written: list[str] = []
-    exec(lines[7:].replace("raftplug+redis://localhost:6379?group=locks", url), {"write": written.append})  # noqa: S102
+    exec(lines[7:].replace("raftplug+redis://localhost:6379?group=primitives", url), {"write": written.append})  # noqa: S102
     assert written == ["the report"]
 
 
@@ -87,14 +87,15 @@ def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_lock
     late.start()
     other.start()
     lock = late.get_lock("late")
-    late.join_group_create("late")
+    late.join_group_create("late", {"v": 1})
+    late.update_capabilities("late", {"v": 2}).get()
     late.watch_elected_as_leader("late", lambda event: event.member_id)
     assert late.run_watchers() == [b"late"] and lock.acquire()
     wait_until(lambda: other.get_members("late").get() == set(), "it has left")
     wait_until(lambda: other.get_leader("late").get() is None, "it leads no more")
     assert lock.is_still_owner() and not other.get_lock("late").acquire(blocking=False)
     assert late.heartbeat() == 1
-    late.join_group(b"late").get()
+    assert other.get_member_capabilities("late", "late").get() == {"v": 2}  # It has rejoined.
     assert late.run_watchers() == [b"late"]
     late.stop()
     other.stop()
