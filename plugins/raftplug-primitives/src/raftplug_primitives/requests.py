@@ -10,7 +10,7 @@ from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, Transit
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import clock
 
-_STATUS_S: Final = 2.0
+_INFO_S: Final = 2.0
 
 
 def answered(client: Client, request: Future) -> Steps[Any]:
@@ -19,14 +19,13 @@ def answered(client: Client, request: Future) -> Steps[Any]:
         return (yield request)
     except (TransitionFailed, QueryFailed) as error:
         try:
-            status = yield client.status_async(_STATUS_S)
+            name = (yield client.info_async(_INFO_S))["machine"]
         except RaftplugError:
             raise error from None
-        names = {row.get("machine") for row in status["nodes"]} - {None}
-        if not names or any("primitives" in name.lower() for name in names):
+        if name is None or "primitives" in name.lower():
             raise
         raise InvalidArgument(
-            f"group {status['group']!r} runs the state machine {min(names)!r}, not 'primitives': {error.message}"
+            f"the group runs the state machine {name!r}, not 'primitives': choose another group"
         ) from None
 
 
