@@ -92,8 +92,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
         except OperationalError as error:
             _logger.warning("Celery beat is a standby until it can reach its broker: %s", error)
             self._resign()
-            vars(self).pop("producer", None)
-            if (broken := vars(self).pop("connection", None)) is not None:
+            self.__dict__.pop("producer", None)
+            if (broken := self.__dict__.pop("connection", None)) is not None:
                 broken.collect()
         else:
             return min(delay, _PAUSE_S) if self._resend_at else delay

@@ -167,6 +167,9 @@ class Contender:
             raise NotHeld(self.name)
         return hold
 
+    def _releasable(self) -> Ticket | None:
+        return self._hold
+
     def _forget(self, hold: Ticket) -> bool:
         """Stop tracking and renewing a granted ticket.  Returns False if another thread did so first."""
         try:
@@ -210,9 +213,10 @@ class Contender:
             False if this object did not hold it any more.
 
         Raises:
+            NotHeld: another running thread or task owns this RLock.  It is a RuntimeError, as in threading.
             ClusterError: the group cannot be reached; the resource is free when the TTL is over.
         """
-        return (yield from self._give(self._hold))
+        return (yield from self._give(self._releasable()))
 
     def _extend(self, ttl: Duration | None = None) -> Steps[None]:
         """Let the lease begin again now, with `ttl` seconds from now on; None is the TTL that it has.
@@ -402,16 +406,11 @@ class Reentrant(Contender):
         own.depth += 1
         return own
 
-    def _release_owned(self) -> Steps[bool]:
-        """Undo one `acquire`.  Returns False if the lock was not held any more.
-
-        Raises:
-            NotHeld: another running thread or task owns the lock.  This is a RuntimeError, as in threading.
-        """
+    def _releasable(self) -> Ticket | None:
         hold = self._hold
         if hold is not None and hold.owner is not self._caller() and not hold.is_orphan():
             raise NotHeld(self.name)
-        return (yield from self._give(hold))
+        return hold
 
     def _give(self, hold: Ticket | None, op: str = "release", until: float = 0.0) -> Steps[bool]:
         if hold is not None and hold.depth > 1:

@@ -69,13 +69,9 @@ class AsyncLock(Contender):
 class RLock(Reentrant, Lock):
     """A lock that its owning thread may acquire again; the last release gives it back."""
 
-    release = sync(Reentrant._release_owned)
-
 
 class AsyncRLock(Reentrant, AsyncLock):
     """As `RLock`, for asyncio: the owner is a task."""
-
-    release = coroutine(Reentrant._release_owned)
 
 
 class WriteLock(Lock):

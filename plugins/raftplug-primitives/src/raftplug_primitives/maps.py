@@ -195,7 +195,7 @@ class Map(_Map, _Collection):
         return self.copy() == other if isinstance(other, Mapping) else NotImplemented
 
     def __reversed__(self) -> Iterator[Key]:
-        return reversed(self.copy())
+        return iter(list(self.copy())[::-1])
 
     def __getitem__(self, key: Key) -> Any:
         value = self.get(key, _ABSENT)
