@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 from raftplug_primitives import Election, Lock
-from support.dev import dev
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument
+from support.dev import dev
 
 pytestmark = pytest.mark.process
 

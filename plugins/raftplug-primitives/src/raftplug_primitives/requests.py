@@ -26,7 +26,7 @@ def answered(client: Client, request: Future) -> Steps[Any]:
             raise
         raise InvalidArgument(
             f"the group runs the state machine {name!r}, not 'primitives': choose another group"
-        ) from None
+        ) from error
 
 
 def proposed(client: Client, transition: dict[str, Any], timeout: float | None = 10.0) -> Steps[Any]:
