@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from raftplug_kv import KV, AsyncKV, DistributedDict, Machine
+from raftplug_kv import KV, AsyncKV, DistributedDict, InvalidValue, Machine
 from raftplug_kv.client import compare, delete, get, prefix_end, put
 
-from raftplug import Client
-from raftplug.errors import ClusterError, InvalidArgument, InvalidTransition, QueryFailed
+from raftplug import Client, StateMachine
+from raftplug.errors import ClusterError, InvalidArgument, InvalidTransition, QueryFailed, TooLarge, Unavailable
 from raftplug.testing import ThreeNodes
 
 
@@ -158,8 +158,7 @@ def test_a_watch_sees_each_change_once_also_when_the_leader_dies(three: ThreeNod
 
 def test_a_key_ends_with_its_lease_which_is_renewed_while_the_client_lives(three: ThreeNodes) -> None:
     other = Client(three.url)
-    lease = KV(other).grant(2)
-    KV(other).put(b"leased", b"", lease.id)
+    KV(other).put(b"leased", b"", KV(other).grant(2).id)
     time.sleep(2.5)
     kv = KV(three.client)
     assert kv.get(b"leased") == b""
@@ -197,3 +196,80 @@ def test_it_is_used_from_asyncio(client: Client) -> None:
             break
 
     asyncio.run(run())
+
+
+def test_a_watch_starts_when_it_is_created(client):
+    async def run():
+        for number in range(20):
+            seen = AsyncKV(client).watch(b"eager")
+            await AsyncKV(client).put(b"eager", b"%d" % number)
+            assert (await asyncio.wait_for(anext(seen), 30)).kv.value == b"%d" % number
+
+    seen = KV(client).watch(b"eager", timeout=0)
+    asyncio.run(run())
+    assert [int(event.kv.value) for event in seen] == list(range(20))
+
+
+def test_dict_methods_are_atomic(client):
+    shared = DistributedDict(client, "atomic/")
+    for bad, error in ((object(), InvalidArgument), (bytes(2**20), TooLarge)):
+        with pytest.raises(error):
+            shared.update(a=1, b=bad)
+    assert not shared
+    with ThreadPoolExecutor(8) as pool:
+        (winner,) = set(pool.map(lambda number: shared.setdefault("a", number), range(1, 9)))
+        assert sum(pool.map(lambda _: shared.pop("a", 0), range(8))) == winner
+        before = KV(client).revision()
+        shared.update((f"{number:03}", number) for number in range(300))
+        assert KV(client).revision() == before + 1
+        assert sorted(pool.map(lambda _: shared.popitem()[1], range(16))) == list(range(16))
+    items = iter(shared.items())
+    shared.clear()
+    assert [value for _, value in items] == list(range(16, 300)) and not shared
+
+
+def test_a_value_that_cannot_be_decoded_is_named_and_kept(client):
+    shared = DistributedDict(client, "foreign/")
+    changes = shared.watch()
+    KV(client).put(b"foreign/colour", b"green")
+    for read in (shared.copy, shared.popitem, lambda: shared.pop("colour"), lambda: next(changes)):
+        with pytest.raises(InvalidValue, match="foreign/colour"):
+            read()
+    assert list(shared) == ["colour"]
+    shared["colour"] = "red"
+    assert next(changes) == ("colour", "red")
+
+
+def test_a_dict_works_before_the_group_is_upgraded():
+    class Earlier(Machine):
+        version = 1
+
+    with ThreeNodes(Earlier) as three:
+        shared, items = DistributedDict(three.client, "d/"), {str(number): number for number in range(300)}
+        shared.update(items)
+        assert shared.copy() == items
+
+
+def test_owners_and_watchers_are_told_when_they_are_cut_off(monkeypatch):
+    monkeypatch.setattr("raftplug_kv.watching._PROBE_S", 0.1)
+    with ThreeNodes(Machine) as three:
+        lease, kv = KV(three.client).grant(2), KV(three.client, timeout=1)
+        watches = [kv.watch(b"a", require_leader=True), kv.watch(b"a", timeout=0.1)]
+        for id in ("n1", "n2"):
+            three.kill(id)
+        for watch in watches:
+            with pytest.raises(Unavailable):
+                next(watch)
+        assert lease.lost.result(30) is None
+
+
+def test_a_group_with_another_machine_is_named():
+    class Silent(StateMachine):
+        def apply_transition(self, transition):
+            return None
+
+    with ThreeNodes(Silent) as three:
+        kv = KV(three.client)
+        for call in (lambda: kv.put(b"a", b""), lambda: kv.get(b"a"), lambda: next(kv.watch(b"a"))):
+            with pytest.raises(InvalidArgument, match=r"Silent', not 'kv'"):
+                call()

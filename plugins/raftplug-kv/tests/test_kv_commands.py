@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from raftplug_kv import KV, Machine
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from raftplug_kv import KV, DistributedDict, Machine, dumps, encoding
 
 from raftplug.cli import main
 from raftplug.testing import ThreeNodes
@@ -99,7 +101,7 @@ def test_what_was_dumped_is_loaded_with_every_byte(shell: Shell, tmp_path: Path)
     lines = file.read_text().splitlines(keepends=True)
     file.write_text("".join(lines[:-1]))
     cut = shell.run("load", str(file))
-    assert cut.exit_code == 2 and "this is not the whole dump" in cut.stderr
+    assert cut.exit_code == 2 and "the dump is truncated" in cut.stderr
     shell.kv.delete(b"d/", b"d0")
     piped = shell.run("load", "-", "--from", "900", stdin="".join(lines))
     assert piped.exit_code == 0 and shell.kv.count(b"d/", b"d0") == len(items) - 898
@@ -112,7 +114,7 @@ def test_what_was_dumped_is_loaded_with_every_byte(shell: Shell, tmp_path: Path)
         (["get", "a", "--revision", "99999999"], 2, "is a future revision"),
         (["put", "a", "b", "--lease", "7"], 2, "requested lease not found"),
         (["put", "a"], 2, "Missing argument 'VALUE'"),
-        (["del", "a", "--all", "--end", "b"], 2, "--all and --end exclude each other"),
+        (["del", "a", "--all", "--end", "b"], 2, "--all and --end are mutually exclusive"),
         (["txn", "{"], 2, "the transaction is not JSON"),
         (["txn", '{"success": 1}'], 2, "must be lists"),
         (["txn", '{"success": [{"op": "put", "key": 7.5}]}'], 2, "key must be text or"),
@@ -130,12 +132,17 @@ def test_a_wrong_request_is_one_clear_line(shell: Shell, words: list[str], code:
 @pytest.mark.parametrize(
     ("lines", "text"),
     [
-        (["{}"], "line 1: this is no dump"),
-        (['{"format": "raftplug-kv", "version": 2}'], "line 1: this dump has version 2; 1 can be read"),
+        (["{}"], "unknown format"),
+        (['{"format": "raftplug-kv", "version": 3}'], "dump version 3 is not supported"),
         ([None, '{"key": "b"}'], "line 2: "),
         ([None, '{"key": "b", "value": {"base64": "!"}}'], 'line 2: the value must be text or {"base64"'),
         ([None, '{"key": "b", "value": ""}', '{"key": "a", "value": ""}'], "line 3: the keys must be sorted"),
-        ([None, '{"keys": 3}'], "line 2: 3 keys were dumped, and 0 are here"),
+        ([None, '{"keys": 3}'], "line 2: expected 3 keys, found 0"),
+        ([None, '{"key": "b", "value": ""}', '{"keys": 1}', None], "line 4: data after the end"),
+        ([None, '{"key": "a", "value": ""}', json.dumps({"key": "b", "value": "x" * 2**20})], "line 3: the item needs"),
+        ([None, r'{"key": "\ud800", "value": ""}'], "line 2: the key contains a lone surrogate"),
+        (['{"kvs": [{"key": "YQ=="}], "more": true}'], "incomplete"),
+        (['{"kvs": [{"key": "YQ=="}, {"key": "!"}]}'], "entry 2: the key is not base64"),
     ],
 )
 def test_a_wrong_dump_is_refused_before_anything_is_stored(
@@ -152,3 +159,57 @@ def test_every_command_has_a_help_with_an_example(shell: Shell) -> None:
     assert len(commands) >= 10
     for command in commands:
         assert "Example:\n    raftplug kv " in shell.run(command.split()[0], "--help").stdout, command
+
+
+@pytest.mark.parametrize(("text", "value"), [("8", 8), ("green", "green"), ('"8"', "8"), ("[1, null]", [1, None])])
+def test_commands_and_dicts_agree_on_values(shell, text, value):
+    shared = DistributedDict(shell.three.client, "agreed/")
+    shared["theirs"] = value
+    revision = shell.json("put", "agreed/mine", text)["revision"]
+    assert shared["mine"] == value
+    assert shell.run("get", "agreed/theirs").stdout == text + "\n"
+    assert shell.run("get", "agreed/theirs", "--raw").stdout_bytes == encoding.encoded(value) + b"\n"
+    assert shell.json("watch", "agreed/mine", "--revision", str(revision), "--count", "1")["kv"]["value"] == text
+    request = {"compare": [{"key": "agreed/theirs", "target": "VALUE", "value": text}]}
+    assert shell.json("txn", json.dumps(request))["succeeded"]
+
+
+def test_a_dump_keeps_text_keys_dicts_and_what_was_typed_before_a_dict_existed(shell):
+    texts = {"all/json": {"a": [1.0]}, "all/null": None, "all/other": {1: b"\xff"}}
+    for key, value in texts.items():
+        shell.three.client.propose({"op": "put", "key": key, "value": value})
+        assert "text key" in shell.run("get", key).stderr
+    shell.json("put", "all/typed", "8")
+    DistributedDict(shell.three.client, "all/")["number"] = 56
+    shell.kv.put(b"all/leased", b"", shell.kv.grant(60, renew=False).id)
+    done = shell.run("dump", "-", "all/")
+    assert done.stderr == "warning: omitted keys with a lease: 1\n"
+    copy = done.stdout.replace('"all/', '"copy/').replace("\n", " \r\n\r\n")
+    assert shell.run("load", "-", stdin=copy.encode("utf-8-sig")).exit_code == 0
+    assert shell.run("get", "copy/number").stdout == "56\n"
+    assert DistributedDict(shell.three.client, "copy/").copy() == {"number": 56, "typed": 8}
+    for key, value in texts.items():
+        assert shell.three.client.read({"op": "get", "key": key.replace("all/", "copy/")}) == value
+
+
+def test_exports_of_etcd_and_consul_are_loaded(shell):
+    etcd = {"header": {}, "kvs": [{"key": "eC9h", "value": "/w=="}, {"key": "eC9i"}, {"key": "eC9j", "lease": 7}]}
+    consul = [{"key": "x/d", "flags": 4, "value": "OA=="}, {"key": "x/e/", "flags": 0, "value": ""}]
+    assert "with a lease: 1" in shell.run("load", "-", stdin=json.dumps(etcd)).stderr
+    assert "Consul flags" in shell.run("load", "-", stdin=json.dumps(consul, indent="\t")).stderr
+    found = {each.key: each.value for each in shell.kv.scan(b"x/")}
+    assert found == {b"x/a": b"\xff", b"x/b": b"", b"x/d": b"8", b"x/e/": b""}
+
+
+@pytest.mark.parametrize("depth", [300, 5_000])
+def test_a_deeply_nested_transaction_is_refused(shell, depth):
+    done = shell.run("txn", '{"success": [' * depth + "]}" * depth)
+    assert done.exit_code == 2 and "nested too deep" in done.stderr
+
+
+@settings(derandomize=True, max_examples=50, deadline=None)
+@given(st.dictionaries(st.binary(min_size=1), st.binary()), st.text(), st.text() | st.floats() | st.binary())
+def test_a_dump_is_read_as_it_was_written(pairs, key, value):
+    items = [dumps.Item(0, *each) for each in sorted(pairs.items())]
+    items.append(dumps.Item(0, key.encode(), encoding.encoded(value), "text"))
+    assert list(dumps.read({"version": 2}, ((0, line) for line in dumps.write(items)))) == items

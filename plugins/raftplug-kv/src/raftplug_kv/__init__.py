@@ -1,16 +1,8 @@
 """Two key-value stores that raftplug replicates, in the state machine "kv", and their clients.
 
-client.py       KV, AsyncKV: keys and values of bytes with revisions, as etcd has them
-dictionary.py   DistributedDict
-commands.py     `raftplug kv`
-transfer.py     its commands dump and load
-dumps.py        the format of a dump
-machine.py      the state machine
-values.py       its keys of text with values of plain data
-store.py        its keys and values of bytes with revisions
-requests.py     the requests for them
-digests.py      digests of many items
-errors.py       the errors of the store with revisions
+Clients:   client, lease, watching, together, replies; dictionary, catalog, encoding
+Commands:  commands, transfer; the file formats are in dumps and imports
+Machine:   machine, requests, snapshots; its state is in values, store, traces, formats and digests
 """
 
 from __future__ import annotations
@@ -20,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftplug import hookimpl
 from raftplug_kv.client import KV, AsyncKV, Event, KeyValue, Lease, TxnResult
 from raftplug_kv.dictionary import DistributedDict
+from raftplug_kv.errors import InvalidValue
 from raftplug_kv.machine import Machine
 
 if TYPE_CHECKING:
@@ -30,6 +23,7 @@ __all__ = [
     "AsyncKV",
     "DistributedDict",
     "Event",
+    "InvalidValue",
     "KeyValue",
     "Lease",
     "Machine",

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from raftplug import Client, Future
-from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
+from raftplug import Client
+from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed, Unavailable
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.keepalive import clock
 from raftplug_kv._compat import FormerMachine
+from raftplug_kv.lease import Lease as Lease
+from raftplug_kv.lease import stop_renewing
 from raftplug_kv.machine import IN_SEVERAL
+from raftplug_kv.replies import checked
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL
 from raftplug_kv.store import prefix_end as prefix_end
 from raftplug_kv.together import Together
+from raftplug_kv.watching import Watching, returns_async_generator, starting
 
 _NO_CLIENT: Any = object()
 
@@ -106,6 +110,7 @@ class _Calls:
             raise InvalidArgument(f"client must be a raftplug.Client, not {type(client).__name__}")
         self._client = client
         self._timeout = timeout
+        self._starting = starting(client)
         self._read = partial(client.read_async, timeout=timeout)
         self._propose = partial(client.propose_async, timeout=timeout)
         self._reads = Together(client, self._read, QueryFailed)
@@ -168,7 +173,7 @@ class _Calls:
         """
         request = {"op": "txn", "compare": [*compares], "success": [*success], "failure": [*failure]}
         found = yield from self._change(request)
-        return TxnResult(found["succeeded"], list(map(_response, found["responses"])), found["revision"])
+        return txn_result(found)
 
     def _compact(self, revision: int) -> Steps[None]:
         """Forget what was replaced at or before a revision.  Raises as `put`."""
@@ -190,11 +195,18 @@ class _Calls:
             ttl: seconds, 2 at least: how long its keys stay after this process has died.
             renew: False leaves the renewals to the caller: see `renew`.
         """
-        found = yield from self._change({"op": "lease_grant", "ttl": ttl})
-        lease = Lease(found["id"], found["ttl"])
-        if renew:
-            lease.keep(self._client)
-        return lease
+        while True:
+            sent = clock()
+            found = yield from self._change({"op": "lease_grant", "ttl": ttl})
+            lease = Lease(found["id"], found["ttl"])
+            if not renew:
+                return lease
+            if clock() - sent > lease.ttl / 3:  # The grant was delayed, so the owner's deadline may be near or past.
+                sent = clock()
+                if not (yield from self._renew(lease)):
+                    continue
+            lease.keep(self._client, sent)
+            return lease
 
     def _renew(self, lease: Lease | int) -> Steps[int]:
         """Let a lease, or the one with this id, begin again.  Returns its TTL, or 0 if it has ended."""
@@ -204,6 +216,7 @@ class _Calls:
         """End a lease, or the one with this id, and delete its keys.  Raises as `put`."""
         if isinstance(lease, Lease):
             lease.stop()
+        stop_renewing(self._client, _id(lease))
         yield from self._change({"op": "lease_revoke", "id": _id(lease)})
 
     def _leases(self) -> Steps[list[LeaseState]]:
@@ -217,21 +230,28 @@ class _Calls:
         return found
 
     def _ask(self, query: Request) -> Steps[Any]:
+        """Send one of the machine's queries for byte keys, and return its answer.  Raises as `get`."""
         ask = self._reads.ask if query["op"] == "range" else self._read
-        try:
-            return (yield ask(query))
-        except QueryFailed as error:
-            raise InvalidArgument(error.message) from None
+        return (yield from checked(self._client, ask(query), query["op"] == "several"))
 
     def _change(self, transition: Request) -> Steps[Any]:
+        """Send one of the machine's transitions for byte keys, and return its result.  Raises as `put`."""
+        if self._starting:
+            yield from self._let_watches_start()
         propose = self._changes.ask if transition["op"] in IN_SEVERAL else self._propose
-        try:
-            return (yield propose(transition))
-        except TransitionFailed as error:
-            raise InvalidArgument(error.message) from None
+        return (yield from checked(self._client, propose(transition), transition["op"] == "several"))
 
-    def _watch(self, key: bytes, range_end: bytes, revision: int, timeout: float | None) -> Any:
-        return self._client.watch({"op": "watch", "key": key, "range_end": range_end}, revision, timeout)
+    def _let_watches_start(self) -> Steps[None]:
+        pending, began, pause = self._starting.copy(), clock(), 0.001
+        while not all(each.done() for each in pending):
+            if self._timeout is not None and clock() - began >= self._timeout:
+                raise Unavailable(f"no leader answered within {self._timeout:g} s")
+            yield self._client.sleep_async(pause)
+            pause = min(2 * pause, 0.1)
+
+    def _watch(self, key: bytes, end: bytes, revision: int, timeout: float | None, require_leader: bool) -> Watching:
+        query = {"op": "watch", "key": key, "range_end": end, "cursor": revision}
+        return Watching(self._client, query, timeout, self._timeout, require_leader)
 
 
 class LeaseState(NamedTuple):
@@ -241,59 +261,6 @@ class LeaseState(NamedTuple):
     ttl: int
     left: int
     keys: list[bytes]
-
-
-class Lease:
-    """A lease, which the client renews three times in its TTL, until `stop`, `revoke`, or the end of the process.
-
-    Attributes:
-        id: for `put`.
-        ttl: seconds.
-        lost: a future that ends if the lease has ended without this client.
-    """
-
-    def __init__(self, id: int, ttl: int) -> None:
-        self.id = id
-        self.ttl = ttl
-        self.lost = Future()
-        self._is_renewed = False
-
-    def keep(self, client: Client) -> None:
-        """Begin to renew the lease."""
-        self._is_renewed = True
-        _plan(weakref.ref(self), client, self.ttl / 3)
-
-    def stop(self) -> None:
-        """Renew the lease no more: it ends when its TTL is over."""
-        self._is_renewed = False
-
-    def renew(self, client: Client) -> None:
-        """Send a renewal, and plan the next one."""
-        if not self._is_renewed:
-            return
-        ref = weakref.ref(self)
-
-        def renewed(future: Future) -> None:
-            lease = ref()
-            try:
-                ended = not future.result(0)["ttl"]
-            except RaftplugError:
-                ended = False
-            if lease is not None and ended:
-                lease.lost.set_result(None)
-            elif lease is not None:
-                _plan(ref, client, lease.ttl / 3)
-
-        client.propose_async({"op": "lease_keepalive", "id": self.id}, self.ttl / 3).when_done(renewed)
-
-
-def _plan(lease: weakref.ref[Lease], client: Client, delay: float) -> None:
-    def wake(future: Future) -> None:
-        found = lease()
-        if found is not None and future.exception(0) is None:  # Else the client is closed.
-            found.renew(client)
-
-    client.sleep_async(delay).when_done(wake)
 
 
 class KV(_Calls, FormerMachine):
@@ -324,6 +291,8 @@ class KV(_Calls, FormerMachine):
     renew = sync(_Calls._renew)
     revoke = sync(_Calls._revoke)
     leases = sync(_Calls._leases)
+    ask = sync(_Calls._ask)
+    change = sync(_Calls._change)
     _read_page = sync(_Calls._page)
 
     def scan(self, prefix: bytes = b"", revision: int = 0) -> Iterator[KeyValue]:
@@ -339,29 +308,59 @@ class KV(_Calls, FormerMachine):
             key = found[-1].key + b"\0" if found else key
 
     def watch(
-        self, key: bytes, range_end: bytes = b"", revision: int = 0, timeout: float | None = None
+        self,
+        key: bytes,
+        range_end: bytes = b"",
+        revision: int = 0,
+        timeout: float | None = None,
+        *,
+        require_leader: bool = False,
     ) -> Iterator[Event]:
         """Iterate over the changes of a key or a range, each once and in their order, also when nodes fail.
 
         Args:
             key, range_end: as of `range`.
-            revision: the first one; 0 is the next.
+            revision: the first one; 0 is the next after this call, which waits for the group to confirm the watch.
             timeout: seconds without a change after which the iteration ends; None is no limit.
+            require_leader: fail, rather than wait, if no leader answers within the timeout of this `KV`.
 
         Raises:
             QueryFailed: from the iterator: the revision was compacted, so that events are missing.
+            Unavailable: from the iterator: no leader answers, and `require_leader` is set or `timeout` has passed.
         """
-        return (event for _, events in self.watch_revisions(key, range_end, revision, timeout) for event in events)
+        revisions = self.watch_revisions(key, range_end, revision, timeout, require_leader=require_leader)
+        return (event for _, events in revisions for event in events)
 
     def watch_revisions(
-        self, key: bytes, range_end: bytes = b"", revision: int = 0, timeout: float | None = None
+        self,
+        key: bytes,
+        range_end: bytes = b"",
+        revision: int = 0,
+        timeout: float | None = None,
+        *,
+        require_leader: bool = False,
     ) -> Iterator[tuple[int, list[Event]]]:
         """As `watch`, with all changes of a revision together.
 
         Keep the revision with what you make of them.  A process that begins with the next one misses nothing then, and
         sees nothing twice.
         """
-        return (each for found in self._watch(key, range_end, revision, timeout) for each in _revisions(found))
+        watching = self._watch(key, range_end, revision, timeout, require_leader)
+        if not revision and watching.first is not None:
+            watching.first.exception()  # Waits; the iterator raises the error.
+        return (each for found in iter(watching.next, None) for each in _revisions(found))
+
+
+async def _async_revisions(watching: Watching) -> AsyncIterator[tuple[int, list[Event]]]:
+    while found := await watching.next_async():
+        for each in _revisions(found):
+            yield each
+
+
+async def _async_events(revisions: AsyncIterator[tuple[int, list[Event]]]) -> AsyncIterator[Event]:
+    async for _, events in revisions:
+        for event in events:
+            yield event
 
 
 class AsyncKV(_Calls):
@@ -380,6 +379,8 @@ class AsyncKV(_Calls):
     renew = coroutine(_Calls._renew)
     revoke = coroutine(_Calls._revoke)
     leases = coroutine(_Calls._leases)
+    ask = coroutine(_Calls._ask)
+    change = coroutine(_Calls._change)
     _read_page = coroutine(_Calls._page)
 
     async def scan(self, prefix: bytes = b"", revision: int = 0) -> AsyncIterator[KeyValue]:
@@ -391,21 +392,38 @@ class AsyncKV(_Calls):
                 yield each
             key = found[-1].key + b"\0" if found else key
 
-    async def watch(
-        self, key: bytes, range_end: bytes = b"", revision: int = 0, timeout: float | None = None
+    @returns_async_generator(_async_events)
+    def watch(
+        self,
+        key: bytes,
+        range_end: bytes = b"",
+        revision: int = 0,
+        timeout: float | None = None,
+        *,
+        require_leader: bool = False,
     ) -> AsyncIterator[Event]:
-        """As `KV.watch`, for `async for`."""
-        async for _, events in self.watch_revisions(key, range_end, revision, timeout):
-            for event in events:
-                yield event
+        """As `KV.watch`, for `async for`.
 
-    async def watch_revisions(
-        self, key: bytes, range_end: bytes = b"", revision: int = 0, timeout: float | None = None
+        The call does not wait.  The watch starts within a round trip, and before any later write of this client.
+        """
+        return _async_events(self.watch_revisions(key, range_end, revision, timeout, require_leader=require_leader))
+
+    @returns_async_generator(_async_revisions)
+    def watch_revisions(
+        self,
+        key: bytes,
+        range_end: bytes = b"",
+        revision: int = 0,
+        timeout: float | None = None,
+        *,
+        require_leader: bool = False,
     ) -> AsyncIterator[tuple[int, list[Event]]]:
         """As `KV.watch_revisions`, for `async for`."""
-        async for found in self._watch(key, range_end, revision, timeout):
-            for each in _revisions(found):
-                yield each
+        watching = self._watch(key, range_end, revision, timeout, require_leader)
+        if not revision and watching.first is not None:
+            self._starting.add(watching.first)
+            watching.first.when_done(self._starting.discard)
+        return _async_revisions(watching)
 
 
 def _id(lease: Lease | int) -> int:
@@ -423,7 +441,12 @@ def _revisions(found: Request) -> Iterator[tuple[int, list[Event]]]:
         yield revision, list(those)
 
 
+def txn_result(found: Request) -> TxnResult:
+    """The state machine's answer to a txn."""
+    return TxnResult(found["succeeded"], list(map(_response, found["responses"])), found["revision"])
+
+
 def _response(found: Request) -> Any:
     if found["op"] == "txn":
-        return TxnResult(found["succeeded"], list(map(_response, found["responses"])), found["revision"])
+        return txn_result(found)
     return _kvs(found["kvs"]) if found["op"] == "range" else found.get("deleted")

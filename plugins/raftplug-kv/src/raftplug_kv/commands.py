@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import functools
+import json
+import math
+import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 import click
 
-from raftplug.cli import Target, emit, parse_json, request_options
-from raftplug.errors import InvalidArgument, QueryFailed
+from raftplug import Client, Settings
+from raftplug.cli import SECONDS, Target, emit, parse_json, request_options
+from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
 from raftplug_kv import client as calls
+from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, Event, KeyValue, TxnResult
 from raftplug_kv.dumps import from_plain, plain
+from raftplug_kv.errors import Unsupported
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL
 from raftplug_kv.transfer import dump, load
@@ -31,18 +38,20 @@ class _Bytes(click.ParamType):  # type: ignore[type-arg,unused-ignore]
 
 
 KEY: Final = _Bytes()
+_MOST_DEPTH: Final = 100
+_raw = click.option("--raw", is_flag=True, help="Do not encode or decode the values of a DistributedDict.")
 
 
 def _range(function: Callable[..., None]) -> Callable[..., None]:
     """The argument KEY, --all and --end; the command gets `name`, the first key, and `range_end`."""
 
     @click.argument("name", type=KEY, metavar="KEY")
-    @click.option("--all", "every", is_flag=True, help="All keys that begin with KEY.")
-    @click.option("--end", type=KEY, metavar="KEY", help="The keys from KEY up to this one, without it.")
+    @click.option("--all", "every", is_flag=True, help="All keys with the prefix KEY.")
+    @click.option("--end", type=KEY, metavar="KEY", help="The exclusive end of a range that starts at KEY.")
     @functools.wraps(function)
     def command(*, name: bytes, every: bool, end: bytes | None, **others: Any) -> None:
         if every and end is not None:
-            raise click.UsageError("--all and --end exclude each other")
+            raise click.UsageError("--all and --end are mutually exclusive")
         function(name=name, range_end=calls.prefix_end(name) if every else end or b"", **others)
 
     return command
@@ -52,8 +61,8 @@ def _range(function: Callable[..., None]) -> Callable[..., None]:
 def kv() -> None:
     """Read, change, watch and copy the keys of a key-value store.
 
-    They are the keys with revisions, as etcd has them, of a group that runs the state machine "kv". In JSON, keys and
-    values are text, or {"base64": "…"} where they are not UTF-8.
+    The group must run the state machine "kv". Under the prefix of a DistributedDict, values are entered and shown as
+    JSON or plain text. In JSON output, keys and values are strings, or {"base64": "…"} if they are not UTF-8.
 
     \b
     Example:
@@ -65,21 +74,23 @@ def kv() -> None:
 
 @kv.command("get")
 @click.argument("name", type=KEY, metavar="KEY")
-@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="As it was at this revision.")
+@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="Read at this revision.")
+@_raw
 @request_options()
-def get(name: bytes, revision: int, target: Target, timeout: float, as_json: bool) -> None:
+def get(name: bytes, revision: int, raw: bool, target: Target, timeout: float, as_json: bool) -> None:
     """Print the value of a key.
 
-    The exit code is 1 if there is none.
+    The exit code is 1 if the key does not exist.
 
     \b
     Example:
       raftplug kv get colour
     """
     with target.connect() as client:
-        found = KV(client, timeout).range(name, b"", revision=revision)
-    if not found:
-        raise click.ClickException(f"there is no key {plain(name)!r}")
+        store = KV(client, timeout)
+        found = Catalog(store, raw).shown(store.range(name, b"", revision=revision))
+        if not found:
+            raise click.ClickException(f"there is no key {plain(name)!r}{_text_key_hint(client, store, name, timeout)}")
     if as_json:
         emit(_row(found[0]), True)
     else:
@@ -89,9 +100,10 @@ def get(name: bytes, revision: int, target: Target, timeout: float, as_json: boo
 @kv.command("put")
 @click.argument("name", type=KEY, metavar="KEY")
 @click.argument("value", type=KEY)
-@click.option("--lease", type=int, default=0, metavar="ID", help="Delete the key with this lease.")
+@click.option("--lease", type=int, default=0, metavar="ID", help="Attach the key to this lease.")
+@_raw
 @request_options()
-def put(name: bytes, value: bytes, lease: int, target: Target, timeout: float, as_json: bool) -> None:
+def put(name: bytes, value: bytes, lease: int, raw: bool, target: Target, timeout: float, as_json: bool) -> None:
     """Store a value, and print the revision.  - as VALUE is standard input.
 
     \b
@@ -99,17 +111,20 @@ def put(name: bytes, value: bytes, lease: int, target: Target, timeout: float, a
       raftplug kv put colour green
     """
     if value == b"-":
-        value = sys.stdin.buffer.read()
+        value = _stdin(Settings.load().max_transition_bytes)
     with target.connect() as client:
-        revision = KV(client, timeout).put(name, value, lease)
-    emit({"revision": revision}, as_json)
+        store, request = KV(client, timeout), calls.put(name, value, lease)
+        catalog = Catalog(store, raw)
+        typed = catalog.encode([request])
+        done = catalog.txn({"op": "txn", "success": [request]}, typed) if typed else store.change(request)
+    emit({"revision": done["revision"]}, as_json)
 
 
 @kv.command("del")
 @_range
 @request_options()
 def delete(name: bytes, range_end: bytes, target: Target, timeout: float, as_json: bool) -> None:
-    """Delete a key or a range, and print how many keys there were.
+    """Delete a key or a range, and print the number of deleted keys.
 
     \b
     Example:
@@ -121,10 +136,11 @@ def delete(name: bytes, range_end: bytes, target: Target, timeout: float, as_jso
 
 @kv.command("range")
 @click.argument("name", type=KEY, metavar="[KEY]", default="")
-@click.option("--end", type=KEY, metavar="KEY", help="The keys from KEY up to this one, without it.")
-@click.option("--limit", type=click.IntRange(0), default=0, metavar="N", help="The first so many; 0 is all.")
-@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="As they were at this revision.")
-@click.option("--count", is_flag=True, help="Print only how many there are now.")
+@click.option("--end", type=KEY, metavar="KEY", help="The exclusive end of a range that starts at KEY.")
+@click.option("--limit", type=click.IntRange(0), default=0, metavar="N", help="At most N keys; 0 is no limit.")
+@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="Read at this revision.")
+@click.option("--count", is_flag=True, help="Print only the current number of keys.")
+@_raw
 @request_options()
 def range_(
     name: bytes,
@@ -132,11 +148,12 @@ def range_(
     limit: int,
     revision: int,
     count: bool,
+    raw: bool,
     target: Target,
     timeout: float,
     as_json: bool,
 ) -> None:
-    """List the keys that begin with KEY; without KEY, all.
+    """List the keys with the prefix KEY, or all keys.
 
     \b
     Example:
@@ -148,14 +165,16 @@ def range_(
         if count:
             emit({"count": store.count(name or ALL, range_end)}, as_json)
         else:
-            emit([_row(each) for each in store.range(name or ALL, range_end, limit, revision)], as_json)
+            found = store.range(name or ALL, range_end, limit, revision)
+            emit(list(map(_row, Catalog(store, raw).shown(found))), as_json)
 
 
 @kv.command("txn")
 @click.argument("transaction")
+@_raw
 @request_options()
-def txn(transaction: str, target: Target, timeout: float, as_json: bool) -> None:
-    """Change several keys at once, if conditions hold.  - as TRANSACTION is standard input.
+def txn(transaction: str, raw: bool, target: Target, timeout: float, as_json: bool) -> None:
+    """Run an atomic, conditional transaction.  - as TRANSACTION is standard input.
 
     TRANSACTION is JSON with three lists. If every one of "compare" holds, the requests in "success" are executed, else
     those in "failure", and the exit code is 1. A request has an "op": put, range, delete_range or txn.
@@ -165,7 +184,7 @@ def txn(transaction: str, target: Target, timeout: float, as_json: bool) -> None
       raftplug kv txn '{"compare": [{"key": "owner", "target": "VERSION", "result": "EQUAL", "value": 0}],
                         "success": [{"op": "put", "key": "owner", "value": "me"}]}'
     """
-    text = sys.stdin.buffer.read() if transaction == "-" else transaction
+    text = _stdin(8 * Settings.load().max_transition_bytes) if transaction == "-" else transaction
     request = _with_bytes(parse_json(text, "the transaction"))
     if type(request) is not dict or not request.keys() <= {"compare", "success", "failure"}:
         raise InvalidArgument('the transaction must be a JSON object with "compare", "success" and "failure"')
@@ -173,30 +192,36 @@ def txn(transaction: str, target: Target, timeout: float, as_json: bool) -> None
     if any(type(each) is not list for each in lists):
         raise InvalidArgument('"compare", "success" and "failure" must be lists')
     with target.connect() as client:
-        result = KV(client, timeout).txn(*lists)
-    emit(_result(result), True)
+        catalog = Catalog(KV(client, timeout), raw)
+        typed = catalog.encode(list(_with_values(request)))
+        result = calls.txn_result(catalog.txn({**request, "op": "txn"}, typed))
+        emit(_result(result, catalog), True)
     if not result.succeeded:
         raise click.exceptions.Exit(1)
 
 
 @kv.command("watch")
 @_range
-@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="Begin with this revision.")
-@click.option("--count", type=click.IntRange(1), metavar="N", help="End after so many changes.")
+@click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="Start at this revision.")
+@click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N events.")
+@click.option("--require-leader", is_flag=True, help="Exit with 1 if no leader answers within the timeout.")
+@_raw
 @request_options()
 def watch(
     name: bytes,
     range_end: bytes,
     revision: int,
     count: int | None,
+    require_leader: bool,
+    raw: bool,
     target: Target,
     timeout: float,
     as_json: bool,
 ) -> None:
     """Print each change of a key or a range, until Ctrl-C.
 
-    Each change is printed once, in order, also when nodes fail. To go on later, give the last revision + 1. The timeout
-    is that of the first answer. With --json each line is an object.
+    Each event is printed once and in order, also across node failures. To resume later, pass the last revision + 1.
+    Once started, the watch waits through outages unless --require-leader is given. --json prints one object per line.
 
     \b
     Example:
@@ -204,9 +229,10 @@ def watch(
     """
     with target.connect() as client:
         store = KV(client, timeout)
-        first = revision or store.revision() + 1
+        now, catalog = store.revision(), Catalog(store if require_leader else KV(client, None), raw)
+        revisions = store.watch_revisions(name, range_end, revision or now + 1, require_leader=require_leader)
         try:
-            for number, event in enumerate(store.watch(name, range_end, first), 1):
+            for number, event in enumerate((each for _, events in revisions for each in _decoded(events, catalog)), 1):
                 if as_json:
                     emit(_event(event), True)
                 else:
@@ -222,7 +248,7 @@ def watch(
 @click.argument("revision", type=int)
 @request_options()
 def compact(revision: int, target: Target, timeout: float, as_json: bool) -> None:
-    """Forget the values that were replaced at or before a revision.
+    """Discard the history before REVISION and free its memory.
 
     \b
     Example:
@@ -235,7 +261,7 @@ def compact(revision: int, target: Target, timeout: float, as_json: bool) -> Non
 
 @kv.group("lease")
 def lease() -> None:
-    """Keys that end with a lease: grant, renew, revoke and list leases.
+    """Grant, renew, revoke and list leases, which make keys expire.
 
     \b
     Example:
@@ -245,17 +271,19 @@ def lease() -> None:
 
 
 @lease.command("grant")
-@click.argument("ttl", type=click.IntRange(1))
+@click.argument("ttl", type=SECONDS)
 @request_options()
-def grant(ttl: int, target: Target, timeout: float, as_json: bool) -> None:
-    """Make a lease that ends after TTL seconds without a renewal.
+def grant(ttl: float, target: Target, timeout: float, as_json: bool) -> None:
+    """Grant a lease that expires after TTL (seconds, or a duration such as 5m) unless it is renewed.
 
     \b
     Example:
       raftplug kv lease grant 60
     """
+    if not 0 < ttl < math.inf:
+        raise click.UsageError("TTL must be positive and finite")
     with target.connect() as client:
-        found = KV(client, timeout).grant(ttl, renew=False)
+        found = KV(client, timeout).grant(math.ceil(ttl), renew=False)
     emit({"id": found.id, "ttl": found.ttl}, as_json)
 
 
@@ -263,7 +291,7 @@ def grant(ttl: int, target: Target, timeout: float, as_json: bool) -> None:
 @click.argument("id", type=int)
 @request_options()
 def renew(id: int, target: Target, timeout: float, as_json: bool) -> None:
-    """Let a lease begin again.
+    """Renew a lease for its full TTL.
 
     \b
     Example:
@@ -272,7 +300,7 @@ def renew(id: int, target: Target, timeout: float, as_json: bool) -> None:
     with target.connect() as client:
         ttl = KV(client, timeout).renew(id)
     if not ttl:
-        raise click.ClickException(f"there is no lease {id}: it has ended")
+        raise click.ClickException(f"there is no lease {id}: it has expired or was revoked")
     emit({"id": id, "ttl": ttl}, as_json)
 
 
@@ -280,7 +308,7 @@ def renew(id: int, target: Target, timeout: float, as_json: bool) -> None:
 @click.argument("id", type=int)
 @request_options()
 def revoke(id: int, target: Target, timeout: float, as_json: bool) -> None:
-    """End a lease, and delete its keys.
+    """Revoke a lease and delete its keys.
 
     \b
     Example:
@@ -305,8 +333,62 @@ def list_leases(target: Target, timeout: float, as_json: bool) -> None:
     emit([{**each._asdict(), "keys": list(map(plain, each.keys))} for each in found], as_json)
 
 
+@kv.command("dicts")
+@click.option("--add", type=KEY, metavar="PREFIX", help="Record a prefix before its dict is first used.")
+@click.option("--remove", type=KEY, metavar="PREFIX", help="Drop the record of a prefix; its keys stay.")
+@request_options()
+def dicts(add: bytes | None, remove: bytes | None, target: Target, timeout: float, as_json: bool) -> None:
+    """List the prefixes that belong to a DistributedDict.
+
+    The other commands encode and decode the values under these prefixes.
+
+    \b
+    Example:
+      raftplug kv dicts --add settings/
+    """
+    with target.connect() as client:
+        store = KV(client, timeout)
+        for prefix, is_removed in ((remove, True), (add, False)):
+            if prefix is not None:
+                store.change({"op": "dict", "prefix": prefix, "remove": is_removed})
+        emit([{"prefix": plain(each)} for each in Catalog(store).dicts()], as_json)
+
+
 kv.add_command(dump)
 kv.add_command(load)
+
+
+def _stdin(limit: int) -> bytes:
+    data = sys.stdin.buffer.read(limit + 1)
+    if len(data) > limit:
+        raise TooLarge(f"standard input exceeds {limit:,} bytes; see max_transition_bytes")
+    return data
+
+
+def _text_key_hint(client: Client, store: KV, name: bytes, timeout: float) -> str:
+    """The end of the error about a missing key, if the other key space has it."""
+    key = name.decode(errors="replace")
+    query = {"op": "get", "key": key}
+    exists = client.read(query, timeout=timeout) is not None
+    with suppress(Unsupported):  # Its value may be null.
+        exists = exists or [key, None] in store.ask({"op": "texts", "prefix": key, "limit": 1})["items"]
+    command = f"raftplug read {shlex.quote(json.dumps(query))}"
+    return f" among the byte keys, but `raftplug propose` stored a text key of that name: use {command}" * exists
+
+
+def _decoded(events: list[Event], catalog: Catalog) -> list[Event]:
+    shown = iter(catalog.shown([each for event in events for each in event if each]))
+    return [Event(next(shown), next(shown) if event.prev_kv else None) for event in events]
+
+
+def _with_values(txn: Request) -> Iterator[Request]:
+    """The puts and compares of a transaction that have a key and a value.  The state machine validates its shape."""
+    for requests in map(txn.get, ("compare", "success", "failure")):
+        for each in requests if type(requests) is list else ():
+            if type(each) is dict:
+                yield from _with_values(each)
+                if type(each.get("key")) is type(each.get("value")) is bytes and not each.get("ignore_value"):
+                    yield each
 
 
 def _row(found: KeyValue) -> Request:
@@ -318,23 +400,25 @@ def _event(event: Event) -> Request:
     return {"type": "delete" if event.is_delete else "put", "kv": _row(event.kv), "prev_kv": before}
 
 
-def _result(result: TxnResult) -> Request:
+def _result(result: TxnResult, catalog: Catalog) -> Request:
     def response(found: Any) -> Any:
         if isinstance(found, TxnResult):
-            return _result(found)
-        return list(map(_row, found)) if type(found) is list else found
+            return _result(found, catalog)
+        return list(map(_row, catalog.shown(found))) if type(found) is list else found
 
     return {**result._asdict(), "responses": list(map(response, result.responses))}
 
 
-def _with_bytes(value: Any) -> Any:
+def _with_bytes(value: Any, depth: int = 0) -> Any:
     """The JSON of a transaction with keys and values as bytes."""
+    if depth > _MOST_DEPTH:
+        raise InvalidArgument("the transaction is nested too deep")
     if type(value) is list:
-        return list(map(_with_bytes, value))
+        return [_with_bytes(each, depth + 1) for each in value]
     if type(value) is not dict:
         return value
     return {
-        name: from_plain(each, name) if name in _BYTES and type(each) is not int else _with_bytes(each)
+        name: from_plain(each, name) if name in _BYTES and type(each) is not int else _with_bytes(each, depth + 1)
         for name, each in value.items()
     }
 

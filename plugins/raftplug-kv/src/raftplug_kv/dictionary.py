@@ -2,93 +2,221 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, MutableMapping
-from typing import Any
-
-import msgpack
+import math
+import time
+from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument
-from raftplug_kv.client import KV, compare, prefix_end, put
-from raftplug_kv.store import ALL
+from raftplug_kv.catalog import Catalog
+from raftplug_kv.client import KV, KeyValue, compare, delete, get, put
+from raftplug_kv.encoding import decoded, encoded, from_text, utf8
+from raftplug_kv.errors import InvalidValue, Unsupported, compacted
+from raftplug_kv.requests import MOST_OPERATIONS, Request
+from raftplug_kv.store import ALL, prefix_end
+
+_MISSING: Final[Any] = object()
+_MOST_REMEMBERED: Final = 4_096
+_RETRY_S: Final = 1.0  # While the group is at a version that records no prefixes.
+_SCANS: Final = 5  # Attempts to read all pages between two compactions.
+_record_at: WeakKeyDictionary[Client, dict[bytes, float]] = WeakKeyDictionary()
 
 
 class DistributedDict(MutableMapping[str, Any]):
-    """A dict with text as keys and plain data as values.  Each operation is one request, and atomic.
+    """A dict with text as keys and plain data as values.  Every method is atomic, and threads may share it.
+
+    Use `copy()` for a consistent copy: `dict(d)` reads one key after another.  Reading a value that is not msgpack
+    raises `InvalidValue`.
 
     Args:
         client: of a group that runs the state machine "kv".
-        prefix: before each key in the store: other dicts have others.
+        prefix: the dict owns all keys of the store that start with it.
+        timeout: of each request, seconds; None waits without limit.
     """
 
-    def __init__(self, client: Client, prefix: str = "") -> None:
-        self._kv = KV(client)
-        self._prefix = prefix.encode()
+    def __init__(self, client: Client, prefix: str = "", timeout: float | None = 10.0) -> None:
+        self._kv = KV(client, timeout)
+        self._catalog = Catalog(self._kv)
+        self._record_at = _record_at.setdefault(client, {})
+        self._prefix = utf8(prefix, "the prefix")
         self._range = self._prefix or ALL, prefix_end(self._prefix)
 
     def __getitem__(self, key: str) -> Any:
-        found = self._kv.get(self._key(key))
+        found = self._find(key)
         if found is None:
             raise KeyError(key)
-        return _decoded(found)
+        return self._value(found)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        self._kv.put(self._key(key), _encoded(value))
+        self._writer().put(self._key(key), encoded(value))
 
     def __delitem__(self, key: str) -> None:
         if not self._kv.delete(self._key(key)):
             raise KeyError(key)
 
+    def __contains__(self, key: object) -> bool:
+        return bool(self._kv.count(self._key(key), b""))
+
     def __iter__(self) -> Iterator[str]:
-        return iter(self.copy())
+        return map(self._name, self._scan())
 
     def __len__(self) -> int:
         return self._kv.count(*self._range)
 
-    def __bool__(self) -> bool:
-        return True  # Without a request: the object is there.
+    def items(self) -> ItemsView[str, Any]:
+        """A view; each iteration sees the items at one revision."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[Any]:
+        """A view; each iteration sees the values at one revision."""
+        return _Values(self)
 
     def copy(self) -> dict[str, Any]:
-        """All items at one moment, sorted by their keys."""
-        cut = len(self._prefix)
-        return {each.key[cut:].decode(): _decoded(each.value) for each in self._kv.prefix(self._prefix)}
+        """All items at one revision, sorted by key."""
+        found = self._scan()
+        return dict(zip(map(self._name, found), self._values(found), strict=True))
+
+    def clear(self) -> None:
+        """Delete all items."""
+        self._kv.delete(*self._range)
+
+    def setdefault(self, key: str, default: Any = None) -> Any:
+        """Store `default` if the key is absent, and return the key's value.  Of concurrent callers one wins."""
+        name = self._key(key)
+        done = self._writer().txn([compare(name, "MOD", "EQUAL", 0)], [put(name, encoded(default))], [get(name)])
+        return default if done.succeeded else self._value(done.responses[0][0])
+
+    def pop(self, key: str, default: Any = _MISSING) -> Any:
+        """Delete a key and return its value.  Of concurrent callers one gets it."""
+        while found := self._find(key):
+            value = self._value(found)  # First, so that a value which cannot be decoded stays.
+            if self._if_unchanged(found, delete(found.key)):
+                return value
+        if default is _MISSING:
+            raise KeyError(key)
+        return default
+
+    def popitem(self) -> tuple[str, Any]:
+        """Delete and return the item with the lowest key."""
+        while found := self._kv.range(*self._range, limit=1):
+            item = self._name(found[0]), self._value(found[0])
+            if self._if_unchanged(found[0], delete(found[0].key)):
+                return item
+        raise KeyError("popitem(): dictionary is empty")
+
+    def update(self, other: Any = (), /, **items: Any) -> None:
+        """Store all items or none.
+
+        Raises:
+            TooLarge: together they exceed `max_transition_bytes`.
+        """
+        items = dict(other.copy() if isinstance(other, DistributedDict) else other, **items)
+        pairs = [[self._key(key), encoded(value)] for key, value in items.items()]
+        if not pairs:
+            return
+        try:
+            self._writer().change({"op": "put_all", "items": pairs})
+        except Unsupported:  # Txns in one log entry are as atomic, but have several revisions and need more bytes.
+            puts, step = [put(key, value) for key, value in pairs], MOST_OPERATIONS
+            txns = [{"op": "txn", "success": puts[at : at + step]} for at in range(0, len(puts), step)]
+            while txns:  # Some are left over only if max_transition_bytes was raised.
+                answers = self._kv.change({"op": "several", "requests": txns})
+                txns = [txn for txn, answer in zip(txns, answers, strict=True) if answer is None]
 
     def update_with(self, key: str, function: Callable[[Any], Any], default: Any = None) -> Any:
-        """Replace a value by `function(value)`, and return that.  No other change is lost.
+        """Replace a value by `function(value)`, and return that.  No concurrent change is lost.
 
         Args:
             key: text.
             function: gets the value; it may be called again, with a newer one.
             default: the value if there is none.
         """
-        name = self._key(key)
         while True:
-            found = self._kv.range(name, name + b"\0")
-            value = function(_decoded(found[0].value) if found else default)
-            revision = found[0].mod_revision if found else 0
-            if self._kv.txn([compare(name, "MOD", "EQUAL", revision)], [put(name, _encoded(value))]).succeeded:
+            found = self._find(key)
+            value = function(self._value(found) if found else default)
+            if self._if_unchanged(found, put(self._key(key), encoded(value))):
                 return value
 
-    def watch(self, timeout: float | None = None) -> Iterator[tuple[str, Any]]:
-        """Iterate over the changes after this call: the key, and its new value, or None if it was deleted."""
-        cut, events = len(self._prefix), self._kv.watch(*self._range, self._kv.revision() + 1, timeout)
-        return (
-            (event.kv.key[cut:].decode(), None if event.is_delete else _decoded(event.kv.value)) for event in events
-        )
+    def watch(self, timeout: float | None = None, *, require_leader: bool = False) -> Iterator[tuple[str, Any]]:
+        """Iterate over the changes after this call: the key, and its new value, or None if it was deleted.
 
-    def _key(self, key: str) -> bytes:
-        if type(key) is not str:
-            raise InvalidArgument(f"a key must be text, not {type(key).__name__}")
-        return self._prefix + key.encode()
+        The arguments are those of `KV.watch`.  Iteration can continue after an `InvalidValue`.
+        """
+        events = self._kv.watch(*self._range, 0, timeout, require_leader=require_leader)
+        self._reader()
+        return map(self._change, (event.kv for event in events))
+
+    def _change(self, found: KeyValue) -> tuple[str, Any]:
+        return self._name(found), self._value(found) if found.version else None
+
+    def _writer(self) -> KV:
+        """The store, once it has recorded the prefix, so that `raftplug kv` encodes the values under it."""
+        if self._record_at.get(self._prefix, -math.inf) <= time.monotonic():
+            if len(self._record_at) >= _MOST_REMEMBERED:
+                self._record_at.clear()
+            try:
+                self._catalog.record(self._prefix)
+                self._record_at[self._prefix] = math.inf
+            except Unsupported:
+                self._record_at[self._prefix] = time.monotonic() + _RETRY_S
+        return self._kv
+
+    def _reader(self) -> KV:
+        """As `_writer`, but a mere look at the whole store does not claim it."""
+        return self._writer() if self._prefix else self._kv
+
+    def _find(self, key: str) -> KeyValue | None:
+        return next(iter(self._reader().range(self._key(key), b"")), None)
+
+    def _scan(self) -> list[KeyValue]:
+        for _ in range(_SCANS - 1):
+            try:
+                return list(self._reader().scan(self._prefix))
+            except InvalidArgument as error:
+                if str(error) != str(compacted()):
+                    raise
+        return list(self._kv.scan(self._prefix))
+
+    def _if_unchanged(self, found: KeyValue | None, request: Request) -> bool:
+        is_unchanged = compare(request["key"], "MOD", "EQUAL", found.mod_revision if found else 0)
+        return self._writer().txn([is_unchanged], [request]).succeeded
+
+    def _key(self, key: object) -> bytes:
+        name = self._prefix + utf8(key, "a key")
+        if not name:
+            raise InvalidArgument("a dict without a prefix cannot have an empty key")
+        return name
+
+    def _name(self, found: KeyValue) -> str:
+        try:
+            return found.key[len(self._prefix) :].decode()
+        except UnicodeDecodeError:
+            raise InvalidValue(f"the key {found.key!r} is not UTF-8") from None
+
+    def _value(self, found: KeyValue) -> Any:
+        return self._values([found])[0]
+
+    def _values(self, found: list[KeyValue]) -> list[Any]:
+        typed = self._catalog.typed(found)
+        return [
+            from_text(each.value.decode()) if each.key in typed else decoded(each.key, each.value) for each in found
+        ]
 
 
-def _encoded(value: Any) -> bytes:
-    try:
-        data: bytes = msgpack.packb(value, strict_types=True)
-    except (TypeError, ValueError, OverflowError) as error:
-        raise InvalidArgument(f"a value must be plain data: {error}") from None
-    return data
+class _Items(ItemsView[str, Any]):
+    _mapping: DistributedDict
+
+    def __iter__(self) -> Iterator[tuple[str, Any]]:
+        return iter(self._mapping.copy().items())
 
 
-def _decoded(data: bytes) -> Any:
-    return msgpack.unpackb(data, strict_map_key=False)
+class _Values(ValuesView[Any]):
+    _mapping: DistributedDict
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._mapping.copy().values())
+
+    def __contains__(self, value: object) -> bool:
+        return value in iter(self)

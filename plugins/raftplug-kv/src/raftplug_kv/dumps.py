@@ -8,6 +8,12 @@
     {"keys": 2}
 
 The keys are sorted by their bytes.  What is not UTF-8 is in base64.  The last line says that the dump is whole.
+Version 2 is written only if the store needs these lines too::
+
+    {"dict": "settings/"}                                  the prefix of a DistributedDict
+    {"text_key": "visits", "value": 7}                     a text key
+    {"text_key": "blob", "msgpack": {"base64": "xAH/"}}    a text key whose value JSON cannot hold
+    {"key": "workers", "value": "8", "typed": true}        text that is also valid msgpack
 """
 
 from __future__ import annotations
@@ -17,21 +23,26 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
+from raftplug import reading
 from raftplug.cli import parse_json
 from raftplug.errors import InvalidArgument
-from raftplug_kv.client import KeyValue
+from raftplug_kv.encoding import decoded, encoded, to_json, utf8
 from raftplug_kv.values import short
 
 FORMAT: Final = "raftplug-kv"
-VERSION: Final = 1
+VERSION: Final = 2
 
 
 class Item(NamedTuple):
-    """A key of a dump, and the number of its line."""
+    """An item of a dump, and the number of its line.
+
+    `kind` is "bytes", "typed" or "imported" for a byte key, "text" for a text key with msgpack as its value, or "dict".
+    """
 
     line: int
     key: bytes
     value: bytes
+    kind: str = "bytes"
 
 
 def plain(data: bytes) -> Any:
@@ -49,51 +60,83 @@ def from_plain(value: Any, what: str) -> bytes:
         InvalidArgument: the value is neither text nor base64; `what` names it.
     """
     if type(value) is str:
-        return value.encode()
-    if type(value) is dict and value.keys() == {"base64"}:
+        return utf8(value, what)
+    if type(value) is dict and value.keys() == {"base64"} and type(value["base64"]) is str:
         try:
-            return base64.b64decode(value["base64"], validate=True)
-        except (TypeError, ValueError):
+            return reading.base64(value["base64"])
+        except InvalidArgument:
             pass
     raise InvalidArgument(f'{what} must be text or {{"base64": "…"}}, not {short(value)}')
 
 
-def write(found: Iterable[KeyValue], revision: int) -> Iterator[str]:
-    """The lines of a dump."""
-    yield _line({"format": FORMAT, "version": VERSION, "revision": revision})
+def header(revision: int, version: int) -> str:
+    """The first line of a dump."""
+    return _line({"format": FORMAT, "version": version, "revision": revision})
+
+
+def write(items: Iterable[Item]) -> Iterator[str]:
+    """The other lines."""
     count = 0
-    for count, each in enumerate(found, 1):  # noqa: B007  (It is used after the loop.)
-        yield _line({"key": plain(each.key), "value": plain(each.value)})
+    for item in items:
+        count += item.kind != "dict"
+        yield _line(_row(item))
     yield _line({"keys": count})
 
 
-def read(lines: Iterable[bytes]) -> Iterator[Item]:
-    """The items of a dump.
+def read(head: dict[str, Any], lines: Iterator[tuple[int, str]]) -> Iterator[Item]:
+    """The items of a dump, from its parsed first line and its other lines.
 
     Raises:
-        InvalidArgument: a line is wrong, which the error names, or the last one is missing.
+        InvalidArgument: a line is invalid, which the error names, or the last one is missing.
     """
-    numbered = enumerate(lines, 1)
-    head = parse_json(next(numbered, (0, b""))[1], "line 1")
-    if type(head) is not dict or head.get("format") != FORMAT:
-        raise InvalidArgument("line 1: this is no dump: it begins with " + _line({"format": FORMAT}).strip())
-    if head.get("version") != VERSION:
-        raise InvalidArgument(f"line 1: this dump has version {short(head.get('version'))}; {VERSION} can be read")
-    last, count = b"", 0
-    for number, line in numbered:
+    if head.get("version") not in range(1, VERSION + 1):
+        raise InvalidArgument(f"dump version {short(head.get('version'))} is not supported: expected 1 to {VERSION}")
+    last: dict[str, bytes] = {"bytes": b""}
+    count = 0
+    for number, line in lines:
         found = parse_json(line, f"line {number}")
         if type(found) is dict and found.keys() == {"keys"}:
             if found["keys"] != count:
-                raise InvalidArgument(f"line {number}: {short(found['keys'])} keys were dumped, and {count} are here")
+                raise InvalidArgument(f"line {number}: expected {short(found['keys'])} keys, found {count}")
+            if extra := next(lines, None):
+                raise InvalidArgument(f"line {extra[0]}: data after the end of the dump; load each dump separately")
             return
-        if type(found) is not dict or found.keys() != {"key", "value"}:
-            raise InvalidArgument(f'line {number}: {{"key": …, "value": …}} is wanted, not {short(found)}')
-        item = Item(number, *(from_plain(found[name], f"line {number}: the {name}") for name in ("key", "value")))
-        if item.key <= last:
-            raise InvalidArgument(f"line {number}: the keys must be sorted, none empty and each there once")
-        last, count = item.key, count + 1
+        try:
+            item = Item(number, *_fields(found))
+        except InvalidArgument as error:
+            raise InvalidArgument(f"line {number}: {error}") from None
+        space = "bytes" if item.kind == "typed" else item.kind
+        if space in last and item.key <= last[space]:
+            raise InvalidArgument(f"line {number}: the keys must be sorted, unique and not empty")
+        last[space], count = item.key, count + (item.kind != "dict")
         yield item
-    raise InvalidArgument(f"it ends after {count} keys without a last line: this is not the whole dump")
+    raise InvalidArgument(f"the dump is truncated: it ends after {count} keys without its last line")
+
+
+def _row(item: Item) -> dict[str, Any]:
+    if item.kind == "dict":
+        return {"dict": plain(item.key)}
+    if item.kind == "text":
+        value = decoded(item.key, item.value)
+        return {
+            "text_key": item.key.decode(),
+            **({"value": value} if to_json(value) else {"msgpack": plain(item.value)}),
+        }
+    return {"key": plain(item.key), "value": plain(item.value), **({"typed": True} if item.kind == "typed" else {})}
+
+
+def _fields(row: Any) -> tuple[bytes, bytes, str]:
+    match sorted(row) if type(row) is dict else None:
+        case ["key", "value"] | ["key", "typed", "value"]:
+            kind = "typed" if row.get("typed") is True else "bytes"
+            return from_plain(row["key"], "the key"), from_plain(row["value"], "the value"), kind
+        case ["text_key", "value"]:
+            return utf8(row["text_key"], "the key"), encoded(row["value"]), "text"
+        case ["msgpack", "text_key"]:
+            return utf8(row["text_key"], "the key"), from_plain(row["msgpack"], "the value"), "text"
+        case ["dict"]:
+            return from_plain(row["dict"], "the prefix"), b"", "dict"
+    raise InvalidArgument(f'expected {{"key": …, "value": …}}, not {short(row)}')
 
 
 def _line(value: Any) -> str:

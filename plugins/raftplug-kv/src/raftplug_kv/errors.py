@@ -4,6 +4,16 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from raftplug.errors import InvalidArgument
+
+
+class InvalidValue(InvalidArgument, ValueError):
+    """A `DistributedDict` cannot decode a stored item; the message names its key."""
+
+
+class Unsupported(InvalidArgument):
+    """A member of the group runs a release that lacks this request; nothing was changed."""
+
 
 class KVError(ValueError):
     """A request was refused; nothing was changed.

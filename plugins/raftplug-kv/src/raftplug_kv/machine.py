@@ -33,7 +33,7 @@ _MOST_BYTES: Final = 1 << 20  # In an answer: a page ends there, and events end 
 _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys are bytes.
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
-_TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "typed"}
+_TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "put_all", "typed"}
 IN_SEVERAL: Final = frozenset(("put", "delete_range", "txn"))
 QUERIES: Final = frozenset(
     ("get", "range", "page", "watch", "lease", "leases", "status", "several", "formats", "dicts", "texts")
@@ -132,6 +132,16 @@ class Machine(StateMachine):
         else:
             self._formats.add(prefix, self._store)
         return {"revision": self._store.revision}
+
+    def _put_all(self, request: Request, at: ApplyContext) -> Request:
+        """Store any number of `[key, value]` at one revision."""
+        items = request["items"]
+        if any(type(each) is not list or [*map(type, each)] != [bytes, bytes] or not each[0] for each in items):
+            raise errors.InvalidRequest("put_all: items must be a list of [key, value], with keys that are not empty")
+        put = complete({"op": "put", "key": ALL})
+        for put["key"], put["value"] in dict(items).items():
+            self._run_put(put)
+        return {"revision": self._revision()}
 
     def _typed(self, request: Request, at: ApplyContext) -> Request:
         """Execute a txn, and record that the values which it gives these keys are text."""

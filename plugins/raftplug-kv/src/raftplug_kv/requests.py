@@ -13,7 +13,7 @@ ORDERS: Final = ("NONE", "ASCEND", "DESCEND")
 TARGETS: Final = ("KEY", "VERSION", "CREATE", "MOD", "VALUE")
 COMPARED: Final = ("VERSION", "CREATE", "MOD", "VALUE", "LEASE")
 RESULTS: Final = ("EQUAL", "GREATER", "LESS", "NOT_EQUAL")
-_MOST_OPERATIONS: Final = 128
+MOST_OPERATIONS: Final = 128
 
 Request = dict[str, Any]
 _REVISIONS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
@@ -45,6 +45,7 @@ FIELDS: Final[dict[str, Request]] = {
     "watch": {"key": b"", "range_end": b"", "cursor": 0, "no_put": False, "no_delete": False},
     "status": {},
     "dict": {"prefix": b"", "remove": False},
+    "put_all": {"items": []},
     "typed": {"txn": {}, "keys": []},
     "formats": {"versions": []},
     "dicts": {"start": b""},
@@ -69,7 +70,7 @@ def complete(request: Request) -> Request:
     if op == "put" and fields["ignore_lease"] and fields["lease"]:
         raise InvalidRequest("etcdserver: lease is provided")
     if op == "txn":
-        _complete_txn(fields, _MOST_OPERATIONS)
+        _complete_txn(fields, MOST_OPERATIONS)
         _written(fields["success"])
         _written(fields["failure"])
     return fields

@@ -102,8 +102,14 @@ class Together:
     def _send_part(self, part: list[_Waiting], end: Callable[[], None]) -> None:
         def answer(sent: Future) -> None:
             error = sent.exception(0)
+            if error is None and (len(part) == 1 or not _is_list_of(sent.result(0), len(part))):
+                for _, future in part:  # The caller judges what another state machine has answered.
+                    future.set_result(sent.result(0))
+                end()
+                return
+            answers: list[Any]
             if len(part) == 1:
-                answers = [error or sent.result(0)]
+                answers = [error]
             elif error is not None:
                 answers = [None if isinstance(error, TooLarge) and not error.executed else error] * len(part)
             else:
@@ -140,6 +146,10 @@ def batches(items: Iterable[T], size: Callable[[T], int], most: int, most_bytes:
         batch.append(item)
     if batch:
         yield batch
+
+
+def _is_list_of(answers: Any, count: int) -> bool:
+    return type(answers) is list and len(answers) == count
 
 
 def _size(request: Any, depth: int = 3) -> int:

@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 import os
-from collections import deque
+import shutil
+import sys
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain, groupby
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from tempfile import TemporaryFile
+from typing import IO, Any, Final
 
 import click
 
-from raftplug import Client, Future
-from raftplug.cli import Target, emit, request_options
-from raftplug.errors import RaftplugError
-from raftplug_kv import dumps
-from raftplug_kv.client import KV, KeyValue, prefix_end, put
+from raftplug import Client, Future, Settings, reading
+from raftplug.cli import Target, emit, parse_json, request_options
+from raftplug.core import encode
+from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.facade import sync
+from raftplug_kv import dumps, imports
+from raftplug_kv.catalog import Catalog
+from raftplug_kv.client import KV
 from raftplug_kv.dumps import Item
-from raftplug_kv.store import ALL
+from raftplug_kv.encoding import decoded, encoded
+from raftplug_kv.errors import Unsupported
+from raftplug_kv.replies import checked
+from raftplug_kv.requests import Request
+from raftplug_kv.store import ALL, prefix_end
 from raftplug_kv.together import batches
 
+_DOCUMENT_BYTES: Final = 512 << 20  # Of a line, or of an export, which is parsed in memory.
 _MOST_KEYS: Final = 128  # Of a batch, as of every transaction.
 _MOST_BYTES: Final = 256 << 10
 _UNDER_WAY: Final = 16  # Batches without an answer.
@@ -33,104 +45,200 @@ Advance = Callable[[int], None]
 @click.argument("name", default="", metavar="[KEY]")
 @request_options(60.0)
 def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) -> None:
-    """Write all keys into a file, as they are at one revision.
+    """Write all keys to FILE as JSON lines; - is standard output.
 
-    With KEY only those that begin so; - as FILE is standard output. Each line is a JSON object, sorted by key. Keys
-    with a lease are left out, since they end with a process. FILE is replaced once the dump is whole.
+    With KEY, only the keys with that prefix. Byte keys are read at one revision. Keys with a lease are omitted, with a
+    warning. FILE is replaced only when the dump is complete.
 
     \b
     Example:
       raftplug kv dump shop.jsonl
     """
-    prefix = name.encode()
-    with target.connect() as client:
-        store = KV(client, timeout)
+    prefix, omitted = name.encode(errors="surrogateescape"), Counter[str]()
+    with target.connect() as client, TemporaryFile() as body:
+        store, kinds = KV(client, timeout), set[str]()
         revision, total = store.revision(), store.count(prefix or ALL, prefix_end(prefix))
         with _progress("dump", total) as advance:
-            lines = dumps.write(_lasting(store.scan(prefix, revision), advance), revision)
-            if file == "-":
-                for line in lines:
-                    click.echo(line, nl=False)
-                return
-            part = Path(f"{file}.part")
-            with part.open("w", encoding="utf-8") as output:
+            items = chain(_byte_keys(store, prefix, revision, omitted, advance), _other_items(store, prefix))
+            body.writelines(line.encode() for line in dumps.write(_noting(items, kinds)))
+        body.seek(0)
+        lines = chain([dumps.header(revision, 1 if kinds <= {"bytes"} else 2).encode()], body)
+        _warn(omitted)
+        if file == "-":
+            sys.stdout.buffer.writelines(lines)
+            return
+        part = Path(f"{file}.part")
+        try:
+            with part.open("wb") as output:
                 output.writelines(lines)
                 output.flush()
                 os.fsync(output.fileno())
             part.replace(file)
+        finally:
+            part.unlink(missing_ok=True)
     emit({"file": file, "revision": revision, "bytes": Path(file).stat().st_size}, as_json)
+
+
+def _byte_keys(store: KV, prefix: bytes, revision: int, omitted: Counter[str], advance: Advance) -> Iterator[Item]:
+    for batch in batches(store.scan(prefix, revision), lambda each: len(each.value), 1_000, _MOST_BYTES):
+        typed = Catalog(store).typed(batch)
+        advance(len(batch))
+        for each in batch:
+            if each.lease:
+                omitted["keys with a lease"] += 1
+            else:
+                yield Item(0, each.key, each.value, "typed" if each.key in typed else "bytes")
+
+
+def _other_items(store: KV, prefix: bytes) -> Iterator[Item]:
+    catalog = Catalog(store)
+    try:
+        for key, value in catalog.texts(prefix.decode(errors="ignore")):
+            if key.encode().startswith(prefix):
+                yield Item(0, key.encode(), encoded(value), "text")
+        for each in catalog.dicts():
+            if each.startswith(prefix) or prefix.startswith(each):
+                yield Item(0, each, b"", "dict")
+    except Unsupported as error:
+        click.echo(f"warning: text keys, if there are any, are omitted: {error}", err=True)
+
+
+def _noting(items: Iterable[Item], kinds: set[str]) -> Iterator[Item]:
+    for item in items:
+        kinds.add(item.kind)
+        yield item
 
 
 @click.command("load")
 @click.argument("file", type=click.File("rb"))
-@click.option("--from", "first", type=click.IntRange(2), default=2, metavar="LINE", help="Go on with this line.")
+@click.option(
+    "--from", "first", type=click.IntRange(1), default=1, metavar="LINE", help="Resume at this line or export entry."
+)
 @request_options(60.0)
-def load(file: BinaryIO, first: int, target: Target, timeout: float, as_json: bool) -> None:
-    """Store the keys of a dump; - is standard input.
+def load(file: IO[bytes], first: int, target: Target, timeout: float, as_json: bool) -> None:
+    """Store the keys of a dump or an export; - is standard input.
 
-    Other keys stay as they are. A file is checked as a whole before anything is stored. Up to 128 keys are stored at
-    once, all or none of them. An error names the line from which on keys may be missing: to go on, give it to --from.
+    FILE is the output of `raftplug kv dump`, `etcdctl get -w json` or `consul kv export`. It is validated as a whole
+    before anything is stored. Its keys overwrite existing ones; other keys stay. If the load is interrupted, the error
+    names the value of --from that resumes it.
 
     \b
     Example:
       raftplug kv load shop.jsonl
     """
-    total = None
-    if file.seekable():
-        total = sum(item.line >= first for item in dumps.read(file))
-        file.seek(0)
-    with target.connect() as client, _progress("load", total) as advance:
-        count = _Load(client, timeout, advance).run(item for item in dumps.read(file) if item.line >= first)
+    limit, omitted = Settings.load().max_transition_bytes, Counter[str]()
+    with ExitStack() as stack:
+        if not file.seekable():
+            source, file = file, stack.enter_context(TemporaryFile())
+            shutil.copyfileobj(source, file)
+        total = sum(_validated(item, limit).kind != "dict" for item in _read(file, omitted) if item.line >= first)
+        client, advance = stack.enter_context(target.connect()), stack.enter_context(_progress("load", total))
+        items = (item for item in _read(file, Counter()) if item.line >= first)
+        count = _Load(client, timeout, advance, omitted).run(items, min(_MOST_BYTES, limit // 4), first)
+    _warn(omitted)
     emit({"loaded": count}, as_json)
+
+
+def _read(file: IO[bytes], omitted: Counter[str]) -> Iterator[Item]:
+    """The items of a file in any of the formats."""
+    file.seek(0)
+    lines = reading.lines(file, "the file", max_line_bytes=_DOCUMENT_BYTES)
+    _, line = next(lines, (0, ""))
+    if not line:
+        raise InvalidArgument("the file is empty")
+    if dumps.FORMAT in line[:200]:
+        with suppress(InvalidArgument):
+            head = parse_json(line, "the first line")
+            if type(head) is dict and head.get("format") == dumps.FORMAT:
+                return dumps.read(head, lines)
+    if file.seek(0, os.SEEK_END) > _DOCUMENT_BYTES:
+        raise InvalidArgument(f"an export may have {_DOCUMENT_BYTES >> 20} MiB: export one prefix at a time")
+    file.seek(0)
+    text = reading.decode(file.read(), "the file")
+    return imports.read(parse_json(text, "the file does not start with a dump's header line, and"), omitted)
+
+
+def _request(item: Item) -> Request:
+    if item.kind == "dict":
+        return {"op": "dict", "prefix": item.key}
+    if item.kind == "text":
+        return {"op": "put", "key": item.key.decode(), "value": decoded(item.key, item.value)}
+    return {"op": "put", "key": item.key, "value": item.value}
+
+
+def _validated(item: Item, limit: int) -> Item:
+    where = f"{'entry' if item.kind == 'imported' else 'line'} {item.line}"
+    try:
+        size = len(encode(_request(item)))
+    except RaftplugError as error:
+        raise InvalidArgument(f"{where}: {error}") from None
+    if size > limit:
+        raise InvalidArgument(f"{where}: the item needs {size:,} bytes, but max_transition_bytes is {limit:,}")
+    return item
 
 
 class _Load:
     """Stores items in batches, several of them at a time."""
 
-    def __init__(self, client: Client, timeout: float, advance: Advance) -> None:
+    def __init__(self, client: Client, timeout: float, advance: Advance, omitted: Counter[str]) -> None:
+        store = KV(client, timeout)
+        store.revision()  # Fails at a group with another state machine.
+        self._catalog = Catalog(store)
         self._client = client
         self._timeout = timeout
         self._advance = advance
-        self._under_way: deque[tuple[list[Item], Future]] = deque()
+        self._omitted = omitted
+        self._under_way: deque[tuple[list[Item], Request, Future]] = deque()
         self._count = 0
 
-    def run(self, items: Iterable[Item]) -> int:
-        """Store all items.  Returns how many there were.
-
-        Raises:
-            RaftplugError: a batch may not be stored, or a line is wrong; the error names the line.
-        """
-        line = 2
+    def run(self, items: Iterable[Item], batch_bytes: int, line: int) -> int:
+        """Store all items, which start at `line`.  Returns the number of keys; an error names where to resume."""
         try:
-            for batch in batches(items, lambda item: len(item.key) + len(item.value), _MOST_KEYS, _MOST_BYTES):
-                line = batch[0].line
-                if len(self._under_way) == _UNDER_WAY:
-                    self._wait()
-                success = [put(item.key, item.value) for item in batch]
-                future = self._client.propose_async({"op": "txn", "success": success}, self._timeout)
-                self._under_way.append((batch, future))
+            for is_single, those in groupby(items, lambda item: item.kind in ("text", "dict")):
+                most = 1 if is_single else _MOST_KEYS
+                for batch in batches(those, lambda item: len(item.key) + len(item.value) + 32, most, batch_bytes):
+                    line = batch[0].line
+                    if len(self._under_way) == _UNDER_WAY:
+                        self._wait()
+                    request = self._transition(batch)
+                    self._under_way.append((batch, request, self._client.propose_async(request, self._timeout)))
             while self._under_way:
                 self._wait()
         except (RaftplugError, KeyboardInterrupt) as error:
             line = self._under_way[0][0][0].line if self._under_way else line
             text = "interrupted" if isinstance(error, KeyboardInterrupt) else str(error)
-            raise click.ClickException(f"{text}; {self._count:,} keys are stored; go on with --from {line}") from None
+            raise click.ClickException(f"{text}; {self._count:,} keys are stored; resume with --from {line}") from None
         return self._count
 
+    def _transition(self, batch: list[Item]) -> Request:
+        requests = list(map(_request, batch))
+        if batch[0].kind == "imported":
+            typed = self._catalog.encode(requests)
+        else:
+            typed = [item.key for item in batch if item.kind == "typed"]
+        txn = {"op": "txn", "success": requests}
+        if typed:
+            return {"op": "typed", "txn": txn, "keys": typed}
+        return requests[0] if len(batch) == 1 else txn  # A value at the size limit leaves no room for a txn.
+
     def _wait(self) -> None:
-        batch, future = self._under_way[0]
-        future.result()
+        batch, request, future = self._under_way[0]
+        try:
+            if future.exception() is not None:
+                sync(checked)(self._client, future)
+        except Unsupported:
+            self._omitted["records of value formats, which need raftplug-kv 0.2.0 on every member"] += 1
+            if request["op"] == "typed":
+                self._client.propose(request["txn"], self._timeout)
         self._under_way.popleft()
-        self._count += len(batch)
-        self._advance(len(batch))
+        if batch[0].kind != "dict":
+            self._count += len(batch)
+            self._advance(len(batch))
 
 
-def _lasting(found: Iterable[KeyValue], advance: Advance) -> Iterator[KeyValue]:
-    """Those without a lease."""
-    for each in found:
-        advance(1)
-        if not each.lease:
-            yield each
+def _warn(omitted: Counter[str]) -> None:
+    for what, count in omitted.items():
+        click.echo(f"warning: omitted {what}: {count:,}", err=True)
 
 
 @contextmanager

@@ -1,0 +1,90 @@
+"""`Catalog`: a client's view of what a store holds beside its byte keys: value formats and text keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from raftplug_kv.client import KV, KeyValue
+from raftplug_kv.encoding import decoded, encoded, from_text, is_ambiguous, to_text
+from raftplug_kv.errors import InvalidValue, Unsupported
+from raftplug_kv.requests import Request
+from raftplug_kv.together import batches
+
+_MOST_KEYS: Final = 1_000  # In one query.
+_MOST_BYTES: Final = 64 << 10
+
+
+class Catalog:
+    """Translates between what people type and what dicts store; with `raw`, it leaves all values as they are."""
+
+    def __init__(self, kv: KV, raw: bool = False) -> None:
+        self._kv = kv
+        self._raw = raw
+
+    def record(self, prefix: bytes) -> None:
+        """Record a dict's prefix, unless a record covers it.  Raises Unsupported before machine version 2."""
+        if self._formats([[prefix, 0]]) != ["dict"]:
+            self._kv.change({"op": "dict", "prefix": prefix})
+
+    def dicts(self) -> Iterator[bytes]:
+        """The recorded prefixes, sorted.  Raises Unsupported at a node of an earlier release."""
+        start = b""
+        while found := self._kv.ask({"op": "dicts", "start": start})["items"]:
+            yield from found
+            start = found[-1] + b"\0"
+
+    def texts(self, prefix: str = "") -> Iterator[list[Any]]:
+        """The text keys with their values, sorted.  Raises Unsupported at a node of an earlier release."""
+        start = prefix
+        while found := self._kv.ask({"op": "texts", "start": start, "prefix": prefix})["items"]:
+            yield from found
+            start = found[-1][0] + "\0"
+
+    def typed(self, found: Sequence[KeyValue]) -> set[bytes]:
+        """The keys whose values look like msgpack, but were entered as text."""
+        versions: list[list[Any]] = [[each.key, each.mod_revision] for each in found if is_ambiguous(each.value)]
+        return {key for (key, _), format in zip(versions, self._formats(versions), strict=True) if format == "text"}
+
+    def shown(self, found: Sequence[KeyValue]) -> list[KeyValue]:
+        """The same keys, with the values of dicts as people would type them."""
+        formats = self._formats([[each.key, each.mod_revision] for each in found])
+        return [_as_text(each) if format == "dict" else each for each, format in zip(found, formats, strict=True)]
+
+    def encode(self, requests: Sequence[Request]) -> list[bytes]:
+        """Encode, in place, the typed values of puts and compares that belong to a dict.
+
+        Returns:
+            The other keys whose values a future dict would misread, for `txn`.
+        """
+        typed = []
+        for each, format in zip(requests, self._formats([[each["key"], 0] for each in requests]), strict=True):
+            if format == "dict":
+                with suppress(UnicodeDecodeError):  # Binary input is stored as it is.
+                    each["value"] = encoded(from_text(each["value"].decode()))
+            elif is_ambiguous(each["value"]) and not self._raw:
+                typed.append(each["key"])
+        return typed
+
+    def txn(self, txn: Request, typed: list[bytes]) -> Any:
+        """Execute a txn, and record that the values of these keys are text if the group's version allows it."""
+        if typed:
+            with suppress(Unsupported):
+                return self._kv.change({"op": "typed", "txn": txn, "keys": typed})
+        return self._kv.change(txn)
+
+    def _formats(self, versions: list[list[Any]]) -> list[str]:
+        if not self._raw:
+            with suppress(Unsupported):
+                parts = batches(versions, lambda each: len(each[0]), _MOST_KEYS, _MOST_BYTES)
+                return [each for part in parts for each in self._kv.ask({"op": "formats", "versions": part})["formats"]]
+        return ["raw"] * len(versions)
+
+
+def _as_text(found: KeyValue) -> KeyValue:
+    try:
+        text = to_text(decoded(found.key, found.value))
+    except InvalidValue:
+        return found
+    return found if text is None else found._replace(value=text.encode())

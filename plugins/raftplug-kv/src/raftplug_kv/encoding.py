@@ -1,0 +1,76 @@
+"""The values of a `DistributedDict`: msgpack in the store, JSON or text for people."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgpack
+
+from raftplug.errors import InvalidArgument
+from raftplug_kv.errors import InvalidValue
+from raftplug_kv.values import same, short
+
+
+def encoded(value: Any) -> bytes:
+    """Plain data as it is stored, or InvalidArgument."""
+    try:
+        data: bytes = msgpack.packb(value, strict_types=True)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise InvalidArgument(f"a value must be plain data: {error}") from None
+    return data
+
+
+def decoded(key: bytes, data: bytes) -> Any:
+    """What `encoded` was given, or InvalidValue."""
+    try:
+        return msgpack.unpackb(data, strict_map_key=False)
+    except (TypeError, ValueError):
+        name = key.decode(errors="backslashreplace")
+        raise InvalidValue(f"the value of {name!r} is not msgpack: overwrite or delete the key") from None
+
+
+def is_ambiguous(data: bytes) -> bool:
+    """Whether a value is both a printable character and msgpack: the text `8` is also the number 56."""
+    if not 0 < len(data) <= 2:
+        return False
+    try:
+        decoded(b"", data)
+        return data.decode().isprintable()
+    except (InvalidValue, UnicodeDecodeError):
+        return False
+
+
+def from_text(text: str) -> Any:
+    """The value that a person means: JSON if it is valid, else the text itself."""
+    try:
+        value = json.loads(text)
+        json.dumps(value, allow_nan=False)
+        encoded(value)
+    except (ValueError, RecursionError, InvalidArgument):
+        return text
+    return value
+
+
+def to_json(value: Any) -> str | None:
+    """Plain data as JSON; None if that would lose something, such as bytes or keys that are numbers."""
+    try:
+        text = json.dumps(value, ensure_ascii=False, allow_nan=False)
+        return text if same(json.loads(text), value) else None
+    except (TypeError, ValueError, RecursionError):
+        return None
+
+
+def to_text(value: Any) -> str | None:
+    """The inverse of `from_text`; None if there is none."""
+    return value if type(value) is str and from_text(value) == value else to_json(value)
+
+
+def utf8(text: Any, what: str) -> bytes:
+    """Text as bytes, or InvalidArgument."""
+    if not isinstance(text, str):
+        raise InvalidArgument(f"{what} must be text, not {type(text).__name__}")
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise InvalidArgument(f"{what} contains a lone surrogate: {short(text)}") from None

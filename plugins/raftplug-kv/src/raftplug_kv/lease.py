@@ -1,0 +1,59 @@
+"""`Lease`: the owner's side of a lease."""
+
+from __future__ import annotations
+
+from raftplug import Client
+from raftplug.facade import Steps
+from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
+
+
+class Lease:
+    """A lease.  Its client renews it until it is stopped, revoked or lost, also if this object is discarded.
+
+    Attributes:
+        id: for `put`.
+        ttl: seconds.
+        lost: a future that completes if a renewed lease was revoked by another client, could not be renewed for 90 %
+            of its TTL, or its client was closed.  Renewal then stops; grant a new lease.
+    """
+
+    def __init__(self, id: int, ttl: int) -> None:
+        self.id = id
+        self.ttl = ttl
+        self._hold = Hold(id, ttl)
+        self._keepalive: Keepalive | None = None
+        self.lost = self._hold.lost
+
+    def keep(self, client: Client, sent: float | None = None) -> None:
+        """Start renewing.  `sent` is the keepalive's `clock()` before the last renewal; without it one is due now."""
+        self.stop()
+        if not self.lost.done():
+            self._keepalive = keepalive(client, _renew)
+            self._keepalive.keep(self._hold, clock() - self.ttl / 3 if sent is None else sent)
+
+    def stop(self) -> None:
+        """Stop renewing: the lease expires after its TTL."""
+        kept, self._keepalive = self._keepalive, None
+        if kept is not None:
+            kept.remove(self._hold)
+
+    def renew(self, client: Client) -> None:
+        """Send an extra renewal without waiting for it, unless the lease is stopped or lost."""
+        if self._keepalive is not None and not self.lost.done():
+            next(_renew(client, [self.id], self.ttl / 3))
+
+
+def stop_renewing(client: Client, id: int) -> None:
+    """Stop renewing the lease with this id, if the client does."""
+    kept = keepalive(client, _renew)
+    if type(id) is int and (hold := kept.find(id)):
+        kept.remove(hold)
+
+
+def _renew(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:
+    expired = []
+    for future in [client.propose_async({"op": "lease_keepalive", "id": id}, timeout) for id in ids]:
+        answer = yield future
+        if not answer["ttl"]:
+            expired.append(answer["id"])
+    return expired

@@ -1,0 +1,53 @@
+"""Turns a group's replies into results and errors, also if it runs another state machine or an earlier release."""
+
+from __future__ import annotations
+
+from threading import Thread
+from typing import Any, Final
+
+from raftplug import Client, Future
+from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.facade import Steps
+from raftplug_kv.errors import KVError, Unsupported
+from raftplug_kv.values import short
+
+OWN_ERRORS: Final = frozenset(each.__name__ for each in KVError.__subclasses__())
+_STATUS_S: Final = 2.0
+
+
+def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]:
+    """The answer to a request, which is a dict with a revision unless `is_list`.
+
+    Raises:
+        InvalidArgument: the request was refused, or the group does not run "kv".
+        Unsupported: it runs a version of "kv" that lacks the request.
+    """
+    try:
+        answer = yield future
+    except (QueryFailed, TransitionFailed) as error:
+        if error.kind in OWN_ERRORS:
+            raise InvalidArgument(error.message) from None
+        problem = error.message
+        if problem.startswith(("op must be one of append, cas, compact,", "op must be one of get, lease, leases,")):
+            raise Unsupported("this needs raftplug-kv 0.2.0 or later on every member of the group") from None
+    else:
+        if type(answer) is list if is_list else type(answer) is dict and "revision" in answer:
+            return answer
+        problem = f"it answered {short(answer)}"
+    status = Future()
+    Thread(target=_look_up, args=(client, status), name="raftplug-kv-status", daemon=True).start()
+    name = yield status
+    if name in (None, "kv"):
+        raise InvalidArgument(f"the group does not answer as the state machine 'kv' does: {problem}")
+    raise InvalidArgument(f"the group runs the state machine {short(name)}, not 'kv': choose another group")
+
+
+def _look_up(client: Client, name: Future) -> None:
+    """`status` blocks, and the caller may be an event loop."""
+    found = None
+    try:
+        found = next(filter(None, (row.get("machine") for row in client.status(_STATUS_S)["nodes"])), None)
+    except RaftplugError:
+        pass
+    finally:
+        name.set_result(found)
