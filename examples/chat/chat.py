@@ -62,7 +62,9 @@ async def page(_: object) -> FileResponse:
 def main(id: str, port: str) -> None:
     """Run a server, which is also one of the three nodes that keep the rooms."""
     url = os.environ["RAFTPLUG_REDIS"]
-    node = Node(id, peers=("n1", "n2", "n3"), url=url, machine="kv", data_dir=f"chat-{id}", bootstrap=True)
+    directory = Path(f"chat-{id}")
+    is_new = not directory.exists()
+    node = Node(id, peers=("n1", "n2", "n3"), url=url, machine="kv", data_dir=directory, bootstrap=is_new)
     with node, Client(url) as client:
         routes = [WebSocketRoute("/rooms/{room}", Chat(AsyncKV(client)).enter), Route("/{room}", page)]
         uvicorn.run(Starlette(routes=routes), port=int(port), log_level="warning")

@@ -5,50 +5,61 @@ Each process has the settings in memory, so that a request costs no round trip. 
 
 from __future__ import annotations
 
+import logging
 import os
-from contextlib import suppress
-from threading import Thread
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from threading import Event, Thread
 from typing import Annotated, Any
 
 from fastapi import Body, FastAPI
 from raftplug_kv import DistributedDict
 
 from raftplug import Client
-from raftplug.errors import Unavailable
+from raftplug.errors import RaftplugError
 
 
-class Settings(dict[str, Any]):
-    """The settings of all processes, as this one knows them."""
-
-    def __init__(self, client: Client) -> None:
-        self.shared = DistributedDict(client, "settings/")
-        changes = self.shared.watch()  # Before the copy, so that no change is missed between the two.
-        super().__init__(self.shared.copy())
-        Thread(target=self._follow, args=(changes,), daemon=True).start()
-
-    def _follow(self, changes: Any) -> None:
-        with suppress(Unavailable):  # The client was closed.
-            for name, value in changes:
-                self[name] = value
+def follow(shared: DistributedDict, stopping: Event) -> None:
+    """Reload the cache after each change.  After an error, such as a restore of the group, start over."""
+    while not stopping.is_set():
+        try:
+            changes = shared.watch()  # Before the copy, so that no change is missed between the two.
+            app.state.settings = shared.copy()
+            for _ in changes:
+                app.state.settings = shared.copy()
+        except RaftplugError as error:
+            if not stopping.wait(1):
+                logging.getLogger("shop").warning("the settings may be stale: %s", error)
 
 
-settings = Settings(Client(os.environ["RAFTPLUG_REDIS"]))
-app = FastAPI()
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    """Runs in each worker, after any fork."""
+    async with Client(os.environ["RAFTPLUG_REDIS"]) as client:
+        shared, stopping = DistributedDict(client, "settings/"), Event()
+        app.state.shared, app.state.settings = shared, shared.copy()
+        Thread(target=follow, args=(shared, stopping), daemon=True).start()
+        yield
+        stopping.set()
+
+
+app = FastAPI(lifespan=lifespan)
 
 
 @app.get("/price/{net}")
 def price(net: float) -> str:
     """The price of a thing with VAT."""
+    settings = app.state.settings
     return f"{net * (1 + settings.get('vat', 0)):.2f} {settings.get('currency', 'EUR')}"
 
 
 @app.get("/settings")
 def show() -> dict[str, Any]:
     """The settings as this process uses them."""
-    return settings
+    return dict(app.state.settings)
 
 
 @app.put("/settings/{name}")
 def change(name: str, value: Annotated[Any, Body()]) -> None:
     """Change a setting for all processes."""
-    settings.shared[name] = value
+    app.state.shared[name] = value

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from threading import Thread
 from typing import Any, Final
 
 from raftplug import Client, Future
@@ -34,20 +33,10 @@ def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]
         if type(answer) is list if is_list else type(answer) is dict and "revision" in answer:
             return answer
         problem = f"it answered {short(answer)}"
-    status = Future()
-    Thread(target=_look_up, args=(client, status), name="raftplug-kv-status", daemon=True).start()
-    name = yield status
-    if name in (None, "kv"):
+    try:
+        name = (yield client.info_async(_STATUS_S))["machine"]
+    except RaftplugError:
+        name = None
+    if name in (None, "kv", "Machine", "KV"):
         raise InvalidArgument(f"the group does not answer as the state machine 'kv' does: {problem}")
     raise InvalidArgument(f"the group runs the state machine {short(name)}, not 'kv': choose another group")
-
-
-def _look_up(client: Client, name: Future) -> None:
-    """`status` blocks, and the caller may be an event loop."""
-    found = None
-    try:
-        found = next(filter(None, (row.get("machine") for row in client.status(_STATUS_S)["nodes"])), None)
-    except RaftplugError:
-        pass
-    finally:
-        name.set_result(found)
