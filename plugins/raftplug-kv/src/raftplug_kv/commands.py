@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import click
 
-from raftplug import Client, Settings
-from raftplug.cli import SECONDS, Target, emit, parse_json, request_options
+from raftplug import Client, Settings, reading
+from raftplug.cli import Target, emit, parse_json, request_options
 from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
 from raftplug_kv import client as calls
 from raftplug_kv.catalog import Catalog
@@ -271,7 +271,7 @@ def lease() -> None:
 
 
 @lease.command("grant")
-@click.argument("ttl", type=SECONDS)
+@click.argument("ttl", type=reading.duration)
 @request_options()
 def grant(ttl: float, target: Target, timeout: float, as_json: bool) -> None:
     """Grant a lease that expires after TTL (seconds, or a duration such as 5m) unless it is renewed.
@@ -280,8 +280,8 @@ def grant(ttl: float, target: Target, timeout: float, as_json: bool) -> None:
     Example:
       raftplug kv lease grant 60
     """
-    if not 0 < ttl < math.inf:
-        raise click.UsageError("TTL must be positive and finite")
+    if not ttl:
+        raise click.UsageError("TTL must be positive")
     with target.connect() as client:
         found = KV(client, timeout).grant(math.ceil(ttl), renew=False)
     emit({"id": found.id, "ttl": found.ttl}, as_json)
