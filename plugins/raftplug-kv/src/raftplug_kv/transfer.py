@@ -65,7 +65,8 @@ def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) ->
         lines = chain([dumps.header(revision, 1 if kinds <= {"bytes"} else 2).encode()], body)
         _warn(omitted)
         if file == "-":
-            sys.stdout.buffer.writelines(lines)
+            for line in lines:
+                sys.stdout.buffer.write(line)
             return
         part = Path(f"{file}.part")
         try:
