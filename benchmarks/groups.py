@@ -38,7 +38,6 @@ from raftplug.node.node import Node
 from raftplug.transport.embedded_server import EmbeddedServer
 
 IDS = ("n1", "n2", "n3")
-QUIET_SECONDS = 15.0
 PATIENCE_S = 600.0
 
 
@@ -59,7 +58,7 @@ def main(counts: tuple[int, ...], core: str, file: Path | None) -> None:
         file.write_text(json.dumps(report, indent=2) + "\n")
 
 
-def measure(count: int, core: str) -> dict[str, Any]:
+def measure(count: int, core: str, idle_s: float = 15.0) -> dict[str, Any]:
     """The figures of three nodes that carry `count` groups."""
     directory = Path(tempfile.mkdtemp(prefix="raftplug-groups-"))
     try:
@@ -68,7 +67,7 @@ def measure(count: int, core: str) -> dict[str, Any]:
             options = {"redis": server.url, "directory": str(directory), "groups": count, "at": at}
             commands = {id: [sys.executable, __file__, "child", json.dumps({**options, "id": id})] for id in IDS}
             with Members(commands, {"RAFTPLUG_CORE": core}) as members:
-                return members.measure(count, at)
+                return members.measure(count, at, idle_s)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 
@@ -79,7 +78,7 @@ class Members(Processes):
     def _wait_for_leader(self) -> str:
         return ""  # Each group has its own.
 
-    def measure(self, count: int, started: float) -> dict[str, Any]:
+    def measure(self, count: int, started: float, idle_s: float) -> dict[str, Any]:
         """Measure from the start until some time after all groups are quiesced."""
         loaded = max(told["loaded_at"] for told in self._all()) - started
         told = self._until(lambda told: told["known"] == count, 0.2)
@@ -96,7 +95,7 @@ class Members(Processes):
         figures["quiet_s"] = round(time.monotonic() - started, 2)
         figures["elections_until_quiet"] = max(each["terms"] for each in before) - count
         before, begin = self._all(), time.monotonic()
-        time.sleep(QUIET_SECONDS)
+        time.sleep(idle_s)
         after, elapsed = self._all(), time.monotonic() - begin
         parts = [(b["cpu_s"] - a["cpu_s"]) / elapsed for a, b in zip(before, after, strict=True)]
         figures["quiet_cpu"] = round(max(parts), 4)

@@ -44,7 +44,6 @@ BATCH = 128
 WATCHERS = 10_000
 UNDER_WAY = (1, 24, 256)
 VALUE = os.urandom(1024)
-RUNS, RUN_S = 5, 1.0
 
 Call = Callable[[bytes], Awaitable[Any]]
 
@@ -140,13 +139,13 @@ def cpu_s() -> float:
     return sum(times[process] for process in family) / os.sysconf("SC_CLK_TCK")
 
 
-async def ask_many(call: Call, under_way: int) -> dict[str, float]:
+async def ask_many(call: Call, under_way: int, seconds: float) -> dict[str, float]:
     """Requests a second, and the CPU time of one, with so many under way."""
     count, cpu, began = 0, cpu_s(), time.perf_counter()
 
     async def ask(key: bytes) -> None:
         nonlocal count
-        while time.perf_counter() < began + RUN_S:
+        while time.perf_counter() < began + seconds:
             await call(key)
             count += 1
 
@@ -210,7 +209,7 @@ async def etcd_client(urls: list[str]) -> Any:
         await asyncio.sleep(0.1)
 
 
-async def compared(client: Client, urls: list[str]) -> dict[str, Any]:
+async def compared(client: Client, urls: list[str], rounds: int, seconds: float) -> dict[str, Any]:
     """Requests to raftplug and etcd, in turns."""
     both = {"raftplug": calls_of(AsyncKV(client, 60))}
     if urls:
@@ -221,9 +220,9 @@ async def compared(client: Client, urls: list[str]) -> dict[str, Any]:
     for name in both["raftplug"]:
         for under_way in UNDER_WAY:
             runs: dict[str, list[dict[str, float]]] = {who: [] for who in both}
-            for number in range(RUNS + 1):  # The first ones warm up.
+            for number in range(rounds + 1):  # The first ones warm up.
                 for who, calls in both.items():
-                    figures = await ask_many(calls[name], under_way)
+                    figures = await ask_many(calls[name], under_way, seconds)
                     runs[who] += [figures] if number else []
             row = {
                 f"{who}_{what}": spread([run[what] for run in them]) for who, them in runs.items() for what in them[0]
@@ -245,8 +244,10 @@ def half_of_each(one: Call, other: Call) -> Call:
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
 @click.option("--only", type=click.Choice(["memory", "watchers", "requests"]), help="Measure only this.")
 @click.option("--keys", default=1_000_000, show_default=True, help="For the memory.")
+@click.option("--runs", default=5, show_default=True, help="Runs of each kind of request.")
+@click.option("--seconds", default=1.0, show_default=True, help="Duration of each run.")
 @click.option("--memory", "is_child", is_flag=True, hidden=True)
-def main(file: Path | None, only: str | None, keys: int, is_child: bool) -> None:
+def main(file: Path | None, only: str | None, keys: int, runs: int, seconds: float, is_child: bool) -> None:
     """Measure the store with revisions."""
     if is_child:
         click.echo(json.dumps(memory(keys)))
@@ -268,7 +269,7 @@ def main(file: Path | None, only: str | None, keys: int, is_child: bool) -> None
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
             client = stack.enter_context(processes("n1", "n2", "n3"))
             urls = start_etcd(stack, directory) if importlib.util.find_spec("aetcd") else []
-            figures["requests"] = asyncio.run(compared(client, urls))
+            figures["requests"] = asyncio.run(compared(client, urls, runs, seconds))
     click.echo(json.dumps(figures))
     write(file, figures)
 

@@ -193,8 +193,9 @@ def _pysyncobj() -> Processes:
     return Processes(commands, {})
 
 
-def start_etcd(stack: ExitStack, made: Path) -> list[str]:
-    """Start three etcd processes, which end with the stack.  Returns: their URLs for clients."""
+def etcd_commands(made: Path) -> dict[str, list[str]]:
+    """The commands of three etcd members with directories e0 to e2 under `made`, by client URL."""
+    commands = {}
     ports = _free_ports(6)
     urls = [f"http://127.0.0.1:{port}" for port in ports]
     cluster = ",".join(f"e{number}={urls[number]}" for number in range(3))
@@ -211,9 +212,16 @@ def start_etcd(stack: ExitStack, made: Path) -> list[str]:
             "initial-cluster-state": "new",
             "log-level": "error",
         }
-        command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
+        commands[urls[number + 3]] = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
+    return commands
+
+
+def start_etcd(stack: ExitStack, made: Path) -> list[str]:
+    """Start three etcd processes, which end with the stack.  Returns: their URLs for clients."""
+    commands = etcd_commands(made)
+    for number, command in enumerate(commands.values()):
         process = subprocess.Popen(
-            ["/bin/sh", "-c", _GUARD, "guard", str(directory), *command],
+            ["/bin/sh", "-c", _GUARD, "guard", str(made / f"e{number}"), *command],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -222,7 +230,7 @@ def start_etcd(stack: ExitStack, made: Path) -> list[str]:
         stack.callback(process.wait)
         if process.stdin is not None:
             stack.callback(process.stdin.close)
-    return urls[3:]
+    return list(commands)
 
 
 def _loaded(load: str, endpoints: Sequence[str], seconds: float) -> Callable[[int], dict[str, float]]:

@@ -1,0 +1,253 @@
+"""raftplug-kv beside etcd under the loads of a deployment.  Needs raftplug-kv, aetcd and etcd.
+
+    python benchmarks/fleet.py LOAD --json FILE
+
+    lone       one client process, one put at a time
+    fleet      32 client processes, one request at a time each, half puts and half linearizable gets
+    large      200,000 keys are loaded; then 8 client processes put
+    failover   the leader is killed under one writer; max_ms is the longest time without an acknowledged put
+
+Three synced nodes each, values of 1 KB and default settings; for `failover` etcd has raftplug's timers.  The systems
+alternate.  Server CPU time and memory include the Redis.  A figure has the lowest, the median and the highest run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import json
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import click
+import redis
+from figures import spread, write
+from peers import etcd_commands
+from raftplug_kv import AsyncKV
+from raftplug_kv.client import put
+
+from raftplug import Client
+from raftplug.errors import ClusterError
+from raftplug.transport.embedded_server import EmbeddedServer
+
+VALUE = os.urandom(1024)
+PATIENCE_S = 60
+BATCH = 100
+
+
+@dataclass(frozen=True)
+class Load:
+    clients: int
+    keys: int
+    seconds: float
+    reads: float = 0.0
+    pause_s: float = 0.3  # Before each run, for the other system's background work to end.
+    kills: bool = False
+
+
+LOADS = {
+    "lone": Load(1, 1000, 1),
+    "fleet": Load(32, 1000, 2, reads=0.5),
+    "large": Load(8, 200_000, 10, pause_s=3),
+    "failover": Load(1, 100, 1, pause_s=1, kills=True),
+}
+
+
+async def client(url: str) -> None:
+    """A client process: executes each order on standard input, and prints the latencies."""
+    is_etcd = url.startswith("http:")
+    store: Any
+    if is_etcd:
+        aetcd = importlib.import_module("aetcd")
+        store = aetcd.Client("127.0.0.1", int(url.rpartition(":")[2]))
+        txn, operation = store.transaction, store.transactions.put
+    else:
+        store = AsyncKV(Client(url), PATIENCE_S)
+        txn, operation = store.txn, put
+    await store.put(b"warm", VALUE)
+    for line in sys.stdin:
+        order, times = json.loads(line), []
+        for first in range(0, order.get("fill", 0), BATCH):
+            await txn([], [operation(b"key/%d" % n, VALUE) for n in range(first, first + BATCH)], [])
+        began = time.perf_counter()
+        end = began + order.get("seconds", 0)
+        while began < end:
+            key = b"key/%d" % random.randrange(order["keys"])
+            call = store.get(key) if random.random() < order["reads"] else store.put(key, VALUE)
+            if is_etcd and order["kills"]:  # raftplug's client retries by itself.
+                try:
+                    await asyncio.wait_for(call, 0.1)
+                except (TimeoutError, aetcd.ClientError):
+                    if time.perf_counter() > end + PATIENCE_S:
+                        raise
+                    continue
+            else:
+                await call
+            now = time.perf_counter()
+            times.append(now - began)
+            began = now
+        print(json.dumps(times), flush=True)
+
+
+class System:
+    """Three nodes and their client processes, which end with the stack."""
+
+    def __init__(self, stack: ExitStack, commands: dict[str, list[str]], *other_pids: int) -> None:
+        self.stack, self.commands, self.other_pids = stack, commands, other_pids
+        self.nodes = {name: self.spawn(command, stderr=subprocess.DEVNULL) for name, command in commands.items()}
+        self.clients: list[Any] = []
+
+    def find_leader(self) -> str | None:
+        raise NotImplementedError
+
+    def url(self, node: str) -> str:
+        raise NotImplementedError
+
+    def spawn(self, command: list[str], **options: Any) -> subprocess.Popen[str]:
+        process = self.stack.enter_context(subprocess.Popen(command, text=True, **options))
+        self.stack.callback(process.kill)
+        return process
+
+    def leader(self) -> str:
+        end = time.monotonic() + PATIENCE_S
+        while time.monotonic() < end:
+            with suppress(OSError, ClusterError):
+                if leader := self.find_leader():
+                    return leader
+            time.sleep(0.1)
+        raise click.ClickException(f"{type(self).__name__} elected no leader within {PATIENCE_S} s")
+
+    def connect(self, count: int, node: str) -> None:
+        for each in self.clients:
+            each.kill()
+        command = [sys.executable, __file__, "client", self.url(node)]
+        self.clients = [self.spawn(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) for _ in range(count)]
+        ask(self.clients, {})
+
+    def used(self) -> tuple[float, int, int]:
+        """CPU seconds, bytes written to disk and resident bytes of the servers."""
+        ticks = written = pages = 0
+        for pid in (*self.other_pids, *(each.pid for each in self.nodes.values())):
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            ticks += int(fields[11]) + int(fields[12])
+            pages += int(fields[21])
+            with suppress(OSError):  # Not every kernel accounts I/O.
+                written += int(Path(f"/proc/{pid}/io").read_text().split("\nwrite_bytes:")[1].split()[0])
+        return ticks / os.sysconf("SC_CLK_TCK"), written, pages * os.sysconf("SC_PAGE_SIZE")
+
+    def run(self, load: Load) -> dict[str, float]:
+        before, times, after = self.used(), ask(self.clients, vars(load)), self.used()
+        count = len(times)
+        return {
+            "per_s": count / load.seconds,
+            "p50_ms": 1e3 * times[count // 2],
+            "p99_ms": 1e3 * times[count * 99 // 100],
+            "max_ms": 1e3 * times[-1],
+            "server_cpu_us": 1e6 * (after[0] - before[0]) / count,
+            "written_kb": (after[1] - before[1]) / count / 1e3,
+            "resident_mb": after[2] / 1e6,
+        }
+
+    def fail_over(self, load: Load) -> dict[str, float]:
+        leader = self.leader()
+        self.connect(1, next(name for name in self.nodes if name != leader))
+
+        def kill() -> None:
+            time.sleep(load.seconds / 2)
+            self.nodes[leader].kill()
+            self.nodes[leader].wait()
+
+        times = ask(self.clients, vars(load), kill)
+        command = [word for word in self.commands[leader] if word != "--bootstrap"]
+        self.nodes[leader] = self.spawn(command, stderr=subprocess.DEVNULL)
+        return {"max_ms": 1e3 * times[-1]}
+
+
+class Raftplug(System):
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        self._url = stack.enter_context(EmbeddedServer()).url
+        self._client = stack.enter_context(Client(self._url))
+        node = [sys.executable, "-m", "raftplug", "node", "--peers=n1,n2,n3", "--bootstrap", "--machine=kv"]
+        commands = {
+            id: [*node, f"--url={self._url}", f"--id={id}", f"--data-dir={directory / id}"] for id in ("n1", "n2", "n3")
+        }
+        with redis.Redis.from_url(self._url) as server:
+            super().__init__(stack, commands, int(server.info("server")["process_id"]))
+
+    def find_leader(self) -> str | None:
+        leader: str | None = self._client.status()["leader"]
+        return leader
+
+    def url(self, node: str) -> str:
+        return self._url
+
+
+class Etcd(System):
+    def find_leader(self) -> str | None:
+        for url in self.commands:
+            with urllib.request.urlopen(f"{url}/v3/maintenance/status", b"{}", 5) as response:
+                status = json.load(response)
+            if status.get("leader") == status["header"]["member_id"]:
+                return url
+        return None
+
+    def url(self, node: str) -> str:
+        return node
+
+
+def ask(clients: list[Any], order: dict[str, Any], meanwhile: Callable[[], None] = lambda: None) -> list[float]:
+    """Have client processes execute an order.  Returns: their latencies in seconds, sorted."""
+    for each in clients:
+        print(json.dumps(order), file=each.stdin, flush=True)
+    meanwhile()
+    return sorted(took for each in clients for took in json.loads(each.stdout.readline()))
+
+
+def measure(load: Load, runs: int) -> dict[str, dict[str, list[float]]]:
+    """The figures of "raftplug" and "etcd", and their ratios as "over_etcd"."""
+    timers = ["--election-timeout=500", "--heartbeat-interval=100"] if load.kills else []
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        etcd = Etcd(stack, {url: command + timers for url, command in etcd_commands(directory).items()})
+        systems = {"raftplug": Raftplug(stack, directory), "etcd": etcd}
+        for system in systems.values():
+            system.connect(load.clients, system.leader())
+            ask(system.clients[:1], {"fill": load.keys})
+        rows: dict[str, list[dict[str, float]]] = {name: [] for name in systems}
+        for _ in range(runs):
+            for name, system in systems.items():
+                time.sleep(load.pause_s)
+                rows[name].append(system.fail_over(load) if load.kills else system.run(load))
+    comparable = [what for what in rows["etcd"][0] if all(row[what] for row in rows["etcd"])]
+    pairs = zip(rows["raftplug"], rows["etcd"], strict=True)
+    rows["over_etcd"] = [{what: ours[what] / theirs[what] for what in comparable} for ours, theirs in pairs]
+    return {name: {what: spread([row[what] for row in found]) for what in found[0]} for name, found in rows.items()}
+
+
+@click.command()
+@click.argument("name", type=click.Choice(list(LOADS)))
+@click.option("--runs", default=5, show_default=True)
+@click.option("--seconds", type=float, help="Duration of each run, instead of the load's own.")
+@click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
+def main(name: str, runs: int, seconds: float | None, file: Path | None) -> None:
+    """Measure one load on raftplug and etcd."""
+    figures = measure(replace(LOADS[name], seconds=seconds or LOADS[name].seconds), runs)
+    click.echo(json.dumps(figures))
+    write(file, figures)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["client"]:
+        asyncio.run(client(sys.argv[2]))
+    else:
+        main()

@@ -1,0 +1,250 @@
+"""The sections of docs/performance.md: each measures its figures, and returns them as Markdown."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import fleet
+import groups
+import locks
+import peers
+from figures import spread
+
+from raftplug.bench import core, e2e
+from raftplug.bench.record import Record, Report
+from raftplug.transport.embedded_server import EmbeddedServer
+
+
+@dataclass
+class Section:
+    text: str
+    headline: str = ""  # For the README.
+    records: list[Record] = field(default_factory=list)  # For a chart.
+
+
+def number(value: float, digits: int = 3) -> str:
+    return f"{float(f'{value:.{digits}g}'):,.10g}"
+
+
+def cell(runs: Sequence[float] | None, digits: int = 3) -> str:
+    """Median and range."""
+    if not runs:
+        return "not measured"
+    low, median, high = (number(value, digits) for value in spread(list(runs)))
+    return median if low == high else f"{median} ({low}\N{EN DASH}{high})"
+
+
+def times(runs: list[float]) -> str:
+    return f"{number(spread(runs)[1], 2)}\N{MULTIPLICATION SIGN}"
+
+
+def ratios(above: Sequence[float], below: Sequence[float]) -> list[float]:
+    return [over / under for over, under in zip(above, below, strict=True)]
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (head, ["---"] * len(head), *rows))
+
+
+def script(name: str, **options: object) -> Any:
+    """Run a script of this folder, and return its JSON."""
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory, "figures.json")
+        words = [f"--{option}={value}" for option, value in {**options, "json": file}.items()]
+        command = [sys.executable, str(Path(__file__).with_name(name)), *words]
+        done = subprocess.run(command, capture_output=True, text=True)
+        if done.returncode:
+            raise RuntimeError(f"{name} failed:\n{done.stderr[-2000:]}")
+        return json.loads(file.read_text())
+
+
+def cores(smoke: bool) -> Section:
+    report = Report()
+    core.measure(report, quick=smoke, seconds=0.001 if smoke else 0.05, step=lambda: None)
+    runs = {(each.name, each.payload_bytes, each.window, each.core): each.runs for each in report.records}
+    rows = []
+    for name, size, window, which in runs:
+        if window and which == "cython":
+            slow, fast = (runs[name, size, window, each] for each in ("python", "cython"))
+            label = f"{size} B" if name == "commit" else f"{size} B, an object per entry"
+            rows.append([label, number(window, 5), cell(slow), cell(fast), cell(ratios(fast, slow), 2)])
+    python, cython = (cell(runs["log_bytes_per_entry", 16, None, each]) for each in ("python", "cython"))
+    return Section(
+        table(["payload", "batch", "Python", "Cython", "Cython / Python"], rows)
+        + f"\n\nAn entry of 16 bytes takes {cython} bytes of memory in the compiled log, {python} in the Python log.",
+        f"{times(report.ratio_runs['core.w64.cython_over_python'])} the entries per second",
+        report.records,
+    )
+
+
+def end_to_end(smoke: bool) -> Section:
+    report, found = Report(), list[e2e.Runs]()
+    with EmbeddedServer() as server:
+        for which, transport in (("cython", "tcp"), ("cython", "unix"), ("python", "tcp")):
+            found.append(defaultdict(list))
+            url = server.url if transport == "tcp" else server.unix_url
+            with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+                e2e._round(url, Path(directory), which, found[-1], True, 0.01 if smoke else None)
+            for (name, unit, window), runs in found[-1].items():
+                own = None if name.startswith("floor") else which
+                if own or which == "cython":
+                    report.add("e2e", f"{transport}.{name}", runs, unit, core=own, payload_bytes=16, window=window)
+    lone, floor = ("loop_p50", "us", 1), ("floor_fdatasync_p50", "us", 1)
+    labels = {
+        "one write in the leader's process, p50, µs": lone,
+        "the same, p99, µs": ("loop_p99", "us", 1),
+        "one write from a `Client`, p50, µs": ("client_p50", "us", 1),
+        "floor, p50, µs": floor,
+        **{f"{window:,} in flight, per second": ("throughput", "entries/s", window) for window in e2e.WINDOWS},
+        **{f"CPU per write, {window:,} in flight, µs": ("cpu", "CPU s/M", window) for window in (1, 1024)},
+    }
+    rows = [[label, *(cell(each[key]) for each in found)] for label, key in labels.items()]
+    rows.insert(4, ["one write / floor", *(cell(ratios(each[lone], each[floor]), 2) for each in found)])
+    fast, _, slow = (number(spread(each["throughput", "entries/s", 1024])[1]) for each in found)
+    text = table(["", "Cython, TCP", "Cython, Unix socket", "Python, TCP"], rows)
+    return Section(text, f"{fast} per second (pure Python: {slow})", report.records)
+
+
+def beside_etcd(label: str, found: dict[str, Any], headline: str) -> Section:
+    rows = [
+        [
+            name.replace(" ", ", ").replace("_", " "),
+            cell(row["raftplug_per_s"]),
+            cell(row["etcd_per_s"]),
+            cell(row["over_etcd"], 2),
+        ]
+        for name, row in found.items()
+    ]
+    text = table([label, "raftplug", "etcd", "raftplug / etcd"], rows)
+    return Section(text, f"{times(found[headline]['over_etcd'])} etcd's throughput")
+
+
+def requests(smoke: bool) -> Section:
+    found = script("kv.py", only="requests", runs=1 if smoke else 3, seconds=0.05 if smoke else 0.4)
+    return beside_etcd("request, concurrency", found["requests"], "put 256")
+
+
+def gateway(smoke: bool) -> Section:
+    found = script("gateway.py", runs=1 if smoke else 3, seconds=1, connections=2 if smoke else 64)
+    return beside_etcd("request", found["requests"], "put")
+
+
+def deployment(name: str, smoke: bool) -> Section:
+    load = fleet.LOADS[name]
+    found = (
+        fleet.measure(replace(load, clients=1, keys=100, seconds=0.3, pause_s=0), 1)
+        if smoke
+        else fleet.measure(load, 3)
+    )
+    labels = {
+        "per_s": "requests per second",
+        "p50_ms": "p50, ms",
+        "p99_ms": "p99, ms",
+        "max_ms": "longest request, ms",
+        "server_cpu_us": "server CPU per request, µs",
+        "written_kb": "written to disk per request, KB",
+        "resident_mb": "memory of all servers, MB",
+    }
+    ours, theirs, over = found["raftplug"], found["etcd"], found["over_etcd"]
+    rows = [[labels[what], cell(ours[what]), cell(theirs[what]), cell(over.get(what), 2)] for what in ours]
+    if load.kills:
+        headline = f"{number(ours['max_ms'][1])} ms (etcd: {number(theirs['max_ms'][1])} ms)"
+    else:
+        headline = f"{times(over['per_s'])} etcd's throughput"
+    return Section(table(["", "raftplug", "etcd", "raftplug / etcd"], rows), headline)
+
+
+def libraries(smoke: bool) -> Section:
+    report = Report()
+    peers.measure(report, quick=True, seconds=0.02 if smoke else None, step=lambda: None)
+    labels = {
+        f"raftplug / PySyncObj {report.machine.get('pysyncobj')}": "peers.w{}.raftplug_over_pysyncobj",
+        "raftplug / etcd with its Go client": "peers.w{}.raftplug_over_etcd",
+        "compiled core / etcd's raft library": "peers.core.w{}.cython_over_etcd_raft",
+    }
+    rows = [
+        [label, *(cell(report.ratio_runs[name.format(window)], 2) for window in core.WINDOWS)]
+        for label, name in labels.items()
+        if name.format(1) in report.ratio_runs
+    ]
+    return Section(table(["", *(f"{window:,} in flight" for window in core.WINDOWS)], rows), "", report.records)
+
+
+def rolling(smoke: bool) -> Section:
+    found = script("rolling.py", rounds=1 if smoke else 2)["rolling"]
+    row = [found["restarts"], found["gap_ms"]["median"], found["gap_ms"]["largest"], found["errors"] or 0]
+    return Section(table(["restarts", "median pause, ms", "longest pause, ms", "client errors"], [row]))
+
+
+def locking(smoke: bool) -> Section:
+    with EmbeddedServer() as server, locks.three_nodes(server.url) as (applied, client):
+        free = locks.free_lock(applied, client, {"redis": locks.redis_lock(server.url)})["ms"]
+        handover = asyncio.run(locks.handover(applied, client))["handover_ms"]
+    rows = [
+        ["one commit", cell(free["commit"])],
+        ["acquire and release a free lock", cell(free["lock"])],
+        ["the same with redis-py's lock (no disk, no replication)", cell(free["redis"])],
+        [f"release until the next of {locks.WAITING:,} waiters holds the lock", cell(handover)],
+    ]
+    return Section(table(["", "ms"], rows))
+
+
+def memory(smoke: bool) -> Section:
+    found = script("kv.py", only="memory", keys=1000 if smoke else 100_000)["memory"]
+    rows = [
+        [name, row["bytes_a_key"], row["bytes_a_key_with_snapshot"], row["snapshot_s"]] for name, row in found.items()
+    ]
+    return Section(table(["core", "bytes per key", "during a snapshot", "snapshot, s"], rows))
+
+
+def journal(smoke: bool) -> Section:
+    megabytes = 100 if smoke else 250
+    found = script("journal.py", directory=tempfile.gettempdir(), runs=1 if smoke else 3, megabytes=megabytes)
+    sizes = [int(name.partition(".")[2]) for name in found if name.startswith("appends.")]
+    columns = ("appends", "append_cpu_us", "bare_cpu_us")
+    rows = [[f"{size >> 10:,} KB", *(cell(found[f"{name}.{size}"], 2) for name in columns)] for size in sizes]
+    return Section(
+        table(["commit", "rate / bare loop", "CPU, µs", "CPU of the bare loop, µs"], rows)
+        + f"\n\nA start with a log of {megabytes} MB takes {cell(found['start_s'], 2)} s.\n"
+        f"While that log is removed after a snapshot, the longest commit takes {cell(found['turn_ms'], 2)} ms."
+    )
+
+
+def many_groups(smoke: bool) -> Section:
+    count = 3 if smoke else 1000
+    alone, found = groups.measure(1, "cython", 0.1), groups.measure(count, "cython", 0.1 if smoke else 3)
+    each_kb = (found["rss_kb"] - alone["rss_kb"]) / (count - 1)
+    row = [count, found["elected_s"], found["elections"], 100 * found["quiet_cpu"], each_kb]
+    head = ["groups", "all elected, s", "repeated elections", "idle CPU per node, %", "KB per group and node"]
+    return Section(table(head, [[number(value) for value in row]]))
+
+
+def growth(smoke: bool) -> Section:
+    found = script("growth.py", longest=1000 if smoke else 10**5, groups=1 if smoke else 100, runs=1 if smoke else 3)
+    return Section("![CPU time per entry](growth.svg)", "", [Record(**each) for each in found["records"]])
+
+
+SECTIONS: dict[str, Callable[[bool], Section]] = {
+    "core": cores,
+    "e2e": end_to_end,
+    "requests": requests,
+    "gateway": gateway,
+    **{name: partial(deployment, name) for name in fleet.LOADS},
+    "peers": libraries,
+    "rolling": rolling,
+    "locks": locking,
+    "memory": memory,
+    "journal": journal,
+    "groups": many_groups,
+    "growth": growth,
+}
