@@ -1,9 +1,8 @@
-"""`Node` as people use it: the README's examples, futures and asyncio, and what is refused."""
+"""`Node` as people use it: futures and asyncio, and what is refused."""
 
 from __future__ import annotations
 
 import asyncio
-import re
 import threading
 import time
 from collections.abc import Iterator
@@ -21,7 +20,6 @@ from raftplug.transport.embedded_server import EmbeddedServer
 from servers import inside, wait_until
 
 valkey_server = servers.valkey_server
-README = (Path(__file__).parent.parent / "README.md").read_text()
 
 
 class Counter(raftplug.StateMachine):
@@ -70,17 +68,6 @@ def three(valkey_server: EmbeddedServer, tmp_path: Path) -> Iterator[SimpleNames
             leader=next(node for node in nodes if node.is_leader),
             follower=next(node for node in nodes if not node.is_leader),
         )
-
-
-def test_the_readmes_counter_runs_as_it_stands(
-    valkey_server: EmbeddedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    found = re.search(r"```python\n(import raftplug.*?)```", README, re.DOTALL)
-    assert found is not None
-    example = found.group(1).replace("redis://localhost:6379", valkey_server.url)
-    exec(compile(example, "README.md", "exec"), {})  # noqa: S102
-    assert capsys.readouterr().out == "1\n1\n"
 
 
 def test_a_future_can_be_waited_for_and_awaited(node: raftplug.Node) -> None:

@@ -478,8 +478,8 @@ def test_what_a_state_machine_said_keeps_its_words() -> None:
 
 ROOT = Path(__file__).parents[1]
 PAGES = (
-    "README.md",
-    "docs/plugins/index.md",
+    "docs/operations.md",
+    "docs/embedding.md",
     "docs/groups.md",
     "plugins/raftplug-kv/README.md",
     "plugins/raftplug-primitives/README.md",
@@ -513,12 +513,10 @@ def paste(lines: list[str], tmp_path: Path, starts: int) -> tuple[list[str], lis
     return said.splitlines(), sorted(path.name for path in here.iterdir())
 
 
-def test_the_commands_of_the_readme_can_be_pasted(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
-    block = next(each for each in (ROOT / "README.md").read_text().split("```") if "for n in n1 n2 n3" in each)
-    lines = block.replace("redis://localhost:6379", valkey_server.url).strip().splitlines()
-    pasted = [line for line in lines if "members replace" not in line]  # That needs a fourth node.
-    assert len(pasted) == len(lines) - 1 >= 9
-    words, made = paste(pasted, tmp_path, 2)
+def test_the_commands_of_the_operations_page_can_be_pasted(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
+    block = next(each for each in (ROOT / "docs/operations.md").read_text().split("```") if "for n in n1 n2 n3" in each)
+    lines = block.replace("redis://localhost:6379", valkey_server.url).splitlines()[1:]
+    words, made = paste(lines, tmp_path, 3)
     assert words[:2] == ["null", "1"]
     assert any(line.startswith("group kv: leader ") for line in words)
     assert made == ["kv-n1", "kv-n2", "kv-n3", "kv.backup", "new"]
@@ -528,7 +526,6 @@ def test_the_commands_of_the_readme_can_be_pasted(valkey_server: EmbeddedServer,
     ("page", "starts", "last", "directories"),
     [
         ("docs/groups.md", 4, "n3 ", ["groups-n1", "groups-n2", "groups-n3"]),
-        ("plugins/raftplug-kv/README.md", 2, '"green"', ["shop-n1"]),
     ],
 )
 def test_the_first_commands_of_a_page_can_be_pasted(
@@ -547,6 +544,6 @@ def test_no_two_examples_of_the_documentation_share_a_data_directory() -> None:
     for page in PAGES:
         text = (ROOT / page).read_text()
         directories += re.findall(r"raftplug node [^\n]*--data-dir (\S+)", text)
-        directories += [found for found in re.findall(r'data_dir="([^"]+)"', text) if page == "README.md"]
+        directories += [found for found in re.findall(r'data_dir="([^"]+)"', text) if page == "docs/embedding.md"]
     assert len(directories) >= 5
     assert len(set(directories)) == len(directories), directories

@@ -194,15 +194,13 @@ def test_the_table_of_features_names_what_exists() -> None:
     text = (tests.parent / "docs" / "internals" / "features.md").read_text()
     for file, _, name in re.findall(r"`(test_\w+\.py)(::(\w+))?`", text):
         assert f"def {name}" in (tests / file).read_text(), (file, name)
-    for line in re.findall(r"`test_scenarios.py` \(([^)]*)\)", text):
+    for line in re.findall(r"`test_scenarios.py`\s+\(([^)]*)\)", text):
         assert all((tests / "scenarios" / f"{name}.txt").exists() for name in re.findall(r"`(\w+)`", line)), line
-    rows = [line.split("|") for line in text.splitlines() if line.startswith("| ") and "`" in line]
-    assert len(rows) > 15
-    for row in rows:
-        assert set(re.findall(r"`(\w+)`", row[4])) <= set(FAULTS), row
-        for name in re.findall(r"`Settings\.(\w+)`|`(max_\w+|keep_\w+)`", row[2]):
-            field = "".join(name)
-            assert field == "load" or field in Settings.__dataclass_fields__, field
+    faults = re.findall(r"`(\w+)`", "".join(re.findall(r"- Simulator:.*(?:\s  .*)*", text)))
+    assert len(faults) > 15 and set(faults) <= set(FAULTS)
+    for name in re.findall(r"`Settings\.(\w+)`|`(max_\w+|keep_\w+)`", text):
+        field = "".join(name)
+        assert field == "load" or field in Settings.__dataclass_fields__, field
 
 
 ROOT = Path(__file__).parent.parent
@@ -217,7 +215,7 @@ def test_the_protocol_names_each_kind_and_code_by_its_number() -> None:
     assert {name for name, _ in named} == {each.name for every in kinds for each in every}
 
 
-@pytest.mark.parametrize("page", ["concepts.md", "protocol.md"])
+@pytest.mark.parametrize("page", ["concepts.md", "turn.md", "protocol.md"])
 def test_the_code_that_a_page_names_is_there(page: str) -> None:
     names = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "internals" / page).read_text()))
     files = [path for path in SOURCE.rglob("*.py*") if path.suffix in (".py", ".pyx")]

@@ -1,0 +1,77 @@
+site_name: raftplug
+site_description: Strongly consistent replicated state for Python programs that already have a Redis
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.indexes, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+hooks: [docs/site_hooks.py]
+exclude_docs: |
+  *.py
+  __pycache__/
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            show_root_heading: true
+            show_root_full_path: false
+            show_source: false
+            separate_signature: true
+            show_signature_annotations: true
+            merge_init_into_class: true
+            members_order: source
+            filters: ["!^_"]
+            docstring_section_style: list
+            docstring_options: {warnings: false}
+nav:
+  - Overview: index.md
+  - Tutorial: tutorial.md
+  - Operations: operations.md
+  - Security: security.md
+  - Embedding: embedding.md
+  - Many groups: groups.md
+  - Performance: performance.md
+  - Plugin packages:
+      - raftplug-kv: kv.md
+      - raftplug-primitives: primitives.md
+      - raftplug-http: http.md
+  - Writing plugins:
+      - plugins/index.md
+      - plugins/machines.md
+      - plugins/time-and-leases.md
+      - plugins/transports.md
+      - plugins/services.md
+      - plugins/hooks.md
+      - plugins/testing.md
+  - Reference:
+      - reference/index.md
+      - reference/api.md
+      - reference/commands.md
+      - reference/settings.md
+      - reference/limits.md
+      - reference/errors.md
+      - reference/metrics.md
+  - Internals:
+      - internals/concepts.md
+      - internals/turn.md
+      - internals/protocol.md
+      - internals/formats.md
+      - internals/divergence.md
+      - internals/features.md
+  - Contributing: CONTRIBUTING.md
+  - Changelog: changelog.md

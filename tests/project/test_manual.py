@@ -1,0 +1,94 @@
+"""The README, the tutorial and the embedding page run as printed, and the reference is current."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from pages import DOCS, ROOT
+from support.dev import dev
+
+pytestmark = [pytest.mark.process, pytest.mark.server]
+
+
+def blocks(text, language):
+    return re.findall(rf"(?ms)^```(?:{language})\n(.*?)^```$", text)
+
+
+def python(*arguments, cwd=None):
+    done = subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def paste(cluster, script, cwd):
+    """Run each line, compare its output with its comment `# prints …`, and return the last output."""
+    for line in script.splitlines():
+        output = cluster.shell(line, cwd).strip()
+        if expected := line.partition("# prints ")[2]:
+            assert output == expected, line
+    return output
+
+
+def test_the_example_of_the_readme_runs_twice(tmp_path):
+    (example,) = blocks((ROOT / "README.md").read_text(), "python")
+    for _ in range(2):
+        assert python("-c", example, cwd=tmp_path).split() == re.findall(r"# (\d)", example) == ["1", "2"]
+
+
+def test_the_quick_start_of_the_readme_runs(tmp_path):
+    start, use = blocks((ROOT / "README.md").read_text().split("## Quick start")[1], "sh")
+    assert start == "raftplug dev\n"
+    with dev() as cluster:
+        assert f"export RAFTPLUG_REDIS={cluster.redis}\n" in cluster.localized(use)
+        assert "group default: leader" in paste(cluster, use, tmp_path)
+
+
+@pytest.mark.timeout(230)  # About thirty processes, one after another.
+def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
+    text = (DOCS / "tutorial.md").read_text()
+    files = {tmp_path / block.split()[1]: block for block in blocks(text, "python|toml")}
+    for file, content in files.items():
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(content)
+    install = "-m pip install --no-index --no-deps --no-build-isolation --target site ./raftplug-bank"
+    python(*install.split(), cwd=tmp_path)  # Not into the environment of the other tests.
+    env = {"PYTHONPATH": str(tmp_path / "site")}
+    script = "".join(blocks(text, "sh")[1:]).replace(". .venv/bin/activate\n", "")
+    with dev(tmp_path / "bank-data", env=env) as cluster:
+        for file, content in files.items():
+            file.write_text(cluster.localized(content))
+        leader = cluster.nodes[cluster.groups["bank"]["leader"]]
+        assert "2 passed" in paste(cluster, script.replace("LEADER_PID", str(leader["pid"])), tmp_path)
+    with dev(tmp_path / "bank-data", env=env) as cluster:
+        assert cluster.shell("""raftplug read --group bank '{"account": "alice"}'""") == "35\n"
+
+
+def embedding_example(word, server):
+    (example,) = (each for each in blocks((DOCS / "embedding.md").read_text(), "python") if word in each)
+    return example.replace("redis://localhost:6379", server.url)
+
+
+def test_the_embedded_node_continues_from_its_directory(valkey_server, tmp_path):
+    example = embedding_example("bootstrap=", valkey_server)
+    assert [python("-c", example, cwd=tmp_path) for _ in range(2)] == ["1\n1\n", "2\n2\n"]
+
+
+def test_the_recipe_for_workers_serves_before_and_after_a_fork(valkey_server, tmp_path):
+    server = f"""
+import multiprocessing
+def serve():
+    print(app({{}}, lambda *_: None)[0].decode(), end="", flush=True)
+with raftplug.Node("w", peers=["w"], url={valkey_server.url!r}, groups={{"kv": "kv"}}, data_dir="w", bootstrap=True):
+    client().propose({{"op": "put", "key": "visits", "value": 7}}, timeout=60)
+    worker = multiprocessing.get_context("fork").Process(target=serve)
+    worker.start()
+    worker.join()
+    serve()
+"""
+    assert python("-c", embedding_example("gunicorn", valkey_server) + server, cwd=tmp_path) == "7\n7\n"
+
+
+def test_the_reference_is_not_stale():
+    assert python(DOCS / "generate.py", "--check") == ""
