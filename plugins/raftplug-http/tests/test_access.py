@@ -100,3 +100,9 @@ def test_an_invalid_token_file_is_one_error_that_quotes_no_token(tmp_path, conte
 def test_a_wrong_or_ineffective_setting_is_refused(url, text):
     with pytest.raises(InvalidArgument, match=text):
         check(url)
+
+
+def test_a_wrong_setting_stops_the_node_before_it_writes_anything(tmp_path):
+    with pytest.raises(InvalidArgument, match="token file"), served(tmp_path, more=f"?tokens={tmp_path}/missing"):
+        pass
+    assert not list(tmp_path.iterdir())

@@ -6,6 +6,9 @@ from urllib.request import urlopen
 from raftplug_http.waits import Waits
 from served import ask, served
 
+from raftplug import Client
+from raftplug.client.restore import restore
+
 WATCH = b'{"create_request": {"key": "YQ=="}}'
 
 
@@ -27,3 +30,25 @@ def test_watches_outlast_an_election_and_end_when_the_quorum_is_lost(tmp_path, m
             assert (error["grpc_code"], error["message"]) == (14, "etcdserver: no leader")
             assert json.loads(events.read().partition(b"event: error\ndata: ")[2])["code"] == 14
         assert [ask(f"{url}/v3/watch", WATCH)[0], ask(f"{url}/watch")[0]] == [503, 503]
+
+
+def test_each_restore_gives_a_new_cluster_id_and_a_higher_term(tmp_path):
+    backup, headers = tmp_path / "backup", []
+    for name in ("original", "restored", "restored again"):
+        if headers:
+            restore(backup, tmp_path / name / "n1", id="n1", peers=["n1"])
+        for _ in range(2):  # A restart raises the term, and keeps the id.
+            with served(tmp_path / name) as cluster:
+                headers.append(ask(f"{cluster.urls['n1']}/v3/kv/put", {"key": "YQ=="})[1]["header"])
+                if not backup.exists():
+                    with Client(**cluster.nodes["n1"].client_options()) as client:
+                        client.backup(backup)
+    ids, terms, revisions = ([int(each[name]) for each in headers] for name in ("cluster_id", "raft_term", "revision"))
+    assert ids[::2] == ids[1::2] and len(set(ids)) == 3
+    assert terms == sorted(set(terms)) and terms[-1] < 2**53
+    assert revisions == sorted(set(revisions))
+    with served(tmp_path / name) as cluster:
+        url, lost = cluster.urls["n1"], revisions[1]
+        assert ask(f"{url}/watch?after={lost}")[0] == 410
+        lines = ask(f"{url}/v3/watch", {"create_request": {"key": "YQ==", "start_revision": lost + 1}})[1].splitlines()
+        assert revisions[3] < int(json.loads(lines[1])["result"]["compact_revision"]) <= revisions[4]

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+
 from support.dev import dev
 
 PACKAGE = Path(__file__).parents[1]
