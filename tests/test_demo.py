@@ -579,7 +579,7 @@ def test_an_interrupted_demo_takes_its_keys_along_also_a_dead_nodes(demo: Demo) 
     ("arguments", "code", "text"),
     [
         (("--seconds", "1"), 2, "--seconds must be from 5 to 86400"),
-        (("--seconds", "nan"), 2, "--seconds must be from 5 to 86400"),
+        (("--seconds", "nan"), 2, "not a duration"),
         (("--core", "rust"), 2, "rust"),
         (("--redis", "nats://127.0.0.1"), 2, "nats"),
         (("--redis", "redis://127.0.0.1:{port}"), 1, "connection refused"),

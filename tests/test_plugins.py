@@ -400,7 +400,18 @@ def test_a_transport_is_found_by_the_scheme_of_its_url() -> None:
 
 
 def test_the_transports_that_come_with_raftplug_are_there() -> None:
-    assert Plugins().schemes() == ["memory", "redis", "redis+cluster", "redis+sentinel", "rediss", "unix"]
+    assert Plugins().schemes() == [
+        "memory",
+        "redis",
+        "redis+cluster",
+        "redis+sentinel",
+        "rediss",
+        "unix",
+        "valkey",
+        "valkey+cluster",
+        "valkey+sentinel",
+        "valkeys",
+    ]
     assert Plugins(built_in=False).schemes() == []
     assert callable(Plugins().open_cluster("memory://test_plugins", own_id="n1", cluster=bytes(16)).send_message)
 

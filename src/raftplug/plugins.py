@@ -23,7 +23,7 @@ from urllib.parse import unquote
 
 import pluggy
 
-from raftplug import hooks
+from raftplug import hooks, urls
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
 from raftplug.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug.forks import follow
@@ -57,8 +57,7 @@ class _BuiltIn:
 
     @hooks.hookimpl
     def raftplug_clusters(self) -> dict[str, Callable[..., Any]]:
-        schemes = ("redis", "rediss", "unix", "redis+sentinel", "redis+cluster")
-        return {"memory": _open_memory, **dict.fromkeys(schemes, _open_redis)}
+        return {"memory": _open_memory, **dict.fromkeys(urls.REDIS_SCHEMES, _open_redis)}
 
 
 def _open_redis(url: str, **options: Any) -> Any:
@@ -267,10 +266,11 @@ class Plugins:
             InvalidArgument: no plugin, or two, have that scheme, or `url` is no URL.
             TransportError: the transport does not open with this configuration.
         """
-        scheme, separator, _ = url.partition("://") if isinstance(url, str) else ("", "", "")
-        if not separator:  # The text may contain a password: the error does not repeat it.
+        scheme = urls.scheme_of(url)
+        if not scheme:  # The text may contain a password: the error does not repeat it.
             raise InvalidArgument("the transport's address is no URL: write it like redis://localhost:6379")
-        plugin, factory = self._one(_CLUSTERS, scheme.lower(), InvalidArgument)
+        url = url.strip()
+        plugin, factory = self._one(_CLUSTERS, scheme, InvalidArgument)
         if isinstance(plugin.plugin, _BuiltIn):
             options["signed"] = signed
         try:
@@ -278,6 +278,8 @@ class Plugins:
         except BaseException as error:
             if is_interrupt(error):
                 raise
+            if isinstance(error, InvalidArgument) and isinstance(plugin.plugin, _BuiltIn):
+                raise  # These quote no secrets.
             # The traceback in a log, with the causes, may repeat the URL.
             trace = trace_of(error, sys.maxsize)
             tells = trace != without_secrets(trace, url)

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
+import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
+from functools import wraps
 from typing import Any, Final
 
+from raftplug import reading
+from raftplug._compat import deprecated
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import short
 
@@ -16,7 +22,12 @@ _TABLE: Final = "raftplug"
 _VARIABLE: Final = "RAFTPLUG_"
 MOST: Final = (1 << 40) - 1
 """No setting is larger."""
-_NEAR: Final = 0.8  # A RAFTPLUG_ variable that resembles a field's so much is a spelling mistake; others are ignored.
+_NEAR: Final = 0.85  # A name that is this similar to a known one is a misspelling of it.
+_FILE_BYTES: Final = 16 << 20
+_RENAMED: Final = {"quiet_after_ms": "quiesce_after_ms"}
+_BOOLEAN: Final = ("repair_log",)
+_OPTIONAL: Final = ("quiesce_after_ms", "snapshot_entries", "digest_entries", "lease_ms")  # 0 or false disables them.
+_PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,56 +39,67 @@ class Settings:
     """
 
     election_timeout_ms: int = 500
-    """E: a follower without messages of a leader campaigns after a random time in [E, 2E] (Ongaro 2014 §3.4)."""
+    """A follower that hears no leader starts an election after a random time between one and two election timeouts.
+    Raise it for slow networks or disks; failover takes correspondingly longer."""
     heartbeat_ms: int = 100
-    """The interval of heartbeats of an idle leader; at most half of E."""
+    """Interval between the heartbeats of an idle leader. At most half of `election_timeout_ms`."""
     quiesce_after_ms: int = 200
-    """A group that was idle for so long is quiesced: it sends no heartbeats of its own; 0 disables that."""
+    """Idle time after which a group is quiesced and stops sending its own heartbeats. 0 disables quiescence."""
     max_transition_bytes: int = 1 << 20
-    """A transition or query whose encoding is larger is refused with TooLarge."""
+    """Maximum encoded size of a transition or query. Larger ones are rejected with `TooLarge`."""
     max_append_bytes: int = 64 << 10
-    """An append message carries whole entries up to this size, and at least one entry."""
+    """Maximum size of the batch of entries in one append message. A larger entry is sent alone."""
     window_bytes: int = 256 << 10
-    """Encoded entries in flight to one follower before the leader waits for an acknowledgement."""
+    """Maximum size of the unacknowledged entries in flight to one follower."""
     window_appends: int = 128
-    """Append messages in flight to one follower before the leader waits for an acknowledgement."""
+    """Maximum number of unacknowledged append messages in flight to one follower."""
     max_pending: int = 100_000
-    """Proposals and reads of one process without an answer; one more is refused with Overloaded."""
+    """Maximum number of proposals and reads in flight per process. Further ones are rejected with `Overloaded`."""
     max_uncommitted_bytes: int = 64 << 20
-    """Encoded entries that a leader keeps uncommitted; beyond it proposals are refused with Overloaded."""
+    """Maximum size of a leader's uncommitted entries. Further proposals are rejected with `Overloaded`."""
     max_sessions: int = 10_000
-    """The most sessions with a name that a group keeps, and the most without; one more drops the least recently used.
-    The leader's value applies on every replica: it is part of the log."""
+    """Maximum number of named sessions per group, and separately of anonymous ones. The least recently used session is
+    evicted. The leader's value is logged and applies on every replica."""
     max_session_bytes: int = 256 << 20
-    """Results that a group keeps for repeated requests, plus 100 bytes for each; the leader's value applies."""
+    """Maximum size of the results that a group caches to answer retries, counting 100 bytes of overhead for each. The
+    leader's value applies on every replica."""
     max_unapplied_bytes: int = 64 << 20
-    """Committed entries that a machine has not applied; beyond it a leader refuses proposals with Overloaded, and a
-    follower accepts no entries until the machine has caught up."""
+    """Maximum size of the entries that are committed but not yet applied. Above it, a leader rejects proposals with
+    `Overloaded`, and a follower accepts no entries until its state machine has caught up."""
     snapshot_entries: int = 10_000
-    """A snapshot is made, and the log compacted, after this many applied entries; 0 disables compaction."""
+    """Number of applied entries after which a node takes a snapshot and compacts its log. 0 disables compaction."""
     keep_entries: int = 1_000
-    """Entries before a snapshot that stay in the log, so that a slightly slow follower needs no snapshot."""
+    """Number of entries retained behind a snapshot, so that a slightly lagging follower can catch up from the log."""
     digest_entries: int = 4_096
-    """State machines that have a digest are compared after every so many entries; 0 disables that."""
+    """Number of entries between comparisons of the replicas' state digests, for state machines that provide one. 0
+    disables the divergence check."""
     repair_log: int = 1
-    """A node with a damaged log gets the missing entries from the leader, and has no vote until then; with 0 it does
-    not start."""
+    """Whether a node with a corrupt log fetches the missing entries from the leader; it does not vote until it has
+    them. With 0 or false it refuses to start instead."""
     lease_ms: int = 0
-    """How long a leader may answer reads by lease after a quorum answered it, at most 0.9 E; 0 disables leases.
-    Set it on every node.  Safe only if the rates of all clocks differ by less than a tenth, and no virtual machine is
-    suspended (Ongaro 2014 §6.4.1)."""
+    """How long a leader may serve lease reads after hearing from a quorum. At most 90% of `election_timeout_ms`; 0
+    disables lease reads. Set it on every node. Safe only if clock rates differ by less than 10% and no virtual machine
+    is suspended (Ongaro 2014 §6.4.1)."""
     lead_reluctance: int = 0
-    """So many election timeouts longer this node waits before it campaigns: 1 or 2 if it should rarely lead."""
+    """Number of extra election timeouts that this node waits before it starts an election. Use 1 or 2 on a node that
+    should rarely be the leader."""
     tick_ms: int = 1
-    """The resolution of logged time, for state machines with `apply_at`: a leader logs it at most so often."""
+    """Resolution of logged time for state machines with `apply_at`: the minimum interval between time entries."""
     max_waiting: int = 100_000
-    """Queries of a group that wait on one node for a change; one more is refused with Overloaded."""
+    """Maximum number of queries waiting for a change, per group and node. Further ones are rejected with
+    `Overloaded`."""
     apply_budget_us: int = 1_000
-    """How long one turn of the event loop applies entries before it reads messages again."""
+    """Time that one iteration of the event loop may spend applying entries before it reads messages again."""
     snapshot_piece_bytes: int = 64 << 10
-    """Snapshots are stored and sent in pieces of this size; at most 1 MB."""
+    """Size of the chunks in which snapshots are stored and transferred. At most 1 MB."""
     snapshot_window_bytes: int = 1 << 20
-    """Bytes of a snapshot that a follower requests ahead, and keeps in memory meanwhile."""
+    """Amount of snapshot data that a follower requests in advance and buffers in memory."""
+
+    @property
+    def quiet_after_ms(self) -> int:
+        """Deprecated alias of `quiesce_after_ms`; also accepted as an argument, a variable and a TOML key."""
+        deprecated("quiet_after_ms", "quiesce_after_ms")
+        return self.quiesce_after_ms
 
     @classmethod
     def load(
@@ -85,34 +107,37 @@ class Settings:
     ) -> Settings:
         """Settings by precedence: arguments, then the environment, then the file, then the defaults.
 
+        A value is a number in the unit that the setting's name ends with, or a string with a unit: `"500ms"`, `"10s"`,
+        `"4MB"` (powers of 1024).  `false` or `"off"` may stand for a 0 that disables a feature.
+
         Args:
-            file: TOML with a table [raftplug], whose keys are the fields; other tables are ignored.
-            environ: variables such as RAFTPLUG_ELECTION_TIMEOUT_MS; RAFTPLUG_ variables that resemble no field are
-                ignored.
-            given: fields by name.
+            file: TOML with the settings in the table `[raftplug]`; other tables are ignored.
+            environ: variables such as RAFTPLUG_ELECTION_TIMEOUT_MS.  Unrelated RAFTPLUG_ variables are ignored; an
+                evident misspelling of a setting is an error.
+            given: settings by name.
 
         Raises:
             InvalidArgument: the file is unreadable, a name is unknown, or a value is invalid; the message names the
-            file
-                or variable, and the field.
+                setting, and its file or variable.
         """
-        names = [field.name for field in fields(cls)]
         values: dict[str, Any] = {}
         origins: dict[str, str] = {}
-        if file is not None:
-            for name, value in _table(file).items():
-                _check_name(name, names, f"{os.fspath(file)}: {name!r}")
-                values[name], origins[name] = value, os.fspath(file)
-        variables = {_VARIABLE + name.upper(): name for name in names}
-        for variable, text in environ.items():
-            if variable in variables:
-                name = variables[variable]
-                values[name], origins[name] = _number(text), variable
-            elif variable.startswith(_VARIABLE) and get_close_matches(variable, variables, 1, _NEAR):
-                _check_name(variable, list(variables), f"the variable {variable}")
-        for name, value in given.items():
-            _check_name(name, names, repr(name))
-            values[name], origins[name] = value, "an argument"
+        arguments = ((name, value, "an argument") for name, value in given.items())
+        for source in (() if file is None else _from_file(file), _from_variables(environ), arguments):
+            # Within one source the current name wins over its alias.
+            for written, value, origin in sorted(source, key=lambda each: each[0] not in _RENAMED):
+                name = _RENAMED.get(written, written)
+                if name not in _NAMES:
+                    hint = reading.suggestion(name, _NAMES)
+                    raise InvalidArgument(f"settings: unknown setting {short(name)} in {origin}; {hint}")
+                if name != written:
+                    deprecated(f"{written} (from {origin})", name)
+                values[name], origins[name] = value, origin
+        for name, origin in origins.items():
+            try:
+                values[name] = _value(name, values[name])
+            except InvalidArgument as error:
+                raise InvalidArgument(f"settings: {name} from {origin}: {error}") from None
         try:
             return cls(**values).validate()
         except InvalidArgument as error:
@@ -124,6 +149,8 @@ class Settings:
         """Return self, or raise InvalidArgument that names the first invalid field."""
         for field in fields(self):
             value = getattr(self, field.name)
+            if field.name in _BOOLEAN and type(value) is bool:
+                continue
             if type(value) is not int or not 0 <= value <= MOST:
                 raise InvalidArgument(
                     f"settings: {field.name} must be a whole number from 0 to {MOST}, not {short(value)}"
@@ -156,6 +183,27 @@ class Settings:
         return self
 
 
+def _accept_old_names(cls: Any) -> None:
+    """Let the constructor take `_RENAMED`.  With an InitVar, `dataclasses.replace` would restore the old value."""
+    construct: Any = cls.__init__
+
+    @wraps(construct)
+    def __init__(self: Settings, /, *values: Any, **given: Any) -> None:
+        for old in _RENAMED.keys() & given.keys():
+            deprecated(old, _RENAMED[old])
+            given[_RENAMED[old]] = given.pop(old)
+        construct(self, *values, **given)
+
+    signature = inspect.signature(construct)
+    aliases = [inspect.Parameter(old, inspect.Parameter.KEYWORD_ONLY, default=...) for old in _RENAMED]
+    cls.__init__ = __init__
+    cls.__init__.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *aliases])
+
+
+_accept_old_names(Settings)
+_NAMES: Final = tuple(field.name for field in fields(Settings))
+
+
 def settings_of(given: object) -> Settings:
     """The settings that a caller gave, checked; the defaults for None.
 
@@ -169,37 +217,72 @@ def settings_of(given: object) -> Settings:
     return given.validate()
 
 
-def _table(file: str | os.PathLike[str]) -> dict[str, Any]:
-    """The table [raftplug] of a TOML file."""
+def _from_file(file: str | os.PathLike[str]) -> Iterator[tuple[str, Any, str]]:
+    """Name, value and origin of each key in the table [raftplug] of a TOML file."""
     import tomllib  # Imported here, because most commands need no file.
 
-    if not isinstance(file, str | os.PathLike):
-        raise InvalidArgument(f"settings: file must be a path, not {short(file)}")
+    text = reading.read_text(file, "settings file", max_bytes=_FILE_BYTES)
     where = os.fspath(file)
     try:
-        with open(file, "rb") as opened:
-            content = tomllib.load(opened)
-    except OSError as error:
-        raise InvalidArgument(f"settings: {where}: {error.strerror}") from None
+        content = tomllib.loads(text)
+        table = content.pop(_TABLE, None)
+        misplaced = list(_settings_in(content))
     except (ValueError, RecursionError) as error:
-        raise InvalidArgument(f"settings: {where} is not TOML: {error}") from None
-    table = content.get(_TABLE)
+        has_bare_unit = re.search(r"=[ \t]*[0-9.]+ ?[A-Za-z]", text)
+        hint = '; put a value with a unit in quotes, as in "500ms"' if has_bare_unit else ""
+        raise InvalidArgument(f"settings: {where} is not TOML: {error}{hint}") from None
+    for path in misplaced:
+        problem = f"settings: {where}: {'.'.join(path)} is outside the table [{_TABLE}]"
+        if table is None or len(path) == 1 or get_close_matches(_TABLE, map(str.lower, path), 1, _NEAR):
+            raise InvalidArgument(f"{problem}; move it there")
+        logging.getLogger("raftplug").warning("%s, and is ignored", problem)  # It may be another program's setting.
     if not isinstance(table, dict):
         raise InvalidArgument(f"settings: {where} has no table [{_TABLE}]")
-    return table
+    return ((name, value, where) for name, value in table.items())
 
 
-def _check_name(name: str, names: list[str], what: str) -> None:
-    if name not in names:
-        near = get_close_matches(name, names, 1)
-        raise InvalidArgument(
-            f"settings: {what} is no field; "
-            + (f"did you mean {near[0]}?" if near else f"there are {', '.join(names)}")
-        )
+def _settings_in(table: dict[str, Any], *path: str) -> Iterator[tuple[str, ...]]:
+    """The path of each key, at any depth, that has the name of a setting."""
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from _settings_in(value, *path, name)
+        elif name in _NAMES or name in _RENAMED:
+            yield (*path, name)
 
 
-def _number(text: str) -> int | str:
-    """The whole number in a variable; `validate` refuses any other text with the name of the field."""
-    if re.fullmatch(r"[0-9]{1,20}", text.strip()):
-        return int(text)
-    return text
+def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Any, str]]:
+    """Name, value and origin of each setting in the environment."""
+    for variable, text in environ.items():
+        if not variable.startswith(_VARIABLE):
+            continue
+        name = variable.removeprefix(_VARIABLE).lower()
+        if name in _NAMES or name in _RENAMED:
+            yield name, text, variable
+            continue
+        for near in get_close_matches(name, _NAMES, 1, _NEAR):
+            try:
+                _value(near, text)
+            except InvalidArgument:
+                continue  # The value shows that it is about something else.
+            raise InvalidArgument(f"settings: unknown variable {variable}; did you mean {_VARIABLE}{near.upper()}?")
+
+
+def _value(name: str, given: Any) -> Any:
+    """The number that a string or a boolean means for the setting `name`.  Other types are left to `validate`."""
+    if not isinstance(given, str | bool):
+        return given
+    text, unit = str(given), name.rpartition("_")[2]
+    if name in _BOOLEAN and not text.strip().isdecimal():
+        return int(reading.boolean(text))
+    with contextlib.suppress(InvalidArgument):
+        if name in _OPTIONAL and not reading.boolean(text):
+            return 0
+    if unit not in _PER_SECOND:
+        return reading.size(text) if unit == "bytes" else reading.integer(text)
+    seconds = reading.duration(text, unit)
+    if not text.strip()[-1].isalpha():
+        return reading.integer(text)
+    number = round(seconds * _PER_SECOND[unit])
+    if number / _PER_SECOND[unit] != seconds:
+        raise InvalidArgument(f"{short(text)} is not a whole number of {unit}")
+    return number

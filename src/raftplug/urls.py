@@ -103,8 +103,9 @@ def parse(
     username, _, password = user.partition(":")
     # With a raw / ? or # in a password, a part of it would be read as the host, and appear in logs.
     is_file = not places and scheme.lower().endswith("unix")
-    is_ambiguous = "#" in url or "@" in query or ("@" in path and not is_file)
-    is_raw = _NOT_ENCODED.search(username) or _NOT_ENCODED.search(password) or re.search(r"\s", found[0])
+    after = query if is_file else path + query
+    is_ambiguous = "#" in url or "@" in after
+    is_raw = _NOT_ENCODED.search(username) or _NOT_ENCODED.search(password) or re.search(r"\s", after)
     if is_ambiguous or (strict and is_raw):
         raise InvalidArgument(f"invalid {what}: {_ENCODE}")
     hosts = tuple(_host(place, what) for place in places.split(","))

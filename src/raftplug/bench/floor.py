@@ -21,7 +21,7 @@ import sys
 from pathlib import Path
 from time import perf_counter
 from typing import Any, Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 DISKS: Final = ("sqlite", "fdatasync")
 """One SQLite transaction with synchronous=FULL, or a bare write and fdatasync."""
@@ -145,7 +145,7 @@ def connect(url: str) -> socket.socket:
     parts = urlsplit(url)
     if parts.scheme == "unix":
         connection = socket.socket(socket.AF_UNIX)
-        connection.connect(parts.path)
+        connection.connect(unquote(parts.path))
         return connection
     connection = socket.create_connection((parts.hostname or "127.0.0.1", parts.port or 6379))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -1,7 +1,7 @@
 """The command line, `raftplug COMMAND`.  Each command is a module of its name, loaded when it is used.
 
 `options` holds the common options, and opens clients; `output` prints.  `demo` is a package, and a program of its own.
-Commands of plugins may use `Target`, `emit`, `parse_json`, `request_options` and `target`, imported at their first use.
+Commands of plugins may use `SECONDS`, `Target`, `emit`, `parse_json`, `request_options` and `target`, imported lazily.
 
 This module turns every error into one line on stderr and an exit code: 2 for a wrong request, 1 for a failure, 130
 for Ctrl-C.
@@ -24,6 +24,7 @@ from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, Transit
 from raftplug.foreign import described, text_of
 
 if TYPE_CHECKING:
+    from raftplug.cli.options import SECONDS as SECONDS
     from raftplug.cli.options import Target as Target
     from raftplug.cli.options import parse_json as parse_json
     from raftplug.cli.options import request_options as request_options
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 INTERRUPTED: Final = 130
 _PUBLIC: Final = {
+    "SECONDS": "options",
     "Target": "options",
     "emit": "output",
     "parse_json": "options",

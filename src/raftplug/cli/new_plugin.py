@@ -99,8 +99,8 @@ async def serve(node, group, url):
         finally:
             writer.close()
 
-    address = urlsplit(url)
-    async with await asyncio.start_server(talk, address.hostname, address.port) as server:
+    address = urls.parse(url, options=("group", "advertise"))
+    async with await asyncio.start_server(talk, address.host, address.port) as server:
         await server.serve_forever()
 
 
@@ -115,14 +115,14 @@ import json
 import time
 from pathlib import Path
 
-from raftplug import Cluster, hookimpl
+from raftplug import Cluster, hookimpl, urls
 
 
 class CLASS(Cluster):
     """PART:///srv/raftplug: through a directory that every process can write to, a file a message."""
 
     def __init__(self, url, *, own_id, cluster, prefix, **options):
-        self.root = Path(url.partition("://")[2]) / prefix
+        self.root = Path(urls.parse(url, options=()).path) / prefix
         self.own_id, self.cluster, self.sent, self.record = own_id, cluster, 0, None
         self.inbox = self.inbox_of(own_id)
         self.inbox.mkdir(parents=True, exist_ok=True)
@@ -185,6 +185,7 @@ def test_the_KIT_keeps_its_contract(check):
 """
 
 _TRANSPORT_TEST: Final = """\
+from raftplug import urls
 from raftplug.plugins import Plugins
 from raftplug.testing.kits import transport
 
@@ -194,7 +195,7 @@ import MODULE
 def test_the_transport_keeps_its_contract(tmp_path):
     plugins = Plugins()
     plugins.register(MODULE)
-    for check in transport.checks(f"PART://{tmp_path}", plugins):
+    for check in transport.checks(urls.build("PART", path=str(tmp_path)), plugins):
         check()
 """
 
@@ -218,7 +219,7 @@ _KINDS: Final = {
         _NODE.replace("redis://localhost:6379", "PART:///tmp/PART").replace("machine PART", "machine NAME"),
     ),
     "service": (
-        "import asyncio\nfrom urllib.parse import urlsplit\n\n" + _IMPORTS + _MACHINE + _SERVICE,
+        "import asyncio\n\n" + _IMPORTS.replace("hookimpl", "hookimpl, urls") + _MACHINE + _SERVICE,
         _TEST.replace("NAMES", "CLASS, serve")
         .replace("KIT", "service")
         .replace("ARGUMENTS", 'serve, CLASS, "PART://127.0.0.1:0"'),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from raftplug import reading
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import short
 from raftplug.ids import Id, check_group, check_id, parse_id
@@ -30,17 +31,21 @@ else:
 
 
 class _Seconds(_ParamType):
-    """A time in seconds, above 0."""
+    """A duration above 0, such as 2.5, 500ms or 5m; the value is in seconds."""
 
     name = "seconds"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
-            seconds = float(value)
-        except ValueError:
+            seconds = reading.duration(str(value))
+        except InvalidArgument:
             seconds = math.nan
         if not 0 < seconds <= _LONGEST_S:  # Also refuses NaN.
-            self.fail(f"{value!r} is not a number of seconds above 0 and up to {_LONGEST_S:.0f}", param, ctx)
+            self.fail(
+                f"{short(value)} is not a duration above 0 and up to 24h: use seconds, or a unit as in 500ms",
+                param,
+                ctx,
+            )
         return seconds
 
 
@@ -188,21 +193,18 @@ def parse_json(text: str | bytes, what: str) -> Any:
     """Parse JSON into plain data.
 
     Args:
-        text: JSON; bytes are UTF-8.
+        text: JSON; bytes are read by `reading.decode`.
         what: the noun of the error message, such as "the transition".
 
     Raises:
         InvalidArgument: the text is not JSON; the message names the position.
     """
+    text = reading.decode(text, f"{what} is not JSON") if isinstance(text, bytes) else text.removeprefix("\ufeff")
     try:
-        if isinstance(text, bytes):
-            text = text.decode()
         return json.loads(text, parse_constant=_no_constant, parse_float=_finite)
-    except UnicodeDecodeError as error:
-        raise InvalidArgument(f"{what} is not JSON: byte {error.start + 1} is not UTF-8") from None
     except json.JSONDecodeError as error:
         where = f"column {error.colno}" if error.lineno == 1 else f"line {error.lineno}, column {error.colno}"
-        raise InvalidArgument(f"{what} is not JSON: {error.msg.rstrip(':')} at {where}") from None
+        raise InvalidArgument(f"{what} is not JSON: {error.msg.rstrip(':').removesuffix(' at')} at {where}") from None
     except RecursionError:
         raise InvalidArgument(f"{what} is nested too deep") from None
     except ValueError as error:  # A constant, or a number with thousands of digits.

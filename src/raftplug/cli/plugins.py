@@ -14,6 +14,7 @@ from raftplug.cli import new_plugin, output
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.foreign import described
 from raftplug.plugins import Plugins, default
+from raftplug.urls import scheme_of
 
 if TYPE_CHECKING:
     from raftplug.testing.kits import Check
@@ -90,7 +91,7 @@ def _parts(
     from raftplug.testing.kits import machine as machines  # Imported here: they take long.
     from raftplug.testing.kits import service, transport
 
-    given = {url.partition("://")[0]: url for url in urls}
+    given = {scheme_of(url): url for url in urls}
     for name in plugin["machines"]:
         yield f"machine {name}", partial(machines.checks, name)
     for scheme in plugin["transports"]:

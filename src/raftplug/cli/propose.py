@@ -14,6 +14,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
+from raftplug import reading
 from raftplug.cli import INTERRUPTED, options, output
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed
 from raftplug.foreign import text_of
@@ -126,27 +127,28 @@ class _Load:
         except (OSError, ValueError):
             return
         limit = Settings.load().max_transition_bytes
-        for number, line in _numbered(self._source):
-            self._total = number
-            try:
-                value = _parse(line)
-                size = 0 if value is _BLANK else len(codec.encode(value))
+        checked = 0
+        try:
+            for number, line in _numbered(self._source):
+                size = len(codec.encode(_parse(line))) if line else 0
                 if size > limit:
-                    raise TooLarge(f"{size} bytes encoded; at most {limit} are taken")
-            except RaftplugError as error:
-                raise InvalidArgument(f"line {number}: {error}; nothing was proposed") from None
+                    raise TooLarge(f"{size} bytes encoded; at most {limit} are allowed")
+                checked = number
+        except RaftplugError as error:
+            raise InvalidArgument(f"line {checked + 1}: {error}; nothing was proposed") from None
+        self._total = checked
         self._source.seek(start)
 
     def run(self, client: Client) -> None:
         """Propose the lines until one fails, and wait for the answers under way."""
         with _progress(self._total) as show:
             try:
-                for number, line in _numbered(self._source):
-                    self._lines = number
-                    while self._flying and not self._has_room(len(line)):
+                for number, line in self._read():
+                    size = len(line.encode())
+                    while self._flying and not self._has_room(size):
                         self._wait_for_one()
                     self._take_answers()
-                    if self._error is not None or not self._propose(client, number, line):
+                    if self._error is not None or not self._propose(client, number, line, size):
                         break
                     show(self._acknowledged, number)
                 while self._flying:
@@ -194,16 +196,25 @@ class _Load:
 
     # -- inside ----------------------------------------------------------------------------------------------------
 
+    def _read(self) -> Iterator[tuple[int, str]]:
+        """The numbered lines, up to an unreadable one, which fails."""
+        try:
+            for number, line in _numbered(self._source):
+                self._lines = number
+                yield number, line
+        except InvalidArgument as error:
+            self._lines += 1
+            self._fail(self._lines, error)
+
     def _has_room(self, size: int) -> bool:
         return len(self._flying) < self._window and self._flying_bytes + size <= _WINDOW_BYTES
 
-    def _propose(self, client: Client, number: int, line: bytes) -> bool:
+    def _propose(self, client: Client, number: int, line: str, size: int) -> bool:
         try:
-            value = _parse(line)
-            if value is not _BLANK:
-                future = client.propose_async(value, timeout=self._timeout, sequence=number)
-                self._flying.append((number, future, len(line)))
-                self._flying_bytes += len(line)
+            if line:
+                future = client.propose_async(_parse(line), timeout=self._timeout, sequence=number)
+                self._flying.append((number, future, size))
+                self._flying_bytes += size
         except RaftplugError as error:
             self._fail(number, error)
             return False
@@ -231,23 +242,12 @@ class _Load:
             self._failed_line, self._error = number, error
 
 
-_BLANK: Final = object()
+def _numbered(source: IO[bytes]) -> Iterator[tuple[int, str]]:
+    return reading.lines(source, "", max_line_bytes=_LINE_BYTES, keep_blank=True)
 
 
-def _numbered(source: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Each line with its number, from 1.  A line over the limit is cut, so that `_parse` refuses it."""
-    number = 0
-    while line := source.readline(_LINE_BYTES + 1):
-        number += 1
-        yield number, line
-        if len(line) > _LINE_BYTES:
-            return
-
-
-def _parse(line: bytes) -> Any:
-    if len(line) > _LINE_BYTES:
-        raise TooLarge(f"it is longer than {_LINE_BYTES} bytes")
-    return options.parse_json(line.rstrip(b"\r\n"), "it") if line.strip() else _BLANK
+def _parse(line: str) -> Any:
+    return options.parse_json(line, "the transition")
 
 
 @contextlib.contextmanager

@@ -5,8 +5,9 @@ one process sends another, `outbox` collects items for it, `cluster_key` signs i
 `directory_record` is the record by which a node announces itself.
 
 `redis_streams` is the transport over Redis Streams: it connects, sends, receives and waits.  `redis_inbox` and
-`redis_directory` look after its two streams, `redis_link` counts the replies under way, `redis_connection` opens
-connections, `redis_errors` explains errors, `redis_check` examines a server, `stream_ids` compares ids.
+`redis_directory` look after its two streams, `redis_link` counts the replies in flight, `redis_url` checks the URL,
+`redis_connection` opens connections, `redis_errors` explains errors, `redis_check` examines a server, `stream_ids`
+compares ids.
 
 `embedded_server` starts a server for demos and tests.
 """

@@ -1,8 +1,8 @@
 """The interface of a transport, which moves messages between processes.
 
-Two methods are a complete transport, as in the seed: `send_message` and `receive_messages`.  A message is opaque bytes.
-It may be lost, repeated by the network, delayed or reordered: the safety of Raft does not depend on a transport
-(DESIGN 1).  The other methods have working defaults; override them for speed, clients and diagnosis.
+Two methods are a complete transport, as in little-raft: `send_message` and `receive_messages`.  A message is opaque
+bytes.  It may be lost, repeated by the network, delayed or reordered: safety does not depend on the transport.
+The other methods have working defaults; override them for speed, clients and diagnosis.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Cluster:
         With several groups it is the leader of one of them.
         """
 
-    # The methods below are not in the seed: `Node` and `Client` call them.
+    # The methods below are not in little-raft: `Node` and `Client` call them.
 
     def set_cluster(self, cluster: bytes) -> None:
         """Address the nodes of this cluster from now on.  Called from a client's loop once it has found its nodes.

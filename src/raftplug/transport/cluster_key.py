@@ -1,4 +1,4 @@
-"""The cluster key: where a process reads it, when it is required, and what it signs (DESIGN 7).
+"""The cluster key: where a process reads it, when it is required, and what it signs.
 
 A key signs every frame of the cluster's nodes and clients.  Each process receives it as `key=` of `Node` and `Client`,
 from the file of a command's `--key-file`, or from the environment::
@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
+from raftplug import reading, urls
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import type_name
 
@@ -30,11 +31,10 @@ LEAST_BYTES: Final = 16
 MAC_BYTES: Final = 16
 _MOST_KEYS: Final = 2
 _KEYS_REMEMBERED: Final = 16
-_FILE_CHARACTERS: Final = 4096
+_FILE_BYTES: Final = 4096
 _MAKE: Final = 'make one with: python -c "import secrets; print(secrets.token_hex(32))"'
 _SEPARATOR: Final = re.compile(r"[,\s]+")
 _WRONG_SEPARATOR: Final = re.compile(r"[:;|]")
-_REDIS: Final = frozenset(("redis", "rediss", "unix", "redis+sentinel", "redis+cluster"))
 
 KeyInput = bytes | str | Sequence[bytes | str]
 """A key, or two during a rotation: the first signs, both verify.  Text is encoded as UTF-8."""
@@ -104,18 +104,8 @@ def read_key_file(path: str | os.PathLike[str]) -> tuple[str, ...]:
     Raises:
         InvalidArgument: the file is unreadable or holds no valid key.
     """
-    where = f"key file {os.fspath(path)}"
-    try:
-        with open(path, encoding="utf-8-sig") as file:  # Some editors begin a file with a byte-order mark.
-            text = file.read(_FILE_CHARACTERS + 1)
-    except OSError as error:
-        raise InvalidArgument(f"{where}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise InvalidArgument(f"{where}: it is no text; {_MAKE}") from None
-    if len(text) > _FILE_CHARACTERS:
-        raise InvalidArgument(f"{where}: it is too long for a key; {_MAKE}")
-    words = _split(text)
-    _keys(words, where)
+    words = _split(reading.read_text(path, "key file", max_bytes=_FILE_BYTES))
+    _keys(words, f"key file {os.fspath(path)}")
     return words
 
 
@@ -131,7 +121,7 @@ def require_key(url: str, keys: Sequence[Key]) -> bool:
     Raises:
         InvalidArgument: a key is required, or the URL is invalid.
     """
-    if keys or not isinstance(url, str) or url.partition("://")[0].lower() not in _REDIS:
+    if keys or urls.scheme_of(url) not in urls.REDIS_SCHEMES:
         return False
     from raftplug.transport.redis_connection import route  # Other transports do not need redis-py, 100 ms to import.
 
@@ -153,7 +143,7 @@ def unsigned(url: str, keys: Sequence[Key]) -> str | None:
     Raises:
         InvalidArgument: as `require_key`.
     """
-    scheme = url.partition("://")[0].lower() if isinstance(url, str) else ""
+    scheme = urls.scheme_of(url)
     if keys or scheme == "memory":
         return None
     to = "can write to this Redis" if require_key(url, keys) else f"can use this transport ({scheme}://)"

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from raftplug import urls
 from raftplug.errors import InvalidArgument, TransportError
 from raftplug.foreign import described, short, type_name
 from raftplug.forks import OfOneProcess, follow
@@ -91,7 +92,7 @@ class EmbeddedServer(OfOneProcess):
     @property
     def unix_url(self) -> str:
         """The server's other address, unix:// and the path of its socket."""
-        return f"unix://{self._path('s')}"
+        return urls.build("unix", path=str(self._path("s")))
 
     @property
     def pid(self) -> int | None:

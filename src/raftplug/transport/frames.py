@@ -46,7 +46,7 @@ class Item(NamedTuple):
     Args:
         group: `group_number` of the group, or `constants.NO_GROUP`.
         kind: one of the item kinds in `constants`.
-        body: depends on the kind; see docs/protocol.md.
+        body: depends on the kind; see docs/internals/protocol.md.
     """
 
     group: int

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import inspect
 import ipaddress
-import re
 import socket
 import ssl
 from typing import Any, Final
 
 import hiredis
 import redis
-from redis.connection import AbstractConnection, Connection, parse_url
 
-from raftplug.errors import InvalidArgument
+from raftplug.transport import redis_url
 from raftplug.transport.redis_errors import (
-    CONNECT_S,
     NO_REDIS,
     OTHER_MACHINE,
     REFUSED,
@@ -30,15 +26,6 @@ PARTIAL: Final = object()
 """A parser returns it while the reply is not complete."""
 _KEYS_REMEMBERED: Final = 10_000
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_WRITE_URLS: Final = (
-    "write it like redis://HOST:6379, rediss://USER:PASSWORD@HOST:6379, unix:///run/redis.sock, "
-    "redis+sentinel://HOST:26379/SERVICE or redis+cluster://HOST:6379"
-)
-_ENCODE: Final = (
-    "the Redis URL cannot be read for certain: if a password or user name holds a character such as @ : / ? # % or a "
-    "blank, percent-encode it (@ is %40, : is %3A, / is %2F, ? is %3F, # is %23, % is %25, a blank is %20)"
-)
-_NOT_ENCODED: Final = re.compile(r"[\s\[\]:@]|%(?![0-9A-Fa-f]{2})")
 
 
 class Wire:
@@ -154,9 +141,6 @@ def pack_last(word: bytes) -> bytes:
 class Route:
     """The server that a URL names, and the way to connect to it.  Subclasses are for several servers.
 
-    Raises:
-        InvalidArgument: the URL is invalid; the text does not repeat it.
-
     Attributes:
         clustered: whether the servers form a Redis Cluster.
         only_local: whether to refuse every server that other machines can reach, whatever a sentinel or a Redis Cluster
@@ -168,22 +152,9 @@ class Route:
     clustered = False
     only_local = False
 
-    def __init__(self, url: str) -> None:
-        try:
-            options: dict[str, Any] = dict(parse_url(url))  # type: ignore[no-untyped-call]
-            self._class: Any = options.pop("connection_class", Connection)
-            for name in ("max_connections", "timeout", "retry", "retry_on_error", "health_check_interval"):
-                options.pop(name, None)
-            options.update(socket_timeout=CONNECT_S, socket_connect_timeout=CONNECT_S, retry_on_timeout=False)
-            # The minimal ACL does not allow CLIENT SETINFO.
-            if "driver_info" in inspect.signature(AbstractConnection.__init__).parameters:
-                options["driver_info"] = None
-            else:
-                options.update(lib_name=None, lib_version=None)
-            self._options = options
-            self._class(**options)
-        except Exception as error:  # redis-py raises many kinds, whose texts may hold a password.
-            raise InvalidArgument(f"the Redis URL cannot be ({type(error).__name__}): {_WRITE_URLS}") from None
+    def __init__(self, url: redis_url.RedisURL) -> None:
+        self._class = url.connection
+        self._options = options = url.arguments
         self.has_password = bool(options.get("password"))
         self._address = str(options.get("path") or _join(options.get("host", "localhost"), options.get("port", 6379)))
         self.is_local = bool(options.get("path")) or _is_loopback(str(options.get("host", "localhost")))
@@ -232,18 +203,11 @@ class Route:
 class _SentinelRoute(Route):
     """redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB: each `connect` asks a sentinel for the primary."""
 
-    def __init__(self, url: str) -> None:
-        before, self._sentinels, path, query = _split(url, 26379)
-        service, _, database = path.partition("/")
-        if not service:
-            raise InvalidArgument(f"a redis+sentinel:// URL needs the service's name: {_WRITE_URLS}")
-        self._service = service
-        super().__init__(f"redis://{before}sentinel/{database}{query}")
+    def __init__(self, url: redis_url.RedisURL) -> None:
+        super().__init__(url)
+        self._sentinels, self._service = url.hosts, url.service
         self.is_local = all(_is_loopback(host) for host, _ in self._sentinels)  # `only_local` covers the primary.
-        self._sentinel_options = {
-            "username": self._options.pop("sentinel_username", None),
-            "password": self._options.pop("sentinel_password", None),
-        }
+        self._sentinel_options = url.sentinel_arguments
 
     def address(self, key: bytes) -> str:
         return self._service
@@ -252,7 +216,7 @@ class _SentinelRoute(Route):
         text = "no sentinel"
         for host, port in list(self._sentinels):
             try:
-                sentinel = self._open({"host": host, "port": port, "db": 0, **self._sentinel_options})
+                sentinel = self._open({"host": host, "port": port, **self._sentinel_options})
             except Lost as error:
                 text = f"sentinel {_join(host, port)}: {error}"
                 continue
@@ -278,9 +242,9 @@ class _ClusterRoute(Route):
 
     clustered = True
 
-    def __init__(self, url: str) -> None:
-        before, self._seeds, _, query = _split(url, 6379)
-        super().__init__(f"redis://{before}{self._seeds[0][0]}{query}")
+    def __init__(self, url: redis_url.RedisURL) -> None:
+        super().__init__(url)
+        self._seeds = url.hosts
         self.is_local = all(_is_loopback(host) for host, _ in self._seeds)  # `only_local` covers the other servers.
         self._places: dict[bytes, str] = {}
 
@@ -322,45 +286,9 @@ def route(url: str) -> Route:
     Raises:
         InvalidArgument: the URL is invalid; the text does not repeat it.
     """
-    scheme, _, rest = url.partition("://")
-    scheme = scheme.lower()
-    _check_encoding(scheme, rest)
+    parsed = redis_url.parse(url)
     kinds = {"redis+sentinel": _SentinelRoute, "redis+cluster": _ClusterRoute}
-    return kinds.get(scheme, Route)(url)
-
-
-def _check_encoding(scheme: str, rest: str) -> None:
-    """Refuse a URL whose password is not percent-encoded: a part of it would be read as host, port or path.
-
-    Args:
-        scheme: in lower case.
-        rest: the text after ://
-    """
-    place = re.split(r"[/?]", rest, maxsplit=1)[0]
-    user, _, host = place.rpartition("@")
-    after = rest[len(place) :]
-    if scheme == "unix" and not host:
-        after = after.partition("?")[2]  # The path of a socket may have an @.
-    name, _, password = user.partition(":")
-    is_raw = any(map(_NOT_ENCODED.search, (name, password)))
-    if "#" in rest or "@" in after or is_raw or re.search(r"\s", place + after):
-        raise InvalidArgument(_ENCODE)
-
-
-def _split(url: str, port: int) -> tuple[str, list[tuple[str, int]], str, str]:
-    """Split a URL with several hosts: user and password with the @, (host, port) pairs, path, query with the ?"""
-    rest, mark, query = url.partition("://")[2].partition("?")
-    place, _, path = rest.partition("/")
-    before, at, hosts = place.rpartition("@")
-    found = []
-    for text in hosts.split(","):
-        host, colon, number = text.rpartition(":")
-        if colon and not number.isdecimal():
-            raise InvalidArgument(f"the Redis URL cannot be: {_WRITE_URLS}")
-        found.append((host.strip("[]"), int(number)) if colon else (text, port))
-    if not all(host for host, _ in found):
-        raise InvalidArgument(f"the Redis URL has no host: {_WRITE_URLS}")
-    return before + at, found, path, mark + query
+    return kinds.get(parsed.scheme, Route)(parsed)
 
 
 def _join(host: Any, port: Any) -> str:

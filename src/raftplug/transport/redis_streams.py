@@ -207,7 +207,7 @@ class RedisStreams(Cluster):
     def receive_messages(self) -> list[bytes]:
         """Return the messages that arrived since the last call, oldest first."""
         if not self.messages and not self.waited:
-            self.wait(0)  # For an owner that never calls `wait`, as the seed's.
+            self.wait(0)  # For an owner that never calls `wait`, as in little-raft.
         self.waited = False
         messages, self.messages = self.messages, []
         return messages

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import click
 
-from raftplug.cli import output
+from raftplug.cli import options, output
 from raftplug.cli.demo.history import History, Verdict
 from raftplug.cli.demo.load import Keys
 from raftplug.cli.demo.screen import Screen
@@ -34,7 +34,14 @@ _DARK_S: Final = 0.5  # Between the server's kill and its restart.
     metavar="URL",
     help="Use this server, under a prefix of the demo's own; it is not killed. Without it the demo brings its own.",
 )
-@click.option("--seconds", type=float, metavar="N", default=20.0, show_default=True, help="How long the load runs.")
+@click.option(
+    "--seconds",
+    type=options.SECONDS,
+    metavar="DURATION",
+    default=20.0,
+    show_default=True,
+    help="How long the load runs.",
+)
 @click.option(
     "--core",
     type=click.Choice(["cython", "python"]),
@@ -57,7 +64,7 @@ def command(redis: str | None, seconds: float, core: str | None, web: bool, as_j
       raftplug demo --seconds 60 --core python --json
       raftplug demo --seconds 120 --web
     """
-    if not _LEAST_S <= seconds <= 86_400.0:  # Also refuses NaN.
+    if seconds < _LEAST_S:
         raise InvalidArgument(
             f"--seconds must be from {_LEAST_S:.0f} to 86400: the kills and recoveries need that long"
         )

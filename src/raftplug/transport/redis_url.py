@@ -1,0 +1,129 @@
+"""Checks a Redis URL, and turns it into the arguments of a redis-py connection."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable
+from functools import cache
+from typing import Any, Final, NamedTuple
+
+from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection, parse_url
+
+from raftplug import reading, urls
+from raftplug.errors import InvalidArgument
+from raftplug.foreign import short
+from raftplug.transport.redis_errors import CONNECT_S
+
+_FORMS: Final = (
+    "expected redis://HOST:6379, rediss://USER:PASSWORD@HOST:6379, unix:///run/redis.sock, "
+    "redis+sentinel://HOST:26379/SERVICE or redis+cluster://HOST:6379"
+)
+# An application may share its URL with raftplug, which has its own timeouts and retries, and no pool.
+_OVERRIDDEN: Final = {"socket_timeout": CONNECT_S, "socket_connect_timeout": CONNECT_S, "retry_on_timeout": False}
+_IGNORED: Final = ("max_connections", "timeout", "retry", "retry_on_error", "health_check_interval", *_OVERRIDDEN)
+_OF_SENTINELS: Final = ("sentinel_username", "sentinel_password")
+
+
+class RedisURL(NamedTuple):
+    """A valid Redis URL.
+
+    Args:
+        scheme: the canonical one.
+        hosts: the server, the sentinels, or the seed nodes of a Redis Cluster.
+        service: the name under which sentinels know the primary.
+        connection: redis-py's connection class.
+        arguments: of that class.
+        sentinel_arguments: those that differ for a connection to a sentinel.
+    """
+
+    scheme: str
+    hosts: list[tuple[str, int]]
+    service: str
+    connection: Callable[..., Any]
+    arguments: dict[str, Any]
+    sentinel_arguments: dict[str, Any]
+
+
+def parse(text: str) -> RedisURL:
+    """Parse a Redis URL.  The options are redis-py's, plus ssl, sentinel_username and sentinel_password.
+
+    Raises:
+        InvalidArgument: the URL is invalid; the message quotes no credentials and no option values.
+    """
+    scheme = urls.REDIS_SCHEMES.get(urls.scheme_of(text))
+    if scheme is None:
+        raise _invalid(_FORMS)
+    is_unix, has_sentinels = scheme == "unix", scheme == "redis+sentinel"
+    known = _parameters(UnixDomainSocketConnection) if is_unix else {*_parameters(SSLConnection), "ssl"}
+    names = sorted({*known, *_IGNORED, *(_OF_SENTINELS if has_sentinels else ())})
+    url = urls.parse(text, options=names, what="Redis URL", several_hosts="+" in scheme, strict=True)
+    # As in redis-py, an empty option is unset, and the first of two wins.
+    options = {name: value for name, value in reversed(url.pairs) if value and name not in _IGNORED}
+    of_sentinels = {name.removeprefix("sentinel_"): options.pop(name, None) for name in _OF_SENTINELS}
+    connection: Any = UnixDomainSocketConnection if is_unix else _tcp(scheme, options.pop("ssl", None))
+    arguments = {name: _argument(connection, name, value) for name, value in options.items()}
+
+    service, database = "", "" if is_unix else url.path.strip("/")
+    if has_sentinels:
+        service, _, database = database.partition("/")
+        if not service:
+            raise _invalid(f"the Sentinel service name is missing; {_FORMS}")
+    if database and not (database.isdecimal() and len(database) < 10):
+        raise _invalid("the database must be a number" + (f", not {short(database)}" if database.isalnum() else ""))
+    if database and scheme != "redis+cluster":  # A Redis Cluster has only database 0.
+        arguments.setdefault("db", int(database))
+    if "+" in scheme and not all(host for host, _ in url.hosts):
+        raise _invalid(f"a host is missing; {_FORMS}")
+
+    parts: dict[str, Any] = {"username": url.username, "password": url.password}
+    parts |= {"path": url.path} if is_unix else {"host": url.host, "port": url.port}
+    arguments |= {name: value for name, value in parts.items() if value not in ("", None)}
+    arguments |= {**_OVERRIDDEN, "driver_info": None}  # The minimal ACL does not allow CLIENT SETINFO.
+    try:
+        f"{url.username}{url.password}".encode()
+        connection(**arguments)
+    except UnicodeError:
+        raise _invalid("the user name or password is not UTF-8; write % as %25") from None
+    except Exception:
+        raise _invalid(f"conflicting options: {', '.join(options)}") from None
+    usual = 26379 if has_sentinels else 6379
+    hosts = [(host, usual if port is None else port) for host, port in url.hosts]
+    return RedisURL(scheme, hosts, service, connection, arguments, {"db": 0, **of_sentinels})
+
+
+def _tcp(scheme: str, ssl: str | None) -> type:
+    try:
+        has_tls = scheme == "rediss" if ssl is None else reading.boolean(ssl)
+    except InvalidArgument:
+        raise _invalid("option 'ssl' must be true or false") from None
+    if scheme == "rediss" and not has_tls:
+        raise _invalid("option 'ssl' is false, but the scheme requires TLS")
+    return SSLConnection if has_tls else Connection
+
+
+def _argument(connection: Any, name: str, text: str) -> Any:
+    """The value of one option, converted and checked by redis-py."""
+    if name not in _parameters(connection):
+        raise _invalid(f"option {name!r} requires TLS: use rediss:// or ssl=true")
+    try:
+        value = parse_url(urls.build("redis", options={name: text}))[name]  # type: ignore[no-untyped-call]
+        if isinstance(value, bool):
+            with contextlib.suppress(InvalidArgument):
+                value = reading.boolean(text)  # redis-py reads "off" as true.
+        connection(**{name: value, "driver_info": None})
+    except Exception:  # redis-py raises many kinds, whose messages may quote the value.
+        hint = ": the database must be a number" if name == "db" else ""
+        raise _invalid(f"invalid value of option {name!r}{hint}") from None
+    return value
+
+
+@cache
+def _parameters(connection: type) -> frozenset[str]:
+    """The keyword arguments of a connection class, with those that it passes on to its base class."""
+    names = inspect.signature(connection).parameters.keys()
+    return frozenset(names - {"kwargs"}).union(_parameters(connection.__mro__[1]) if "kwargs" in names else ())
+
+
+def _invalid(reason: str) -> InvalidArgument:
+    return InvalidArgument(f"invalid Redis URL: {reason}")

@@ -1,0 +1,132 @@
+"""Text, values and URLs are read in their usual forms; anything else gets one error that quotes no secret."""
+
+import base64
+import contextlib
+import io
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from redis.connection import Connection, SSLConnection, parse_url
+
+from raftplug import reading, urls
+from raftplug.errors import InvalidArgument
+from raftplug.transport import redis_url
+from raftplug.transport.cluster_key import require_key
+
+seeded = settings(max_examples=100, derandomize=True, deadline=None, database=None)
+texts = st.text("aZ09 :/?#[]@&=%+,é€", max_size=8)
+
+
+@seeded
+@given(
+    st.lists(st.text("a é\t\u010a\u0a0d😀", max_size=5), max_size=5),
+    st.sampled_from(["\n", "\r\n", "\r"]),
+    st.sampled_from([("", "utf-8"), ("\ufeff", "utf-8"), ("\ufeff", "utf-16-le"), ("\ufeff", "utf-16-be")]),
+)
+def test_lines_do_not_depend_on_encoding_or_line_endings(written, end, form):
+    data = (form[0] + end.join(written)).encode(form[1])
+    expected = [(number, line.rstrip()) for number, line in enumerate(written, 1) if line.strip()]
+    assert list(reading.lines(io.BytesIO(data), "input", max_line_bytes=200)) == expected
+    assert reading.decode(data, "input") == "\n".join(written)
+
+
+@pytest.mark.parametrize(
+    "data", [b"1234\r\n\n12345\n", b"a\n\n\xff", b"a\n\n" + b" " * 99, ("a\n\n" + "x" * 99).encode("utf-16")]
+)
+def test_an_unreadable_line_is_named_without_reading_on(data):
+    stream = io.BytesIO(data)
+    with pytest.raises(InvalidArgument, match="input, line 3: "):
+        list(reading.lines(stream, "input", max_line_bytes=4))
+    assert stream.tell() < 30
+
+
+@pytest.mark.parametrize(
+    ("read", "valid", "invalid"),
+    [
+        (reading.duration, {"500ms": 0.5, " 10 S\r": 10, "1h30m": 5400, "1e-3": 0.001}, ["-1", "nan", "1m30", "1,5"]),
+        (reading.size, {"512": 512, "4MB": 4 << 20, "1.5 KiB": 1536}, ["", "1.5", "4s", "1 000"]),
+        (reading.integer, {"1_000": 1000, "007": 7}, ["1.000", "1,000", "9" * 5000]),
+        (reading.boolean, {"False": False, "on\n": True}, ["", "2"]),
+        (reading.base64, {"": b"", "YQ": b"a"}, ["Y", "YQ==YQ==", "Y!Q=", "\ud800"]),
+    ],
+)
+def test_values_are_read_exactly_or_refused(read, valid, invalid):
+    assert {text: read(text) for text in valid} == valid
+    for text in invalid:
+        with pytest.raises(InvalidArgument):
+            read(text)
+
+
+@seeded
+@given(st.binary(max_size=200))
+def test_base64_may_be_wrapped_or_url_safe(data):
+    assert reading.base64(base64.encodebytes(data).decode()) == data
+    assert reading.base64(base64.urlsafe_b64encode(data).rstrip(b"=")) == data
+
+
+@seeded
+@given(st.text("019._e+-msKb µ٣", max_size=8))
+def test_any_text_is_a_quantity_or_an_invalid_argument(text):
+    for read in (reading.duration, reading.size, reading.integer):
+        with contextlib.suppress(InvalidArgument):
+            assert read(text) >= 0
+
+
+@seeded
+@given(st.sampled_from(["", "host", "fe80::1%eth0"]), texts, texts, texts, st.dictionaries(texts, texts, max_size=2))
+def test_a_built_url_parses_into_its_parts(host, path, username, password, options):
+    text = urls.build("x", host, 1, f"/{path}", username=username, password=password, options=options)
+    expected = urls.URL("x", ((host, 1),), f"/{path}", username, password, tuple(options.items()))
+    assert urls.parse(f" {text}\r\n", strict=True) == expected
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://u:a%40b+@[::1]:7000/3/?client_name=a+b&protocol=2&protocol=3&socket_keepalive=no&ssl_ca_certs=",
+        "REDIS:///1?host=h&db=2&password=p",
+        "rediss://H?ssl_cert_reqs=none&ssl_check_hostname=false&ssl_min_version=771",
+        "unix://:p@/run/a@b%20c?db=1",
+    ],
+)
+def test_a_redis_url_means_what_it_means_to_redis_py(url):
+    expected, parsed = parse_url(url), redis_url.parse(f"{url}&max_connections=5&socket_timeout=9s")
+    assert parsed.connection is expected.pop("connection_class", Connection)
+    assert expected.items() <= parsed.arguments.items()
+
+
+@pytest.mark.parametrize("rest", ["://h", "s://h", "+sentinel://h,i/service/1", "+cluster://h,[::1]"])
+def test_valkey_urls_are_redis_urls_and_need_a_key_as_well(rest):
+    assert redis_url.parse(f"valkey{rest}") == redis_url.parse(f"redis{rest}")
+    with pytest.raises(InvalidArgument, match="cluster key"):
+        require_key(f" Valkey{rest}\n", ())
+
+
+def test_sentinels_have_their_own_password_and_may_use_tls():
+    parsed = redis_url.parse("redis+sentinel://:a@h/service?sentinel_password=b&ssl=true")
+    assert (parsed.arguments["password"], parsed.sentinel_arguments["password"]) == ("a", "b")
+    assert parsed.connection is SSLConnection
+
+
+@pytest.mark.parametrize(
+    ("rest", "message"),
+    [
+        (":s3cret@h?sll=true", "unknown option 'sll'; did you mean 'ssl'"),
+        (":s3cret@h/jobs", "database must be a number, not 'jobs'"),
+        ("h/1/2", "database must be a number"),
+        ("h/0&password=s3cret", "database must be a number"),
+        ("h?db=s3cret", "database must be a number"),
+        ("h?protocol=s3cret", "option 'protocol'"),
+        ("h?ssl_password=s3cret", "requires TLS"),
+        ("h?password=a&s3cret", "after 'password'"),
+        ("h?password:s3cret", "NAME=VALUE"),
+        ("user:s3cret", "port"),
+        ("u:1/s3cret@h", "percent-encode"),
+        (":s3cret%ff@h", "%25"),
+    ],
+)
+def test_the_fault_of_a_url_is_named_without_its_secret(rest, message):
+    with pytest.raises(InvalidArgument, match=message) as caught:
+        redis_url.parse(f"redis://{rest}")
+    assert "s3cret" not in str(caught.value)
