@@ -255,7 +255,7 @@ def test_a_transport_is_a_cluster_and_a_file_of_settings_a_path() -> None:
         with pytest.raises(InvalidArgument, match=r"cluster must be a raftplug\.Cluster"):
             raftplug.Client(cluster=value, id="~c")
         if not isinstance(value, str):
-            with pytest.raises(InvalidArgument, match="settings: file must be a path"):
+            with pytest.raises(InvalidArgument, match="settings file must be a path"):
                 raftplug.Settings.load(value)
     for reluctance in (1_001, (1 << 40) - 1):
         with pytest.raises(InvalidArgument, match="lead_reluctance must be at most 1000"):
@@ -365,4 +365,4 @@ def test_a_time_on_the_command_line_is_a_number_above_0_or_refused(words: tuple[
     redis = [] if words[0] == "bench" else ["--redis", "memory://nobody"]
     result = CliRunner().invoke(main, [*words, value, *redis])
     assert result.exit_code == 2, result.output
-    assert "seconds above 0" in result.output
+    assert "duration above 0" in result.output

@@ -268,7 +268,7 @@ def test_a_load_from_a_file_with_a_bad_line_proposes_nothing(tmp_path: Path, bad
 def test_a_line_that_the_machine_refuses_is_emptied_and_the_load_goes_on(one: tuple[str, ...]) -> None:
     lines = [append("k", "a"), '{"op":"what"}', append("k", "b")]
     load = ("propose", *one, "--session", "s", "--window", "1", "-")
-    refused(raftplug(*load, stdin="\n".join(lines)), 1, "line 2", "ValueError", "empty that line")
+    refused(raftplug(*load, stdin="\n".join(lines)), 1, "line 2", "ValueError", "blank line")
     lines[1] = ""
     succeeded(raftplug(*load, stdin="\n".join(lines)))
     assert read(one, "k") == "ab"

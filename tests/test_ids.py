@@ -75,9 +75,9 @@ def test_a_number_that_no_float_can_be_is_refused_on_the_command_line(text: str)
     for what in ("propose", "read"):
         result = CliRunner().invoke(main, [what, text, "--redis", "memory://nobody", "--timeout", "1"])
         assert result.exit_code == 2, result.output
-        assert "is not JSON that raftplug takes" in result.output and result.output.count("\n") == 1
+        assert "is not JSON that raftplug supports" in result.output and result.output.count("\n") == 1
     result = CliRunner().invoke(main, ["propose", "-", "--redis", "memory://nobody", "--timeout", "1"], input=text)
-    assert result.exit_code == 2 and "is not JSON that raftplug takes" in result.output
+    assert result.exit_code == 2 and "is not JSON that raftplug supports" in result.output
 
 
 def test_every_number_that_a_float_can_be_is_taken_on_the_command_line() -> None:

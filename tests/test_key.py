@@ -166,11 +166,11 @@ def test_a_key_is_the_same_from_an_argument_a_file_or_the_environment(tmp_path: 
         (["x" * 16, "short"], "5 bytes is too short"),
         (5, "bytes or text"),
         ([5], "bytes or text, not int"),
-        ("x" * 16 + " " + "y" * 16, "white space"),
-        ("x" * 16 + "," + "y" * 16, "give two as a list"),
-        ("x" * 16 + ":" + "y" * 16, "':' separates no keys.*write a comma"),
-        ("x" * 16 + ";" + "y" * 16, "';' separates no keys"),
-        (["x" * 16 + "|" + "y" * 16], r"'\|' separates no keys"),
+        ("x" * 16 + " " + "y" * 16, "whitespace"),
+        ("x" * 16 + "," + "y" * 16, "pass two as a list"),
+        ("x" * 16 + ":" + "y" * 16, "not contain ':'.*with a comma"),
+        ("x" * 16 + ";" + "y" * 16, "not contain ';'"),
+        (["x" * 16 + "|" + "y" * 16], r"not contain '\|'"),
     ],
 )
 def test_what_cannot_be_a_key_is_refused_and_never_repeated(given: Any, why: str) -> None:
@@ -184,14 +184,14 @@ def test_two_keys_with_a_wrong_separator_are_refused_at_once_wherever_they_stand
 ) -> None:
     other = "another-key-of-this-one"
     both = f"{OLD}:{other}"
-    with pytest.raises(errors.InvalidArgument, match="separates no keys"):
+    with pytest.raises(errors.InvalidArgument, match="must not contain"):
         start("n1", both, peers=("n1",))
-    with pytest.raises(errors.InvalidArgument, match="separates no keys"):
+    with pytest.raises(errors.InvalidArgument, match="must not contain"):
         connect(both)
     (tmp_path / "key").write_text(both)
     options = ("--redis", "redis://127.0.0.1:1")
     for more, environment in ((("--key-file", str(tmp_path / "key")), {}), ((), {VARIABLE: both})):
-        text = refused(run("status", *options, *more, **environment), 2, "separates no keys", "comma")
+        text = refused(run("status", *options, *more, **environment), 2, "must not contain", "comma")
         assert OLD not in text and other not in text
 
 
@@ -199,7 +199,7 @@ def test_two_keys_with_a_wrong_separator_are_refused_at_once_wherever_they_stand
     ("content", "why"),
     [
         (b"tooshort\n", "too short"),
-        (b"\xff" * 32, "no text"),
+        (b"\xff" * 32, "not UTF-8"),
         (b"", "not 0"),
         (b"x" * 5000, "too long"),
         (None, "No su"),

@@ -229,11 +229,11 @@ def allow(control: Any, what: str) -> None:
 
 
 WHAT = {
-    "full": "out of memory and refuses writes: raise its maxmemory, or make room",
+    "full": "out of memory and refuses writes: raise its maxmemory, or free memory",
     "read-only": "read-only replica: give the address of the primary",
-    "password": "wants a password: put it into the URL",
-    "rights": "may not do what raftplug needs",
-    "clients": "as many clients as it allows: close some, or raise its maxclients",
+    "password": "requires a password: put it into the URL",
+    "rights": "permission denied",
+    "clients": "connection limit: close some clients, or raise its maxclients",
 }
 
 
@@ -373,9 +373,9 @@ def test_a_node_does_not_wait_for_what_only_a_human_can_mend(
 ) -> None:
     locked = start_server("--requirepass", "s3cret")
     for url, text in (
-        (locked.url, "wants a password"),
+        (locked.url, "requires a password"),
         (locked.url.replace("//", "//:wr0ng@"), "refuses the user name or password"),
-        (f"redis://127.0.0.1:{http_server.port}", "is no Redis"),
+        (f"redis://127.0.0.1:{http_server.port}", "Redis protocol"),
     ):
         node = one_node(url, tmp_path)
         try:

@@ -35,7 +35,7 @@ def test_a_new_plugin_passes_its_own_test(kind: str, tmp_path: Path, monkeypatch
 def test_nothing_is_overwritten_and_a_wrong_name_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "raftplug-here").mkdir()
-    for name, text in [("raftplug-here", "exists already"), ("json", "a plugin's name is like raftplug-counter")]:
+    for name, text in [("raftplug-here", "exists already"), ("json", "invalid plugin name")]:
         code, output = new(name, "machine")
         assert (code, text in output) == (2, True), output
     assert [path.name for path in tmp_path.rglob("*")] == ["raftplug-here"]

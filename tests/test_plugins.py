@@ -151,7 +151,7 @@ BROKEN = {
     ),
     "unknown-hook": (
         "from raftplug.hooks import hookimpl\n@hookimpl\ndef raftplug_comands(): return []",
-        "raftplug_comands is no hook (did you mean 'raftplug_commands'?)",
+        "raftplug_comands is not a known hook (did you mean 'raftplug_commands'?)",
     ),
     "unmarked": ("def raftplug_commands(): return []", "raftplug_commands is not marked"),
     "empty": ("x = 1", "it has no hook"),
@@ -165,7 +165,7 @@ BROKEN = {
     ),
     "junk": (
         "from raftplug.hooks import hookimpl\n@hookimpl\ndef raftplug_state_machines(): return 5",
-        "a dict of names and factories is wanted, not 5",
+        "expected a dict of names and factories, not 5",
     ),
     "hook-raises": (
         "from raftplug.hooks import hookimpl\n@hookimpl\ndef raftplug_clusters(): raise KeyError('oops')",
@@ -351,7 +351,9 @@ def test_an_unknown_machine_is_an_error_that_says_what_there_is() -> None:
     found = registered(Gives(machines={"kv": Machine, "counter": Machine}))
     with pytest.raises(UnknownMachine) as caught:
         found.machine("kvv")
-    assert str(caught.value) == ("no plugin gives a state machine 'kvv' (did you mean 'kv'?); installed: counter, kv")
+    assert str(caught.value) == (
+        "no plugin provides a state machine 'kvv' (did you mean 'kv'?); installed: counter, kv"
+    )
     with pytest.raises(UnknownMachine, match="installed: none"):
         Plugins().machine("kv")
     for junk in (None, [], 5, ""):
@@ -361,7 +363,7 @@ def test_an_unknown_machine_is_an_error_that_says_what_there_is() -> None:
 
 def test_a_name_given_twice_is_an_error_that_names_both_and_hurts_no_other_name() -> None:
     found = registered(red=Gives({"kv": Machine, "r": Machine}), blue=Gives({"kv": Machine, "b": Machine}))
-    with pytest.raises(InvalidArgument, match=r"'kv' is given by plugin (red and plugin blue|blue and plugin red)"):
+    with pytest.raises(InvalidArgument, match=r"'kv' is provided by plugin (red and plugin blue|blue and plugin red)"):
         found.machine("kv")
     assert isinstance(found.machine("r"), Machine)
     assert isinstance(found.machine("b"), Machine)
@@ -433,9 +435,9 @@ def test_a_wrong_url_is_an_error_that_never_repeats_a_password() -> None:
     found = registered(acme=Gives(clusters={"nats": fails, "junk": lambda url, **options: 5}))
     for url, error, text in (
         ("redsi://:hunter2@host", InvalidArgument, "did you mean 'redis'"),
-        ("user:hunter2@host", InvalidArgument, "write it like redis://localhost:6379"),
-        ("", InvalidArgument, "write it like"),
-        (None, InvalidArgument, "write it like"),
+        ("user:hunter2@host", InvalidArgument, "a URL such as redis://localhost:6379"),
+        ("", InvalidArgument, "a URL such as"),
+        (None, InvalidArgument, "a URL such as"),
         ("nats://user:hunter2@host", TransportError, "plugin acme cannot open nats://…: ValueError"),
         ("junk://hunter2", TransportError, "no method send_message"),
     ):
@@ -690,7 +692,7 @@ def test_a_plugin_can_neither_take_a_built_in_command_nor_share_one() -> None:
         row(found, "b")["errors"][0],
     ]
     assert "uninstall one of them" in row(found, "b")["errors"][0]
-    assert "a list of click commands is wanted" in row(found, "c")["errors"][0]
+    assert "expected a list of click commands" in row(found, "c")["errors"][0]
 
 
 @pytest.mark.parametrize("name", cli.built_in_commands())

@@ -689,15 +689,15 @@ def test_a_wrong_password_is_named(
     refused(
         open_streams(f"redis://u:s3cret@127.0.0.1:{server.port}?protocol={protocol}", "n1"), "refuses the user name"
     )
-    refused(open_streams(f"{server.url}?protocol={protocol}", "n1"), "wants a password")
+    refused(open_streams(f"{server.url}?protocol={protocol}", "n1"), "requires a password")
     url = f"redis://:right@127.0.0.1:{server.port}?protocol={protocol}"
     flow(open_streams(url, "n1"), open_streams(url, "n2"), "n2")
 
 
 @PROTOCOLS
 def test_a_server_that_is_no_redis_is_named(http_server: servers.TcpServer, open_streams: Open, protocol: str) -> None:
-    refused(open_streams(f"redis://:s3cret@127.0.0.1:{http_server.port}?protocol={protocol}", "n1"), "no Redis")
-    refused(open_streams(f"redis://127.0.0.1:{http_server.port}?protocol={protocol}", "n1"), "no Redis")
+    refused(open_streams(f"redis://:s3cret@127.0.0.1:{http_server.port}?protocol={protocol}", "n1"), "Redis protocol")
+    refused(open_streams(f"redis://127.0.0.1:{http_server.port}?protocol={protocol}", "n1"), "Redis protocol")
 
 
 @PROTOCOLS
@@ -718,7 +718,7 @@ def test_a_socket_that_is_not_there_is_named(open_streams: Open, tmp_path: Path)
 
 
 def test_a_host_that_is_not_known_is_named(open_streams: Open) -> None:
-    refused(open_streams("redis://nobody.invalid", "n1"), "name is unknown")
+    refused(open_streams("redis://nobody.invalid", "n1"), "cannot resolve")
 
 
 def test_a_key_of_another_type_is_named_until_it_is_gone(

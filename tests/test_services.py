@@ -374,7 +374,7 @@ def no_service(node: Node, group: str, url: str) -> None: ...
 @pytest.mark.parametrize(
     ("urls", "text"),
     [
-        (["ecco://x"], "no plugin gives a service 'ecco' (did you mean 'echo'?); installed: echo, other"),
+        (["ecco://x"], "no plugin provides a service 'ecco' (did you mean 'echo'?); installed: echo, other"),
         (["echo://x?group=c"], "names the group 'c', which this node does not carry; it carries: a, b"),
         (["echo://x?group=a&group=b"], "names the group 'a,b', which"),
         (["echo://x?group="], "names the group '', which"),
@@ -406,10 +406,10 @@ def test_a_url_that_cannot_be_served_is_refused_and_nothing_is_started(tmp_path:
 @pytest.mark.parametrize(
     ("given", "text"),
     [
-        ({"echo": no_service}, "what serves echo:// must be an async function"),
-        ({"echo": 5}, "what serves echo:// must be an async function: 5 is not"),
-        ({"Echo": serve}, "'Echo' cannot be the name of a service"),
-        ([serve], "a dict of names and factories is wanted"),
+        ({"echo": no_service}, "the echo:// service must be an async function"),
+        ({"echo": 5}, "the echo:// service must be an async function: 5 is not"),
+        ({"Echo": serve}, "'Echo' is not a valid name for a service"),
+        ([serve], "expected a dict of names and factories"),
     ],
 )
 def test_a_hook_that_gives_no_services_is_one_error_of_its_plugin(given: Any, text: str) -> None:
@@ -427,7 +427,9 @@ def test_a_scheme_of_two_plugins_is_an_error_that_names_both() -> None:
     plugins = Plugins()
     plugins.register(Serves(echo=serve), name="red")
     plugins.register(Serves(echo=serve), name="blue")
-    with pytest.raises(InvalidArgument, match=r"service 'echo' is given by plugin \w+ and plugin \w+: uninstall one"):
+    with pytest.raises(
+        InvalidArgument, match=r"service 'echo' is provided by plugin \w+ and plugin \w+: uninstall one"
+    ):
         plugins.service("echo")
     rows = {row["name"]: row for row in plugins.listing()}
     assert rows["red"]["services"] == rows["blue"]["services"] == ["echo"]
@@ -464,7 +466,7 @@ def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: 
     where = ("--redis", server.url, "--group", "g")
     options = ("--id", "n1", "--peers", "n1", "--machine", "kv", "--data-dir", str(tmp_path / "n1"), "--bootstrap")
     for url, words in {
-        "apends://x": ("no plugin gives a service 'apends'", "installed: appends"),
+        "apends://x": ("no plugin provides a service 'apends'", "installed: appends"),
         "appends": ("--serve names something that is no URL",),
     }.items():
         refused(raftplug("node", *options, *where, "--serve", url, PYTHONPATH=path), 2, *words)

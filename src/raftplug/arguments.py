@@ -40,7 +40,7 @@ def seconds(value: Any, what: str = "timeout", *, past: bool = False) -> float |
         return None
     number = _number(value)
     if number is None or (number < 0 and not past):
-        least = "" if past else " from 0 on"
+        least = "" if past else " (0 or more)"
         raise InvalidArgument(f"{what} must be a number of seconds{least}, or None for no limit, not {short(value)}")
     return None if number > LONGEST_S else max(number, 0.0)
 

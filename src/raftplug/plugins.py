@@ -203,7 +203,7 @@ class Plugins:
         known = {caller.name for caller in callers if caller.name in _HOOKS}
         for caller in callers:
             if caller.name not in _HOOKS:
-                raise InvalidArgument(f"{caller.name} is no hook{_near(caller.name, _HOOKS)}")
+                raise InvalidArgument(f"{caller.name} is not a known hook{_near(caller.name, _HOOKS)}")
             for impl in caller.get_hookimpls():
                 function = impl.function
                 if impl.plugin is record.plugin and (isgeneratorfunction(function) or iscoroutinefunction(function)):
@@ -268,7 +268,7 @@ class Plugins:
         """
         scheme = urls.scheme_of(url)
         if not scheme:  # The text may contain a password: the error does not repeat it.
-            raise InvalidArgument("the transport's address is no URL: write it like redis://localhost:6379")
+            raise InvalidArgument("invalid transport URL: expected a URL such as redis://localhost:6379")
         url = url.strip()
         plugin, factory = self._one(_CLUSTERS, scheme, InvalidArgument)
         if isinstance(plugin.plugin, _BuiltIn):
@@ -291,7 +291,7 @@ class Plugins:
         for method in ("send_message", "receive_messages"):
             if not callable(getattr(cluster, method, None)):
                 kind = type_name(cluster)
-                raise TransportError(f"plugin {plugin.name}: what {scheme}:// opens, {kind}, has no method {method}")
+                raise TransportError(f"plugin {plugin.name}: the {scheme}:// transport {kind} has no method {method}")
         if isinstance(options.get("settings"), Settings):
             try:
                 room_in_messages(cluster, options["settings"])
@@ -326,7 +326,7 @@ class Plugins:
                 if name in taken:
                     problem = f"command {name!r} is built in: rename it"
                 elif len(givers) > 1:
-                    problem = f"command {name!r} is given by {_both(givers)}: uninstall one of them"
+                    problem = f"command {name!r} is provided by {_both(givers)}: uninstall one of them"
                 else:
                     commands[name] = givers[0][1]
                     continue
@@ -340,13 +340,13 @@ class Plugins:
         given = self._gather(hook)
         givers = given.get(name, []) if isinstance(name, str) else []
         if len(givers) > 1:
-            raise InvalidArgument(f"{kind} {name!r} is given by {_both(givers)}: uninstall one of them")
+            raise InvalidArgument(f"{kind} {name!r} is provided by {_both(givers)}: uninstall one of them")
         if givers:
             return givers[0]
         names = ", ".join(sorted(given)) or "none"
         broken = "; ".join(f"{record.name}: {record.errors[0]}" for record in self._plugins if record.errors)
         raise unknown(
-            f"no plugin gives a {kind} {short(name)}{_near(name, given)}; installed: {names}"
+            f"no plugin provides a {kind} {short(name)}{_near(name, given)}; installed: {names}"
             + (f"; broken plugins: {broken}" if broken else "")
         )
 
@@ -426,7 +426,7 @@ class Plugins:
             given = {hook: self._gather(hook) for hook in _GIVING}
             for hook in (_MACHINES, _CLUSTERS, _SERVICES):
                 for name, givers in given[hook].items():
-                    problem = f"{_KINDS[hook]} {name!r} is given by {_both(givers)}: uninstall one of them"
+                    problem = f"{_KINDS[hook]} {name!r} is provided by {_both(givers)}: uninstall one of them"
                     for record, _ in givers:
                         if len(givers) > 1 and problem not in record.errors:
                             record.errors.append(problem)
@@ -462,22 +462,22 @@ def _usable(hook: str, value: Any) -> Sequence[tuple[str, Any]]:
         import click
 
         if not isinstance(value, Sequence) or not all(isinstance(item, click.Command) and item.name for item in value):
-            raise InvalidArgument(f"a list of click commands is wanted, not {short(value)}")
+            raise InvalidArgument(f"expected a list of click commands, not {short(value)}")
         return [(str(item.name), item) for item in value]
     pattern = _MACHINE_NAME if hook == _MACHINES else _SCHEME
     if not isinstance(value, Mapping):
-        raise InvalidArgument(f"a dict of names and factories is wanted, not {short(value)}")
+        raise InvalidArgument(f"expected a dict of names and factories, not {short(value)}")
     for name, factory in value.items():
         if not isinstance(name, str) or not pattern.fullmatch(name):
-            raise InvalidArgument(f"{short(name)} cannot be the name of a {_KINDS[hook]}")
+            raise InvalidArgument(f"{short(name)} is not a valid name for a {_KINDS[hook]}")
         if hook == _SERVICES:
             if not iscoroutinefunction(factory):
-                raise InvalidArgument(f"what serves {name}:// must be an async function: {short(factory)} is not")
+                raise InvalidArgument(f"the {name}:// service must be an async function: {short(factory)} is not")
             continue
         if not callable(factory):
-            raise InvalidArgument(f"what makes {name!r} must be callable: {short(factory)} is not")
+            raise InvalidArgument(f"the factory of {name!r} must be callable: {short(factory)} is not")
         if iscoroutinefunction(factory) or isgeneratorfunction(factory):
-            raise InvalidArgument(f"what makes {name!r} must be a plain function: no generator or async def")
+            raise InvalidArgument(f"the factory of {name!r} must be a plain function: no generator or async def")
     return list(value.items())
 
 

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import logging
 import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
-from functools import wraps
 from typing import Any, Final
 
 from raftplug import reading
-from raftplug._compat import deprecated
+from raftplug._compat import deprecated, renamed
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import short
 
@@ -30,6 +28,7 @@ _OPTIONAL: Final = ("quiesce_after_ms", "snapshot_entries", "digest_entries", "l
 _PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
 
 
+@renamed(**_RENAMED)
 @dataclass(frozen=True, slots=True)
 class Settings:
     """Settings of a node.  Use the same values on every node of a cluster; no value but `lease_ms` affects safety.
@@ -44,7 +43,8 @@ class Settings:
     heartbeat_ms: int = 100
     """Interval between the heartbeats of an idle leader. At most half of `election_timeout_ms`."""
     quiesce_after_ms: int = 200
-    """Idle time after which a group is quiesced and stops sending its own heartbeats. 0 disables quiescence."""
+    """Idle time after which a group is quiesced and stops sending its own heartbeats. 0 disables quiescence.
+    `quiet_after_ms` is a deprecated alias."""
     max_transition_bytes: int = 1 << 20
     """Maximum encoded size of a transition or query. Larger ones are rejected with `TooLarge`."""
     max_append_bytes: int = 64 << 10
@@ -94,12 +94,6 @@ class Settings:
     """Size of the chunks in which snapshots are stored and transferred. At most 1 MB."""
     snapshot_window_bytes: int = 1 << 20
     """Amount of snapshot data that a follower requests in advance and buffers in memory."""
-
-    @property
-    def quiet_after_ms(self) -> int:
-        """Deprecated alias of `quiesce_after_ms`; also accepted as an argument, a variable and a TOML key."""
-        deprecated("quiet_after_ms", "quiesce_after_ms")
-        return self.quiesce_after_ms
 
     @classmethod
     def load(
@@ -183,24 +177,6 @@ class Settings:
         return self
 
 
-def _accept_old_names(cls: Any) -> None:
-    """Let the constructor take `_RENAMED`.  With an InitVar, `dataclasses.replace` would restore the old value."""
-    construct: Any = cls.__init__
-
-    @wraps(construct)
-    def __init__(self: Settings, /, *values: Any, **given: Any) -> None:
-        for old in _RENAMED.keys() & given.keys():
-            deprecated(old, _RENAMED[old])
-            given[_RENAMED[old]] = given.pop(old)
-        construct(self, *values, **given)
-
-    signature = inspect.signature(construct)
-    aliases = [inspect.Parameter(old, inspect.Parameter.KEYWORD_ONLY, default=...) for old in _RENAMED]
-    cls.__init__ = __init__
-    cls.__init__.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *aliases])
-
-
-_accept_old_names(Settings)
 _NAMES: Final = tuple(field.name for field in fields(Settings))
 
 

@@ -43,22 +43,22 @@ _PUBLIC: Final = {
 
 # `raftplug --help` imports no command, so it needs the short helps here; a test compares them with the commands.
 _SHORT_HELP: Final = {
-    "demo": "Replicate a key-value store, kill things, lose nothing.",
+    "demo": "Demonstrate failover of a replicated key-value store.",
     "dev": "Run a local cluster for development.",
-    "node": "Run a node until a signal stops it.",
-    "propose": "Propose a transition, or many, and print the result.",
-    "read": "Ask a state machine and print the answer.",
-    "status": "Show leader, quorum and nodes of a group.",
-    "members": "Show and change who is a member of a group.",
-    "snapshot": "Have nodes make a snapshot now.",
-    "backup": "Write the whole of a group into a file.",
-    "restore": "Make a node's data directory from such a file.",
-    "log": "Show the log of a stopped node.",
-    "verify": "Check the data directory of a stopped node.",
-    "plugins": "List the plugins, what each gives, and what is wrong with it.",
+    "node": "Run a node in the foreground.",
+    "propose": "Propose one or more transitions and print the result.",
+    "read": "Query a state machine and print the result.",
+    "status": "Show the leader, quorum and nodes of a group.",
+    "members": "List and change the members of a group.",
+    "snapshot": "Take a snapshot and compact the log.",
+    "backup": "Back up a group to a file.",
+    "restore": "Create a node's data directory from a backup.",
+    "log": "Show the Raft log of a stopped node.",
+    "verify": "Check the data directory of a stopped node for corruption.",
+    "plugins": "List, check and create plugins.",
     "bench": "Measure throughput and latency.",
-    "sim": "Run the cluster in a simulator, with faults.",
-    "doctor": "Check the Redis, the disk and the core.",
+    "sim": "Run deterministic simulations with fault injection.",
+    "doctor": "Check the Redis server, the disk and the installation.",
 }
 
 
@@ -188,5 +188,5 @@ def main() -> None:
     """Strongly consistent replicated state for Python programs that already have a Redis.
 
     \b
-    Exit codes: 0 what was asked for happened; 1 it did not; 2 it was asked for in a wrong way; 130 Ctrl-C.
+    Exit codes: 0 success; 1 failure; 2 usage error; 130 interrupted by Ctrl-C.
     """

@@ -24,18 +24,28 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
 
 @click.command("bench")
-@click.option("--quick", is_flag=True, help="The essential figures, within a minute; peers only by --only.")
-@click.option("--only", type=click.Choice(_SUITES), multiple=True, help="Only this level; may be given again.")
 @click.option(
-    "--seconds", type=options.SECONDS, metavar="S", help="How long each run takes, instead of the level's own."
+    "--quick",
+    is_flag=True,
+    help="Run only the main benchmarks, in about a minute. Skips `peers` unless --only names it.",
 )
-@click.option("--json", "json_file", type=_FILE, metavar="FILE", help="Write every run, the machine and the versions.")
-@click.option("--plot", "plot_file", type=_FILE, metavar="FILE.svg", help="Draw what was measured.")
+@click.option("--only", type=click.Choice(_SUITES), multiple=True, help="Run only this level. Repeatable.")
+@click.option(
+    "--seconds",
+    type=options.SECONDS,
+    metavar="DURATION",
+    help="Duration of each run, such as 2s. The default depends on the level.",
+)
+@click.option(
+    "--json", "json_file", type=_FILE, metavar="FILE", help="Write all runs, the hardware and the versions to FILE."
+)
+@click.option("--plot", "plot_file", type=_FILE, metavar="FILE.svg", help="Plot the results as SVG.")
 @click.option(
     "--directory",
     type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
     metavar="DIR",
-    help="Where levels e2e and peers make data directories: on the disk that is meant. By default the temporary one.",
+    help="Parent of the data directories of `e2e` and `peers`, on the disk to be measured. Default: the temporary "
+    "directory.",
 )
 def command(
     quick: bool,
@@ -47,11 +57,12 @@ def command(
 ) -> None:
     """Measure throughput and latency.
 
-    Four levels: `core` is the compiled and the Python core alone, three voters in one process; `parts` is each part of
-    them in ns; `e2e` is three node processes with synced directories over an embedded server, beside the floor: the
-    same hops and the same commit to disk without raftplug; `peers` is raftplug beside PySyncObj, etcd and etcd's raft
-    library, as far as they are installed, and only in a checkout. Compared runs alternate; each figure is a median with
-    its range.
+    There are four levels. `core` runs three voters in one process, on the Cython and the Python core. `parts` times the
+    cores' components in nanoseconds. `e2e` runs three durable node processes over an embedded server, and compares them
+    with the floor: the same network hops and disk sync without raftplug. `peers` compares raftplug with PySyncObj, etcd
+    and etcd's raft library, where installed; it requires a source checkout.
+
+    Compared runs are interleaved. Each result is a median with its range.
 
     \b
     Example:

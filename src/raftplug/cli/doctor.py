@@ -47,24 +47,24 @@ class _Check:
 
 
 @click.command("doctor")
-@options.url("The Redis to check. Also from the environment: RAFTPLUG_REDIS.", envvar="RAFTPLUG_REDIS")
+@options.url("URL of the Redis server to check. Environment: RAFTPLUG_REDIS.", envvar="RAFTPLUG_REDIS")
 @click.option(
     "--data-dir",
     metavar="DIR",
     type=options.NamedPath(path_type=Path),
-    help="The data directory whose disk to check; a file is written there and removed again.",
+    help="Data directory whose disk is checked by writing a temporary file.",
 )
 @options.prefix
 @options.key
 @options.as_json
 def command(url: str | None, data_dir: Path | None, prefix: str, key: options.KeyOption, as_json: bool) -> None:
-    """Check the Redis, the disk and the core.
+    """Check the Redis server, the disk and the installation.
 
-    A check FAILs where a node would not run; "warn" is what will go wrong later, and needs action, too; a note is about
-    speed, or about what could not be found out.
+    "FAIL" means that a node would not run. "warn" marks a problem that will cause failures later and also needs action.
+    "note" concerns performance, or something that could not be checked.
 
     \b
-    Exit codes: 0 nothing needs action; 1 something does; 2 a wrong option.
+    Exit codes: 0 no action needed; 1 a check failed or warned; 2 usage error.
 
     \b
     Example:
@@ -105,7 +105,9 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
         try:
             seen = look()
         except TransportError as error:
-            yield _Check("redis", _FAIL, str(error), "start it, or correct --redis: a node decides nothing without it")
+            yield _Check(
+                "redis", _FAIL, str(error), "start it, or correct --redis: nodes cannot communicate without it"
+            )
             return
     finally:
         cluster.close()
@@ -119,11 +121,11 @@ def _key(url: str | None, given: options.KeyOption) -> _Check:
         keys = cluster_keys(given)
         warning = None if url is None else unsigned(url, keys)
     except InvalidArgument as error:
-        return _Check("cluster key", _FAIL, "none that a node could use", output.with_options(str(error)))
+        return _Check("cluster key", _FAIL, "missing or invalid", output.with_options(str(error)))
     if keys:
         return _Check("cluster key", _OK, "given" if len(keys) == 1 else "two given: the first signs, both verify")
     if url is None or require_key(url, keys):
-        return _Check("cluster key", _OK, "none; a node on this machine's Redis runs without")
+        return _Check("cluster key", _OK, "none; optional with a local Redis")
     return _Check("cluster key", _WARN, "none", output.with_options(warning or ""))
 
 
@@ -132,20 +134,20 @@ def _seen(seen: dict[str, Any]) -> Iterator[_Check]:
     if latency is None:
         yield _Check("redis", _OK, "reachable")
     elif latency > _SLOW_REDIS_MS:
-        yield _Check("redis", _NOTE, f"reachable, {latency:.2f} ms", "every write takes several such: use a nearer one")
+        yield _Check("redis", _NOTE, f"reachable, {latency:.2f} ms", "this slows every write: use a closer server")
     else:
         yield _Check("redis", _OK, f"reachable, {latency:.2f} ms")
     server = seen.get("server")
     version = re.search(r"(\d+)\.(\d+)", server or "")
     if version is None:
-        yield _Check("redis version", _NOTE, "not known", "it may not be asked: make sure that it is 6.2 or later")
+        yield _Check("redis version", _NOTE, "not known", "INFO is unavailable: check that it is 6.2 or later")
     elif tuple(map(int, version.groups())) < _LEAST_REDIS:
         yield _Check("redis version", _FAIL, str(server), "use Redis 6.2 or later, or Valkey")
     else:
         yield _Check("redis version", _OK, str(server))
     policy = seen.get("maxmemory_policy")
     if policy is None:
-        yield _Check("maxmemory-policy", _NOTE, "not known", "it may not be asked: make sure that it is noeviction")
+        yield _Check("maxmemory-policy", _NOTE, "not known", "CONFIG is unavailable: check that it is noeviction")
     elif policy == "noeviction":
         yield _Check("maxmemory-policy", _OK, policy)
     else:
@@ -153,7 +155,7 @@ def _seen(seen: dict[str, Any]) -> Iterator[_Check]:
         yield _Check("maxmemory-policy", _WARN, policy, advice)
     for problem in seen.get("problems", []):
         if "maxmemory-policy" not in problem:  # Checked above.
-            yield _Check("redis", _WARN, problem, "see above; a node says it in its status, too")
+            yield _Check("redis", _WARN, problem, "fix the server; `raftplug status` reports this too")
 
 
 def _disk(data_dir: Path | None) -> Iterator[_Check]:
@@ -170,12 +172,12 @@ def _disk(data_dir: Path | None) -> Iterator[_Check]:
         times = sorted(_sync_times(place))
         free = shutil.disk_usage(place).free
     except OSError as error:
-        yield _Check("data directory", _FAIL, f"{place}: {error.strerror}", "let this user write there, and make room")
+        yield _Check("data directory", _FAIL, f"{place}: {error.strerror}", "check permissions and free disk space")
         return
     median = statistics.median(times)
     found = f"median {median:.2f} ms, worst {times[-1]:.2f} ms"
     if median < _NO_SYNC_MS:
-        advice = "no disk is so fast: files there do not survive a loss of power; use a real disk"
+        advice = "too fast to be durable: data would not survive a power failure; use a real disk"
         yield _Check("fsync", _WARN, found, advice)
     elif median > _SLOW_SYNC_MS:
         yield _Check("fsync", _NOTE, found, "every write waits for it on a majority: use a faster disk")
@@ -183,7 +185,7 @@ def _disk(data_dir: Path | None) -> Iterator[_Check]:
         yield _Check("fsync", _OK, found)
     space = f"{free / (1 << 30):.1f} GiB free"
     if free < _LEAST_SPACE:
-        yield _Check("space", _WARN, space, "a node without space acknowledges nothing: make room")
+        yield _Check("space", _WARN, space, "a node with a full disk cannot acknowledge writes: free some space")
     else:
         yield _Check("space", _OK, space)
 
@@ -231,7 +233,7 @@ def _plugins() -> Iterator[_Check]:
     listing = plugins.listing()  # It calls every hook, which finds the problems.
     problems = plugins.problems()
     for problem in problems:
-        yield _Check("plugins", _WARN, problem, "mend or uninstall it: `raftplug plugins` lists all")
+        yield _Check("plugins", _WARN, problem, "fix or uninstall it: `raftplug plugins` lists all")
     if not problems:
         machines = ", ".join(sorted(name for plugin in listing for name in plugin["machines"])) or "none"
         yield _Check("plugins", _OK, f"{len(listing)} loaded; state machines: {machines}")

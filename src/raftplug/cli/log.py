@@ -15,13 +15,15 @@ from raftplug.errors import InvalidArgument, MalformedMessage
 @click.command("log")
 @click.argument("data_dir", type=options.NamedPath(exists=True, file_okay=False, path_type=Path), metavar="DIR")
 @options.group
-@click.option("--from", "first", type=click.IntRange(1), default=1, metavar="INDEX", help="The first entry to show.")
+@click.option(
+    "--from", "first", type=click.IntRange(1), default=1, metavar="INDEX", help="Index of the first entry to show."
+)
 @options.as_json
 def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
-    """Show the log of a stopped node.
+    """Show the Raft log of a stopped node.
 
-    Entries that a snapshot covers are gone, or are not shown. Whether an entry is committed, one node alone cannot
-    tell.
+    DIR is the node's data directory. Entries covered by a snapshot are not shown. The last entries may be uncommitted:
+    one node's log does not show which are.
 
     \b
     Example:

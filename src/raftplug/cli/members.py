@@ -11,7 +11,7 @@ import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.ids import Id
+from raftplug.ids import Id, as_known
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _LOOK_S: Final = 0.1
@@ -20,10 +20,10 @@ _asks_group = options.request_options(30.0)
 
 @click.group("members")
 def command() -> None:
-    """Show and change who is a member of a group.
+    """List and change the members of a group.
 
-    One change at a time, through joint consensus: writes go on meanwhile. A new node is started with
-    `raftplug node … --join` and then added.
+    Changes use joint consensus, one at a time, while writes continue. Start a new node with `raftplug node --join`,
+    then add it.
 
     \b
     Example:
@@ -39,7 +39,7 @@ def _id(name: str, metavar: str = "ID") -> Callable[[_Command], _Command]:
 @command.command("list")
 @_asks_group
 def list_(target: options.Target, timeout: float, as_json: bool) -> None:
-    """Show the members as the leader knows them.
+    """List the members, as known to the leader.
 
     \b
     Example:
@@ -51,18 +51,24 @@ def list_(target: options.Target, timeout: float, as_json: bool) -> None:
 
 @command.command("add")
 @_id("id")
-@click.option("--learner", is_flag=True, help="Let it stay a learner: it holds everything, and has no vote.")
-@click.option("--witness", is_flag=True, help="It votes and holds the log, keeps no state machine, and never leads.")
+@click.option("--learner", is_flag=True, help="Add a learner: a full replica that does not vote.")
+@click.option(
+    "--witness",
+    is_flag=True,
+    help="Add a witness: it votes and stores the log, but has no state machine and never leads.",
+)
 @_asks_group
 def add(id: Id, learner: bool, witness: bool, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Add a node; it is a learner until it has caught up, and then becomes a voter by itself.
+    """Add a node to the group.
+
+    The node joins as a learner and is promoted to voter automatically once it has caught up.
 
     \b
     Example:
       raftplug members add n4 --witness --redis redis://localhost:6379 --group accounts
     """
     if learner and witness:
-        raise click.UsageError("a witness votes, and a learner does not: give --learner or --witness")
+        raise click.UsageError("use either --learner or --witness, not both")
     with target.connect() as client:
         until = time.monotonic() + timeout
         action = "witness" if witness else "learn" if learner else "add"
@@ -76,15 +82,19 @@ def add(id: Id, learner: bool, witness: bool, target: options.Target, timeout: f
 @_id("id")
 @_asks_group
 def remove(id: Id, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Remove a node; it stops by itself when it learns of it.
+    """Remove a node from the group.
+
+    A node shuts down when it learns that it has been removed from its last group.
 
     \b
     Example:
       raftplug members remove n1 --redis redis://localhost:6379 --group accounts
     """
     with target.connect() as client:
-        if id not in {member for members in client.members(timeout=timeout).values() for member in members}:
-            raise InvalidArgument(f"{id} is no member of group {target.group}")
+        known = {member for members in client.members(timeout=timeout).values() for member in members}
+        id = as_known(id, known)
+        if id not in known:
+            raise InvalidArgument(f"{id} is not a member of group {target.group}")
         _show(client.change_members("remove", id, timeout=timeout), as_json)
 
 
@@ -92,7 +102,7 @@ def remove(id: Id, target: options.Target, timeout: float, as_json: bool) -> Non
 @_id("id")
 @_asks_group
 def promote(id: Id, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Make a learner a voter once it has caught up.
+    """Promote a learner to voter once it has caught up.
 
     \b
     Example:
@@ -108,7 +118,7 @@ def promote(id: Id, target: options.Target, timeout: float, as_json: bool) -> No
 @_id("id")
 @_asks_group
 def demote(id: Id, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Make a voter a learner.
+    """Demote a voter to learner.
 
     \b
     Example:
@@ -123,7 +133,9 @@ def demote(id: Id, target: options.Target, timeout: float, as_json: bool) -> Non
 @_id("new", "NEW")
 @_asks_group
 def replace(old: Id, new: Id, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Add NEW, wait until it votes, then remove OLD: there is never a voter less.
+    """Replace node OLD with node NEW.
+
+    OLD is removed only once NEW is a voter, so the number of voters never drops.
 
     \b
     Example:
@@ -137,7 +149,9 @@ def replace(old: Id, new: Id, target: options.Target, timeout: float, as_json: b
 @click.argument("id", type=options.NODE_ID, metavar="[ID]", required=False)
 @_asks_group
 def transfer(id: Id | None, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Have the leader hand over to ID, or to whom it thinks best.
+    """Transfer leadership to another voter.
+
+    Without ID, the leader chooses its successor.
 
     \b
     Example:
@@ -157,27 +171,30 @@ def transfer(id: Id | None, target: options.Target, timeout: float, as_json: boo
 
 
 _WHAT_IS_LOST: Final = """\
-This makes {id} the only voter of every group in {data_dir}, from what lies there:
-- What only the lost nodes had is lost, even if it was acknowledged.
-- What this node had, and nobody had acknowledged, comes true.
+This makes {id} the only voter of every group in {data_dir}, using only the data in that directory:
+- Any write stored only on the lost nodes is lost, even if it was acknowledged.
+- Uncommitted entries in this node's log become committed.
 - The other old nodes must never run again: start new ones on new directories, with --join, and add them.
-Take the directory of the node whose log is longest: `raftplug status`, or the logs of the nodes, may tell.
+Use the node with the longest log: compare them with `raftplug verify` or `raftplug status`.
 """
 
 
 @command.command("recover")
-@click.option("--id", type=options.NODE_ID, required=True, metavar="ID", help="The node whose directory it is.")
+@click.option("--id", type=options.NODE_ID, required=True, metavar="ID", help="ID of the surviving node.")
 @click.option(
     "--data-dir",
     type=options.NamedPath(exists=True, file_okay=False, path_type=Path),
     required=True,
     metavar="DIR",
-    help="Its data directory; the node must not run.",
+    help="Data directory of the surviving node, which must be stopped.",
 )
-@click.option("--unsafe", is_flag=True, help="Do it, though acknowledged transitions may be lost.")
+@click.option("--unsafe", is_flag=True, help="Confirm that acknowledged writes may be lost.")
 @options.as_json
 def recover(id: Id, data_dir: Path, unsafe: bool, as_json: bool) -> None:
-    """Go on from one data directory after most nodes were lost for good. Offline.
+    """Recover from a permanent loss of quorum (offline, unsafe).
+
+    Makes one surviving node the only voter of every group in its data directory. Without --unsafe, the command explains
+    the consequences and changes nothing.
 
     \b
     Example:
@@ -185,7 +202,7 @@ def recover(id: Id, data_dir: Path, unsafe: bool, as_json: bool) -> None:
     """
     click.echo(_WHAT_IS_LOST.format(id=id, data_dir=data_dir), err=True)
     if not unsafe:
-        raise click.UsageError("nothing was changed: give --unsafe if that is what you want")
+        raise click.UsageError("nothing was changed: pass --unsafe to confirm")
     from raftplug.node.recovery import recover
 
     groups = recover(data_dir, id)

@@ -63,7 +63,7 @@ class CLASS(StateMachine):
             case {"add": int(number), **others} if not others and abs(number) < 1 << 32:
                 self.value += number  # After all checks: a refused transition changes nothing.
                 return self.value
-        raise ValueError('a transition like {"add": 1} is wanted')
+        raise ValueError('expected a transition like {"add": 1}')
 
     def query(self, request):
         return self.value
@@ -244,7 +244,9 @@ def write(directory: Path, kind: str) -> None:
     """
     package = directory.name
     if not _NAME.fullmatch(package):
-        raise InvalidArgument(f"a plugin's name is like raftplug-counter, in small letters and digits: not {package!r}")
+        raise InvalidArgument(
+            f"invalid plugin name {package!r}: use lowercase letters and digits, like raftplug-counter"
+        )
     module, words = package.replace("-", "_"), package.split("-")[1:]
     names = {
         "PACKAGE": package,

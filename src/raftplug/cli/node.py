@@ -38,14 +38,14 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
 
 
 @click.command("node")
-@click.option("--id", "id", type=options.NODE_ID, required=True, metavar="ID", help="This node, such as n1.")
+@click.option("--id", "id", type=options.NODE_ID, required=True, metavar="ID", help="ID of this node, such as n1.")
 @click.option(
     "--peers",
     type=options.NODE_IDS,
     default=(),
     metavar="IDS",
-    help="The first members, this node among them, such as n1,n2,n3. Counts only with --bootstrap; later the "
-    "membership in the log wins.",
+    help="Initial members, including this node, such as n1,n2,n3. Used only with --bootstrap; afterwards the "
+    "membership comes from the log.",
 )
 @options.redis
 @click.option(
@@ -55,40 +55,40 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     default=("default",),
     show_default=True,
     metavar="NAME[=MACHINE]",
-    help="A group that this node carries, and its state machine. Once for each group.",
+    help="Group to host, optionally with its state machine. Repeatable.",
 )
 @click.option(
     "--machine",
     metavar="NAME",
-    help="The state machine of every --group that names none: see `raftplug plugins`.",
+    help="State machine for each --group that names none. `raftplug plugins` lists them.",
 )
 @click.option(
     "--data-dir",
     required=True,
     metavar="DIR",
     type=options.NamedPath(file_okay=False, path_type=Path),
-    help="The directory of this node's durable state, of one process at a time.",
+    help="Directory for this node's durable state. Only one process can use it at a time.",
 )
 @click.option(
     "--bootstrap",
     is_flag=True,
-    help="Found the cluster. Only on a new directory; the same --peers and --group on every node. In a used directory "
-    "it founds the groups that are not in it yet.",
+    help="Bootstrap a new cluster in a new data directory; use the same --peers and --group on every node. In an "
+    "existing directory, bootstrap only the groups that it does not contain yet.",
 )
 @click.option(
-    "--join", is_flag=True, help="Join a cluster that is there. Only on a new directory; then `raftplug members add`."
+    "--join", is_flag=True, help="Join an existing cluster with a new data directory. Then run `raftplug members add`."
 )
 @click.option(
     "--no-repair",
     is_flag=True,
-    help="Refuse to start with a damaged log, instead of getting the missing entries from the leader.",
+    help="Refuse to start with a corrupt log instead of repairing it from the leader.",
 )
 @click.option(
     "--serve",
     multiple=True,
     metavar="URL",
-    help="What a plugin serves beside the node, such as 'beanstalkd://0.0.0.0:11300?group=jobs'; without group= for "
-    "the first --group. Once for each: see `raftplug plugins`.",
+    help="Run a plugin's service in this node, such as 'http://127.0.0.1:2379?group=accounts'. The group defaults to"
+    " the first --group. Repeatable; `raftplug plugins` lists the services.",
 )
 @options.prefix
 @options.key
@@ -96,21 +96,21 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     "--config",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Settings: TOML with a table [raftplug], such as election_timeout_ms = 1000. Each also from the environment, "
-    "which wins: RAFTPLUG_ELECTION_TIMEOUT_MS=1000.",
+    help='TOML file with settings in a [raftplug] table, such as election_timeout_ms = "1s". Environment variables '
+    "such as RAFTPLUG_ELECTION_TIMEOUT_MS take precedence.",
 )
 @click.option(
     "--core",
     type=click.Choice(["auto", "cython", "python"]),
-    help="Which core to run. Also from the environment: RAFTPLUG_CORE.",
+    help="Implementation of the Raft core. Environment: RAFTPLUG_CORE.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Log more: versions, settings, each frame that is refused.")
+@click.option("-v", "--verbose", is_flag=True, help="Also log versions, settings and rejected frames.")
 @click.option(
     "--log-format",
     type=click.Choice(["text", "json"]),
     default="text",
     show_default=True,
-    help="json: one object a line, with time, level, node and message.",
+    help="Log format. json writes one object per line, with time, level, node, logger and message.",
 )
 def command(
     id: Id,
@@ -130,23 +130,23 @@ def command(
     verbose: bool,
     log_format: str,
 ) -> None:
-    """Run a node until a signal stops it.
+    """Run a node in the foreground.
 
-    SIGTERM and SIGINT stop it cleanly; a leader hands over first. Everything that it acknowledged is in its data
-    directory: start it again without --bootstrap. A Redis that is not there yet is waited for.
+    SIGTERM or SIGINT shuts the node down cleanly; a leader first transfers leadership. All acknowledged writes are in
+    the data directory: restart the node without --bootstrap. If Redis is unreachable, the node keeps retrying.
 
-    The log goes to stderr, a line each: time (UTC), level, node, and what happened.
-
-    \b
-    Exit codes: 0 stopped by a signal, or removed from its groups; 1 it could not run, or not go on; 2 a wrong option.
+    The log goes to stderr, one line per event: time (UTC), level, node ID and message.
 
     \b
-    Example, the first time, and alike for n2 and n3:
+    Exit codes: 0 stopped by a signal, or removed from its groups; 1 startup or runtime failure; 2 usage error.
+
+    \b
+    Example of a first start (repeat for n2 and n3):
       raftplug node --id n1 --peers n1,n2,n3 --redis redis://localhost:6379 \\
           --group accounts --machine kv --data-dir n1 --bootstrap
 
     \b
-    Two groups on the same nodes, each with a log and a leader of its own:
+    Two groups on the same nodes, each with its own log and leader:
       raftplug node --id n1 --peers n1,n2,n3 --redis redis://localhost:6379 \\
           --group accounts=kv --group names=kv --data-dir n1 --bootstrap
     """
@@ -246,7 +246,7 @@ def _machines(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
         name, equals, own = given.partition("=")
         check_group(name)
         if name in machines:
-            raise InvalidArgument(f"--group {name} stands twice")
+            raise InvalidArgument(f"--group {name} is given twice")
         chosen = own if equals else machine
         if not chosen:
             raise InvalidArgument(f"group {name} has no state machine: write --group {name}=kv, or --machine kv")

@@ -20,6 +20,8 @@ from raftplug.transport.cluster_key import read_key_file
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _LONGEST_S = 86_400.0
+DISCOVERY_S = 10.0
+"""How long a command with a long timeout looks for its group, so that a misspelt name fails early."""
 KeyOption = tuple[str, ...] | None
 """The value of --key-file: the keys in the file, or None without the option."""
 if TYPE_CHECKING:
@@ -77,9 +79,7 @@ class _Names(_ParamType):
             return value
         ids = [part.strip() for part in str(value).split(",")]
         if not all(ids):
-            self.fail(
-                f"an id is missing in {value!r}: write ids with commas between them, such as n1,n2,n3", param, ctx
-            )
+            self.fail(f"an id is missing in {value!r}: expected comma-separated ids, such as n1,n2,n3", param, ctx)
         return tuple(parse_id(id) for id in ids)
 
 
@@ -113,22 +113,24 @@ def url(text: str, **more: Any) -> Callable[[_Command], _Command]:
 
 
 redis = url(
-    "The Redis that carries the messages, such as redis://localhost:6379, or another installed transport. "
-    "Also from the environment: RAFTPLUG_REDIS.",
+    "URL of the Redis or Valkey server, such as redis://localhost:6379, or of another installed transport. "
+    "Environment: RAFTPLUG_REDIS.",
     envvar="RAFTPLUG_REDIS",
     required=True,
 )
-group = click.option("--group", type=GROUP, metavar="NAME", default="default", show_default=True, help="The group.")
+group = click.option(
+    "--group", type=GROUP, metavar="NAME", default="default", show_default=True, help="Name of the Raft group."
+)
 prefix = click.option(
-    "--prefix", metavar="TEXT", default="raftplug", show_default=True, help="What every key in Redis begins with."
+    "--prefix", metavar="TEXT", default="raftplug", show_default=True, help="Prefix of raftplug's keys in Redis."
 )
 key = click.option(
     "--key-file",
     "key",
     type=_KeyFile(),
     metavar="FILE",
-    help="The file that holds the cluster's key, the same for every node and client; two keys while one is rotated. "
-    "The key itself also from the environment: RAFTPLUG_CLUSTER_KEY.",
+    help="File with the cluster key that all nodes and clients share, or with two keys during a rotation. "
+    "Alternatively, put the key itself in RAFTPLUG_CLUSTER_KEY.",
 )
 as_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object, as the last line of stdout.")
 
@@ -138,10 +140,10 @@ def timeout(default: float) -> Callable[[_Command], _Command]:
     return click.option(
         "--timeout",
         type=SECONDS,
-        metavar="S",
+        metavar="DURATION",
         default=default,
         show_default=True,
-        help="Seconds to wait for an answer.",
+        help="Request timeout, in seconds or with a unit (500ms, 2m).",
     )
 
 
@@ -208,15 +210,15 @@ def parse_json(text: str | bytes, what: str) -> Any:
     except RecursionError:
         raise InvalidArgument(f"{what} is nested too deep") from None
     except ValueError as error:  # A constant, or a number with thousands of digits.
-        raise InvalidArgument(f"{what} is not JSON that raftplug takes: {error}") from None
+        raise InvalidArgument(f"{what} is not JSON that raftplug supports: {error}") from None
 
 
 def _no_constant(name: str) -> None:
-    raise ValueError(f"{name} is no JSON number")
+    raise ValueError(f"{name} is not a JSON number")
 
 
 def _finite(digits: str) -> float:
     number = float(digits)
     if math.isinf(number):  # JSON has no infinity, so the value could not be printed.
-        raise ValueError(f"{short(digits, 20)} is larger than a float can be")
+        raise ValueError(f"{short(digits, 20)} is out of range for a float")
     return number

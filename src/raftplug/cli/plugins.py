@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 @click.pass_context
 def command(ctx: click.Context, as_json: bool) -> None:
-    """List the plugins, what each gives, and what is wrong with it.
+    """List, check and create plugins.
+
+    Without a subcommand, lists the installed plugins, what each provides, and any errors in loading them.
 
     \b
     Example:
@@ -51,15 +53,15 @@ def command(ctx: click.Context, as_json: bool) -> None:
     "--url",
     "urls",
     multiple=True,
-    help="Where a transport connects, or a service listens: one for each scheme. A service listens on a free port of "
-    "127.0.0.1 without it.",
+    help="URL that a transport connects to or a service listens on, one per scheme. Services default to a free port "
+    "on 127.0.0.1.",
 )
-@click.option("--machine", help="The state machine beside a service; by default the plugin's first.")
+@click.option("--machine", help="State machine to test a service with. Default: the plugin's first.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def check(name: str, urls: tuple[str, ...], machine: str | None, as_json: bool) -> None:
-    """Check that an installed plugin does what raftplug relies on.
+    """Run the conformance checks on an installed plugin.
 
-    NAME is the plugin's, as `raftplug plugins` shows it. The exit code is 1 if a check fails.
+    NAME is a name listed by `raftplug plugins`. The exit code is 1 if a check fails.
 
     \b
     Example:
@@ -121,9 +123,11 @@ def _run(part: str, make: Callable[[], list[Check]] | str) -> Iterator[list[str]
 
 @command.command("new")
 @click.argument("name")
-@click.option("--kind", type=click.Choice(new_plugin.KINDS), required=True, help="What the plugin provides.")
+@click.option("--kind", type=click.Choice(new_plugin.KINDS), required=True, help="Kind of plugin to create.")
 def new(name: str, kind: str) -> None:
-    """Write a package with a new plugin and a test into the directory NAME, which must not exist.
+    """Create a plugin package from a template.
+
+    Writes a working plugin and its test to the directory NAME, which must not exist.
 
     \b
     Example:

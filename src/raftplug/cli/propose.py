@@ -37,15 +37,15 @@ _SHOW_S: Final = 0.2
 @click.option(
     "--timeout",
     type=options.SECONDS,
-    metavar="S",
-    help=f"Seconds to wait for each answer.  [default: {_ONE_S:.0f}; with -: {_EACH_S:.0f}]",
+    metavar="DURATION",
+    help=f"Timeout per transition, such as 30s.  [default: {_ONE_S:.0f}; with -: {_EACH_S:.0f}]",
 )
 @options.as_json
 @click.option(
     "--session",
     metavar="NAME",
-    help="Propose in the session of this name, which outlives the command: in it, each line is executed once, however "
-    "often it is proposed. [default for -: a new one]",
+    help="Named session to propose in. It outlives the command and deduplicates by line number, so a rerun executes "
+    "no line twice. Default with -: a new session.",
 )
 @click.option(
     "--window",
@@ -53,23 +53,23 @@ _SHOW_S: Final = 0.2
     default=_WINDOW,
     show_default=True,
     metavar="N",
-    help="With -: how many lines may wait for an answer at a time. When leaders change, these may be executed in "
-    "another order; 1 keeps the order.",
+    help="With -: maximum number of lines in flight. They may be reordered when the leader changes; 1 preserves the "
+    "order.",
 )
 @click.argument("transition")
 def command(
     target: options.Target, timeout: float | None, as_json: bool, session: str | None, window: int, transition: str
 ) -> None:
-    """Propose a transition, or many, and print the result.
+    """Propose one or more transitions and print the result.
 
-    TRANSITION is JSON, and what it may be is the machine's affair; so is the result, which is printed as JSON, too
-    (with --json wrapped: {"result": …}). JSON has no bytes, so a transition with bytes cannot be proposed here; in a
-    result they are {"base64": "…"}.
+    TRANSITION is JSON in the format that the group's state machine defines. The result is printed as JSON; --json wraps
+    it in {"result": …}. Transitions that contain bytes cannot be proposed here; bytes in a result are printed as
+    {"base64": "…"}.
 
-    With - as TRANSITION, each line of standard input is one; empty lines are skipped, but counted. At the end it says
-    how many were acknowledged; at an error also which line, and in which session: run the same file with that --session
-    again, and nothing is executed twice. With --json it ends with
-    {"acknowledged", "lines", "failed_line", "error", "session"}.
+    If TRANSITION is -, each line of standard input is one transition. Blank lines are skipped but keep their line
+    number. The command reports how many lines were acknowledged and, after an error, the failed line and the session.
+    To resume without executing anything twice, rerun the same file with that --session. With --json the report has the
+    keys acknowledged, lines, failed_line, error and session.
 
     \b
     Examples:
@@ -186,7 +186,7 @@ class _Load:
         again = f"run it again with --session {session}: nothing is executed twice"
         if isinstance(error, TransitionFailed):
             # The failure is the result of that sequence.  Another run skips an empty line, which keeps the numbers.
-            raise RaftplugError(f"{what}; empty that line, but leave it there, and {again}")
+            raise RaftplugError(f"{what}; replace that line with a blank line, and {again}")
         if isinstance(error, InvalidArgument):
             raise InvalidArgument(f"{what}; correct that line and {again}")
         if isinstance(error, KeyboardInterrupt):
@@ -229,7 +229,7 @@ class _Load:
         try:
             error = future.exception(self._timeout + _GRACE_S)
         except TimeoutError:
-            error = OutcomeUnknown("no answer in time: the transition may have been executed, or may be yet")
+            error = OutcomeUnknown("timed out: the transition may have been executed, or may still be")
         self._flying.popleft()
         self._flying_bytes -= size
         if error is None:

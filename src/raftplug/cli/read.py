@@ -14,16 +14,16 @@ from raftplug.cli import options, output
     type=click.Choice(["linearizable", "lease", "stale"]),
     default="linearizable",
     show_default=True,
-    help="lease: the leader answers without asking the others (needs RAFTPLUG_LEASE_MS on every node, and trusts "
-    "clocks); stale: what some node has applied, however old.",
+    help="linearizable: sees every write acknowledged before the read. lease: the leader answers without contacting "
+    "a quorum (requires RAFTPLUG_LEASE_MS on every node and bounded clock drift). stale: any node answers from "
+    "its local state, however old.",
 )
 @click.argument("query")
 def command(target: options.Target, timeout: float, consistency: str, as_json: bool, query: str) -> None:
-    """Ask a state machine and print the answer.
+    """Query a state machine and print the result.
 
-    QUERY is JSON, and what it may be is the machine's affair; the answer is printed as JSON, too, and shows everything
-    that was acknowledged before. JSON has no bytes: in an answer they are {"base64": "…"}. With --json the answer is
-    wrapped: {"result": …}.
+    QUERY is JSON in the format that the group's state machine defines. The result is printed as JSON, with bytes as
+    {"base64": "…"}; --json wraps it in {"result": …}.
 
     \b
     Example:

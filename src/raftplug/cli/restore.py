@@ -12,35 +12,35 @@ from raftplug.ids import Id
 
 @click.command("restore")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path), metavar="FILE")
-@click.option("--id", type=options.NODE_ID, required=True, metavar="ID", help="The node, such as n1.")
+@click.option("--id", type=options.NODE_ID, required=True, metavar="ID", help="ID of the node, such as n1.")
 @click.option(
     "--peers",
     type=options.NODE_IDS,
     required=True,
     metavar="IDS",
-    help="The members of the new cluster, this node among them, such as n1,n2,n3: the same for each.",
+    help="Members of the new cluster, including this node, such as n1,n2,n3. Use the same list on every node.",
 )
 @click.option(
     "--data-dir",
     type=options.NamedPath(file_okay=False, path_type=Path),
     required=True,
     metavar="DIR",
-    help="Its data directory: not there yet, or empty.",
+    help="Data directory to create. It must be empty or not exist.",
 )
-@click.option("--group", type=options.GROUP, metavar="NAME", help="Refuse a file that is of another group.")
+@click.option("--group", type=options.GROUP, metavar="NAME", help="Fail unless the backup is of this group.")
 @options.as_json
 def command(id: Id, peers: tuple[Id, ...], file: Path, data_dir: Path, group: str | None, as_json: bool) -> None:
-    """Make a node's data directory from such a file.
+    """Create a node's data directory from a backup.
 
-    FILE is what `raftplug backup` wrote. Do so for every node of the new cluster, from the same file and with the
-    same --peers; then start them without --bootstrap. They are another cluster than the one that the file came
-    from: stop that one first, or use another Redis or --prefix, since clients could not tell the two apart.
+    FILE is the output of `raftplug backup`. Run this command for every node of the new cluster, with the same FILE and
+    --peers, then start the nodes without --bootstrap. Stop the original cluster first, or use a different Redis server
+    or --prefix: clients cannot tell which of the two to use.
 
-    The new cluster has its own id, and a client keeps the cluster that it found first: restart every client that ran
-    before the restore, since it would get only errors.
+    The restored cluster has a new cluster ID, and a client stays with the first cluster that it found. Therefore
+    restart every client that was running before the restore.
 
     \b
-    Example, and alike for n2 and n3:
+    Example (repeat for n2 and n3):
       raftplug restore accounts.backup --id n1 --peers n1,n2,n3 --data-dir n1
       raftplug node --id n1 --redis redis://localhost:6379 --group accounts --machine kv --data-dir n1
     """

@@ -23,16 +23,24 @@ if TYPE_CHECKING:
 
 
 @click.command("sim")
-@click.option("--seeds", type=click.IntRange(1, 10**9), default=100, show_default=True, help="How many seeds to run.")
-@click.option("--start", type=click.IntRange(0), default=0, show_default=True, help="The first of them.")
-@click.option("--seed", type=click.IntRange(0), help="Run this one seed.")
-@click.option("--nodes", type=click.IntRange(1, 9), default=5, show_default=True, help="How many nodes.")
-@click.option("--events", type=click.IntRange(1, 10**9), help="Events before the liveness phase; 8,000 unless given.")
-@click.option("--long", "long_profile", is_flag=True, help="1,000 client operations and 30,000 events at least.")
-@click.option("--faults", help="Only these faults, with commas between them; by default each seed chooses its own.")
-@click.option("--alarms", is_flag=True, help="Only seeds whose state machines have logged time, waits and watches.")
-@click.option("--core", type=click.Choice(["cython", "python"]), help="Which core; by default this process's.")
-@click.option("--trace", type=click.Path(dir_okay=False, path_type=Path), help="Write the readable trace of --seed.")
+@click.option("--seeds", type=click.IntRange(1, 10**9), default=100, show_default=True, help="Number of seeds to run.")
+@click.option("--start", type=click.IntRange(0), default=0, show_default=True, help="First seed.")
+@click.option("--seed", type=click.IntRange(0), help="Run only this seed.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=5, show_default=True, help="Number of nodes.")
+@click.option(
+    "--events", type=click.IntRange(1, 10**9), help="Number of events before the liveness phase. Default: 8,000."
+)
+@click.option("--long", "long_profile", is_flag=True, help="Run at least 1,000 client operations and 30,000 events.")
+@click.option("--faults", help="Comma-separated faults to inject. Default: chosen by each seed.")
+@click.option("--alarms", is_flag=True, help="Run only seeds that exercise logged time, waits and watches.")
+@click.option(
+    "--core",
+    type=click.Choice(["cython", "python"]),
+    help="Implementation of the Raft core. Default: the one that this process loaded.",
+)
+@click.option(
+    "--trace", type=click.Path(dir_okay=False, path_type=Path), help="Write a readable trace of --seed to this file."
+)
 @options.as_json
 def command(
     seeds: int,
@@ -47,12 +55,12 @@ def command(
     trace: Path | None,
     as_json: bool,
 ) -> None:
-    """Run the cluster in a simulator, with faults.
+    """Run deterministic simulations with fault injection.
 
-    Whole nodes and clients run in one thread on a fake clock, network and disk; the seed decides everything, and the
-    same seed gives the same trace on both cores. After every event the invariants of Raft are checked; at the end the
-    faults stop, and a majority must elect, commit and converge. Exit code 1 if anything did not hold; each failing
-    seed is shown with the one command that replays it.
+    Complete nodes and clients run in one thread on a simulated clock, network and disk. A seed gives the same trace
+    every time, on both cores. Raft's invariants are checked after every event. At the end the faults stop, and a
+    majority must elect a leader, commit and converge. After a violation the exit code is 1, and each failing seed is
+    printed with the command that replays it.
 
     \b
     Example:
@@ -66,16 +74,16 @@ def command(
     from raftplug.testing.simulation.plan import draw
 
     if trace is not None and seed is None:
-        raise click.UsageError("--trace needs --seed: a trace is of one run")
+        raise click.UsageError("--trace needs --seed: a trace covers a single run")
     if alarms and (seed is not None or faults is not None):
-        raise click.UsageError("--alarms chooses seeds that choose their own faults: leave out --seed and --faults")
-    chosen = None if faults is None else tuple(name for name in faults.split(",") if name)
+        raise click.UsageError("--alarms cannot be combined with --seed or --faults")
+    chosen = None if faults is None else tuple(faults.replace(",", " ").split())
     unknown = sorted(set(chosen or ()) - set(FAULTS))
     if unknown:
         raise click.UsageError(f"no fault {unknown[0]!r}: choose among {', '.join(FAULTS)}")
     leased, clocks = (sorted(set(chosen or ()).intersection(each)) for each in (LEASED, CLOCKS))
     if leased and clocks:
-        raise click.UsageError(f"{leased[0]} needs leases, and {clocks[0]} breaks what they assume of clocks")
+        raise click.UsageError(f"{leased[0]} needs leases, and {clocks[0]} violates their bound on clock drift")
     limit = events or (30_000 if long_profile else EVENTS)
     given: dict[str, Any] = {"core": cores.load(core or cores.name), "nodes": nodes}
     if long_profile:

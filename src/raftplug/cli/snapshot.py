@@ -17,14 +17,14 @@ from raftplug.ids import Id
     "--id",
     type=options.NODE_ID,
     metavar="ID",
-    help="Only this one; without it, every node that answers and holds a state.",
+    help="Take a snapshot only on this node. Default: every reachable node except witnesses.",
 )
 @options.request_options(300.0)
 def command(id: Id | None, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Have nodes make a snapshot now.
+    """Take a snapshot and compact the log.
 
-    It is of all that they have applied, and their logs are compacted behind it. Nodes do so by themselves after
-    every snapshot_entries entries; this is for the time before a backup of the disks, or before a new node joins.
+    The snapshot covers all applied entries. Nodes take one automatically every snapshot_entries entries; use this
+    command before a disk-level backup or before adding a node.
 
     \b
     Example:
@@ -38,6 +38,8 @@ def command(id: Id | None, target: options.Target, timeout: float, as_json: bool
         if id is None:  # Witnesses have no state.
             rows = client.status()["nodes"]
             ids = [row["id"] for row in rows if row["role"] not in (None, "witness")]
+        else:
+            client.info(min(timeout, options.DISCOVERY_S))
         for each in ids:
             try:
                 made.append(client.snapshot(each, timeout=max(0.1, until - time.monotonic())))

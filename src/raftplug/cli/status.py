@@ -21,21 +21,20 @@ _WATCH_S: Final = 1.0
 
 @click.command("status")
 @options.request_options(3.0)  # The whole command takes less than 5 s.
-@click.option("--watch", is_flag=True, help="Show it again every second, until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 def command(target: options.Target, timeout: float, as_json: bool, watch: bool) -> None:
-    """Show leader, quorum and nodes of a group.
+    """Show the leader, quorum and nodes of a group.
 
-    It works without a leader, too. A value that was not measured is a dash, and null with --json. The columns:
-    last, commit and applied are indexes of the log; lag is how many entries a node is behind the leader; contact_ms is
-    how long ago it was last heard of: of a follower, how long ago it heard the leader; of a node that does not answer
-    here, how long ago another node heard it.
+    Works without a leader. Unknown values are shown as a dash, or as null with --json. LAST, COMMIT and APPLIED are log
+    indexes. LAG is the number of entries that a node is behind the leader. CONTACT_MS is the time since a follower
+    heard from the leader or, for an unresponsive node, since another node heard from it.
 
-    A node that does not answer is asked again until --timeout, unless no other node hears it, either. Its row says
-    "no answer here, but n1 hears it" (it runs, and this client does not hear it), "down" (nor does any node that
-    answers), or "no answer" (nothing is known).
+    An unresponsive node is retried until --timeout, unless the other nodes have lost contact with it too. Its row shows
+    "no answer here, but n1 hears it" (running, but unreachable from this client), "down" (unreachable from all
+    responding nodes) or "no answer" (state unknown).
 
     \b
-    Exit codes: 0 a quorum of the voters is up; 1 it is not, or no node was found; 2 a wrong option.
+    Exit codes: 0 a quorum of voters is up; 1 no quorum, or no node was found; 2 usage error.
 
     \b
     Example:

@@ -16,12 +16,12 @@ from raftplug.errors import Corrupt, MalformedMessage
 @click.argument("data_dir", type=options.NamedPath(exists=True, file_okay=False, path_type=Path), metavar="DIR")
 @options.as_json
 def command(data_dir: Path, as_json: bool) -> None:
-    """Check the data directory of a stopped node.
+    """Check the data directory of a stopped node for corruption.
 
-    Nothing is written. Every byte that a start would read is read: the journal, each group's log and its snapshot.
+    Reads everything that a node reads at startup: the journal, and each group's log and snapshot. DIR is not modified.
 
     \b
-    Exit codes: 0 all is well; 1 something is damaged, or could not be read.
+    Exit codes: 0 intact; 1 corrupt or unreadable; 2 usage error.
 
     \b
     Example:

@@ -180,7 +180,7 @@ def transport_url(url: str | None, redis: str | None, cluster: Cluster | None) -
     if (url is None) == (cluster is None):
         raise InvalidArgument("give either url=, such as redis://localhost:6379, or cluster=, an open transport")
     if cluster is not None and not issubclass(type(cluster), Cluster):
-        raise InvalidArgument(f"cluster must be a raftplug.Cluster: {type_name(cluster)} is no subclass of it")
+        raise InvalidArgument(f"cluster must be a raftplug.Cluster: {type_name(cluster)} is not a subclass of it")
     return url
 
 
@@ -193,5 +193,5 @@ def room_in_messages(cluster: Cluster, settings: Settings) -> int:
     room = getattr(cluster, "largest_message", LARGEST_MESSAGE) - MESSAGE_OVERHEAD
     for name in ("max_transition_bytes", "max_append_bytes", "snapshot_piece_bytes"):
         if getattr(settings, name) > room:
-            raise InvalidArgument(f"settings: {name} must be at most {room}: no larger message is delivered")
+            raise InvalidArgument(f"settings: {name} must be at most {room}, the transport's message size limit")
     return room

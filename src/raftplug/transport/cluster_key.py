@@ -148,7 +148,7 @@ def unsigned(url: str, keys: Sequence[Key]) -> str | None:
         return None
     to = "can write to this Redis" if require_key(url, keys) else f"can use this transport ({scheme}://)"
     return (
-        f"no cluster key: frames are not signed, and any process that {to} is believed; {_MAKE}; give it as {VARIABLE}"
+        f"no cluster key: frames are not signed, and any process that {to} is trusted; {_MAKE}; give it as {VARIABLE}"
     )
 
 
@@ -166,7 +166,7 @@ def _split(text: str) -> tuple[str, ...]:
 
 def _keys(given: Sequence[bytes | str], where: str) -> tuple[Key, ...]:
     if not 1 <= len(given) <= _MOST_KEYS:
-        raise InvalidArgument(f"{where}: give one key, or two while one is rotated, not {len(given)}; {_MAKE}")
+        raise InvalidArgument(f"{where}: give one key, or two during a rotation, not {len(given)}; {_MAKE}")
     return tuple(_key(value, where) for value in given)
 
 
@@ -176,11 +176,11 @@ def _key(given: bytes | str, where: str) -> Key:
     if isinstance(given, str):
         given = given.strip()
         if len(_split(given)) > 1:  # A key file would give two keys for this text.
-            raise InvalidArgument(f"{where}: a key has no comma or white space in it: give two as a list; {_MAKE}")
+            raise InvalidArgument(f"{where}: a key must not contain a comma or whitespace; pass two as a list; {_MAKE}")
         found = _WRONG_SEPARATOR.search(given)
         if found is not None:
             raise InvalidArgument(
-                f"{where}: {found[0]!r} separates no keys, and no key has one in it: write a comma between two; {_MAKE}"
+                f"{where}: a key must not contain {found[0]!r}; separate two keys with a comma; {_MAKE}"
             )
     data = given if isinstance(given, bytes) else given.encode("utf-8", "surrogatepass")
     if len(data) < LEAST_BYTES:

@@ -65,7 +65,7 @@ class EmbeddedServer(OfOneProcess):
 
     def __init__(self, binary: str | None = None, arguments: Sequence[str] = ()) -> None:
         if isinstance(arguments, str) or not all(isinstance(each, str) for each in arguments):
-            raise InvalidArgument(f"arguments must be a sequence of texts, not {short(arguments)}")
+            raise InvalidArgument(f"arguments must be a sequence of strings, not {short(arguments)}")
         self._binary = _find(binary)
         self._arguments = tuple(arguments)
         self._directory: Path | None = None
@@ -212,7 +212,7 @@ class EmbeddedServer(OfOneProcess):
             time.sleep(0.005)
         self._end(signal.SIGKILL)
         words = log.read_text(errors="replace").splitlines() if log.exists() else []
-        return " ".join(words[-4:]) or "it said nothing"
+        return " ".join(words[-4:]) or "its log is empty"
 
     def _version(self) -> str | None:
         """Return the server's version; None while it does not answer on its unix socket."""

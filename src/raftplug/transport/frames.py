@@ -112,4 +112,4 @@ def _read_id(data: bytes) -> Id:
         return value
     if isinstance(value, str) and value:
         return value
-    raise MalformedMessage("a frame with an id that cannot be")
+    raise MalformedMessage("a frame with an invalid id")

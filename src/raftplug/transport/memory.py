@@ -133,5 +133,5 @@ def open_memory(url: str, *, own_id: Id, cluster: bytes, **options: Any) -> Memo
     """
     name = url.partition("://")[2].strip("/")
     if not name:
-        raise InvalidArgument("memory:// needs a name that the processes' nodes share, such as memory://test")
+        raise InvalidArgument("memory:// needs a name shared by its nodes and clients, such as memory://test")
     return MemoryCluster(MemoryHub.named(name), own_id, cluster)

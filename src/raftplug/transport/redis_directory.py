@@ -25,7 +25,7 @@ _ANNOUNCED_S: Final = 4.0  # Every node announces itself at least this often.
 _READ_S: Final = 0.5
 _CHECK_S: Final = 2.0
 _LONG_AGO: Final = -1e9
-_FAR: Final = "the directory {key} had an entry of the far future, which another process wrote: it was made again"
+_FAR: Final = "the directory {key} was recreated: another process wrote an entry with an ID in the far future"
 
 
 class Directory:

@@ -16,7 +16,7 @@ import redis
 CONNECT_S: Final = 1.0
 """Seconds until an attempt to connect ends without an answer."""
 
-NO_REDIS: Final = "what answers there is no Redis: check host and port"
+NO_REDIS: Final = "the server does not speak the Redis protocol: check host and port"
 REFUSED: Final = "connection refused: is the server running, and are host and port right?"
 OTHER_MACHINE: Final = (
     "names {host}, which other machines can reach: that needs a cluster key, in RAFTPLUG_CLUSTER_KEY or key="
@@ -27,7 +27,7 @@ _NOT_TRUSTED: Final = "its TLS certificate is not trusted: "
 # Error replies by their first word.
 _REPLIES: Final = {
     "WRONGTYPE": "{key} holds another type: another program uses that name; choose another prefix, or delete the key",
-    "OOM": "the server is out of memory and refuses writes: raise its maxmemory, or make room",
+    "OOM": "the server is out of memory and refuses writes: raise its maxmemory, or free memory",
     "READONLY": "the server is a read-only replica: give the address of the primary",
     "MOVED": "the server is part of a Redis Cluster: use redis+cluster:// instead of redis://",
     "ASK": "the server is moving {key} to another node of its Redis Cluster: messages flow again when that is done",
@@ -37,15 +37,15 @@ _REPLIES: Final = {
     "MASTERDOWN": "the server is a replica that has lost its primary: give the address of the new primary",
     "CLUSTERDOWN": "the Redis Cluster is down: start its servers (CLUSTER INFO says what is missing)",
     "UNBLOCKED": "the server became a replica: give the address of the new primary",
-    "NOAUTH": "the server wants a password: put it into the URL, as in redis://USER:PASSWORD@HOST",
+    "NOAUTH": "the server requires a password: put it into the URL, as in redis://USER:PASSWORD@HOST",
     "WRONGPASS": "the server refuses the user name or password of the URL: correct it, or the user on the server",
-    "NOPERM": "the user may not do what raftplug needs (docs/deployment.md has the ACL): {text}",
+    "NOPERM": "permission denied (docs/security.md has the ACL that raftplug needs): {text}",
 }
 # Error replies whose first word is a general one, by a part of their text.
 _REPLIES_BY_PART: Final = {
-    "max number of clients": "the server has as many clients as it allows: close some, or raise its maxclients",
-    "exhausted the last possible ID": "{key} has an entry of the far future, so that nothing can be added: "
-    "its owner makes it again when it runs",
+    "max number of clients": "the server has reached its connection limit: close some clients, or raise its maxclients",
+    "exhausted the last possible ID": "{key} has an entry ID in the far future and accepts no more entries: "
+    "its owner recreates it when running",
 }
 # Errors that last until an operator acts, by the beginning of their text.
 _LASTING: Final = (
@@ -83,7 +83,7 @@ def os_text(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return _TLS
     if isinstance(error, socket.gaierror):
-        return "the host's name is unknown"
+        return "cannot resolve the host name"
     if isinstance(error, ConnectionResetError | BrokenPipeError):
         return "the server closed the connection"
     if isinstance(error, TimeoutError):

@@ -17,7 +17,7 @@ _TWIN: Final = (
     "another live process uses the id {id} in this cluster, and each reads what is meant for the other: stop one of "
     "the two, or give it another id"
 )
-_FAR: Final = "the inbox {key} had an entry of the far future, which another process wrote: it was made again"
+_FAR: Final = "the inbox {key} was recreated: another process wrote an entry with an ID in the far future"
 
 
 class State(enum.Enum):

@@ -125,7 +125,7 @@ class RedisStreams(Cluster):
         **options: Any,
     ) -> None:
         if not _PREFIX.fullmatch(prefix):
-            raise InvalidArgument(f"prefix {prefix!r} cannot be: use 1 to 64 letters, digits, and . _ : -")
+            raise InvalidArgument(f"invalid prefix {prefix!r}: use 1 to 64 letters, digits, and . _ : -")
         self._route = route(url)
         self._route.only_local = self._route.is_local and not signed
         self._prefix = prefix
@@ -586,7 +586,7 @@ class RedisStreams(Cluster):
                 try:
                     self._answered(link, kind, key, reply, now)
                 except (TypeError, ValueError, IndexError, KeyError, AttributeError):
-                    self._lose(link, "the server's reply has a shape that raftplug does not know", now)
+                    self._lose(link, "unexpected reply format from the server", now)
                     break
         if returned:
             self._send_again(returned)

@@ -32,7 +32,7 @@ _DARK_S: Final = 0.5  # Between the server's kill and its restart.
     "--url",
     "redis",
     metavar="URL",
-    help="Use this server, under a prefix of the demo's own; it is not killed. Without it the demo brings its own.",
+    help="Use this Redis server, under a unique key prefix, and do not kill it. Default: start a temporary server.",
 )
 @click.option(
     "--seconds",
@@ -40,23 +40,24 @@ _DARK_S: Final = 0.5  # Between the server's kill and its restart.
     metavar="DURATION",
     default=20.0,
     show_default=True,
-    help="How long the load runs.",
+    help="Duration of the load, in seconds or with a unit (2m).",
 )
 @click.option(
     "--core",
     type=click.Choice(["cython", "python"]),
-    help="Which core the nodes run. Also from the environment: RAFTPLUG_CORE.",
+    help="Implementation of the Raft core in the nodes. Environment: RAFTPLUG_CORE.",
 )
-@click.option("--web", is_flag=True, help="Show the cluster on a page, too; needs the plugin raftplug-http.")
+@click.option("--web", is_flag=True, help="Also serve the status page. Requires raftplug-http.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object, as the last line of stdout.")
 def command(redis: str | None, seconds: float, core: str | None, web: bool, as_json: bool) -> None:
-    """Replicate a key-value store, kill things, lose nothing.
+    """Demonstrate failover of a replicated key-value store.
 
-    Three node processes, each with its own data directory, replicate the kv plugin's state through a Valkey that the
-    demo brings. Clients read and update (YCSB-A: half and half, zipfian keys, values of 1 KB) while the leader is
-    killed with SIGKILL, then the server; both come back. At the end every acknowledged write is looked for on every
-    node. The exit code is 0 only if nothing was lost, executed twice or stale, and all nodes hold the same. It takes a
-    few seconds more than the load, and leaves no process, key or file behind.
+    Three node processes, each with its own data directory, replicate the kv plugin through a temporary Valkey or Redis
+    server. Clients run YCSB-A (50% reads, 50% updates, Zipfian keys, 1 KB values) while first the leader and then the
+    server are killed with SIGKILL and restarted. Finally, every acknowledged write is verified on every node.
+
+    The exit code is 0 only if no write was lost or duplicated, no read was stale, and all replicas are equal. The demo
+    takes a few seconds longer than the load, and removes its processes, keys and files.
 
     \b
     Examples:
