@@ -528,3 +528,9 @@ def test_the_help_of_a_command_has_an_example(name: str) -> None:
     command = main.get_command(main.make_context("raftplug", ["plugins"], resilient_parsing=True), name)
     assert command is not None
     assert re.search(rf"Examples?.*\n *raftplug {name} --", command.help or "", re.DOTALL)
+
+
+def test_a_load_takes_a_file_from_a_windows_editor_and_a_timeout_with_a_unit(one):
+    text = '\ufeff{"op":"put","key":"bom","value":1} \r\n\r\n{"op":"put","key":"bom","value":2}\r\n'
+    done = raftplug("propose", *one, "--timeout", "1m", "-", stdin=text)
+    assert done.stdout.startswith("2 acknowledged, 3 lines"), done.stderr

@@ -85,7 +85,7 @@ def test_quiet_after_ms_is_a_deprecated_alias(file):
         lambda: Settings.load(environ={"RAFTPLUG_QUIET_AFTER_MS": "7"}),
         lambda: Settings.load(environ={"RAFTPLUG_QUIESCE_AFTER_MS": "7", "RAFTPLUG_QUIET_AFTER_MS": "1"}),
     ):
-        with pytest.warns(DeprecationWarning, match="use quiesce_after_ms"):
+        with pytest.warns(DeprecationWarning, match="quiesce_after_ms"):
             assert make() == Settings(quiesce_after_ms=7)
 
 
