@@ -346,7 +346,7 @@ def test_an_embedded_server_refuses_what_is_no_program_or_option(given: Any) -> 
         EmbeddedServer(**given)
 
 
-@pytest.mark.parametrize("value", ["nan", "inf", "-inf", "-1", "0", "1e999", "", "1s", "True", "0x10", "1e300"])
+@pytest.mark.parametrize("value", ["nan", "inf", "-inf", "-1", "0", "1e999", "", "1x", "True", "0x10", "1e300"])
 @pytest.mark.parametrize(
     "words",
     [
