@@ -25,6 +25,9 @@ from processes import cluster as cluster
 from processes import server as server
 from raftplug import Client
 from raftplug.cli import built_in_commands, main
+from raftplug.cli.log import _shown
+from raftplug.constants import SESSION_CLOSE, TICK
+from raftplug.protocol import Protocol
 from raftplug.transport.embedded_server import EmbeddedServer
 
 pytestmark = pytest.mark.process
@@ -534,3 +537,8 @@ def test_a_load_takes_a_file_from_a_windows_editor_and_a_timeout_with_a_unit(one
     text = '\ufeff{"op":"put","key":"bom","value":1} \r\n\r\n{"op":"put","key":"bom","value":2}\r\n'
     done = raftplug("propose", *one, "--timeout", "1m", "-", stdin=text)
     assert done.stdout.startswith("2 acknowledged, 3 lines"), done.stderr
+
+
+def test_the_log_names_protocol_entries_and_closed_sessions():
+    assert _shown(TICK, Protocol(2, 7).encode()) == ("protocol", {"version": 2, "epoch": 7, "restoring": False})
+    assert _shown(SESSION_CLOSE, (300).to_bytes(8, "little")) == ("session-close", 300)

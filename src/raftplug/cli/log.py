@@ -53,13 +53,18 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug import codec, constants
     from raftplug.apply_context import Tick
     from raftplug.core import decode_open, decode_transition
+    from raftplug.protocol import Protocol
 
     try:
         if kind == constants.SESSION_TRANSITION:
             return "transition", codec.decode(decode_transition(payload)[-1])
         if kind == constants.SESSION_OPEN:
             return "session", decode_open(payload)[1] or None
+        if kind == constants.SESSION_CLOSE:
+            return "session-close", int.from_bytes(payload, "little")
         if kind == constants.TICK:
+            if (protocol := Protocol.in_tick(payload)) is not None:
+                return "protocol", protocol._asdict()
             tick = Tick.decode(payload)
             return "tick", [tick.time_us, tick.wall_us]
         names = {constants.TRANSITION: "transition", constants.CONFIGURATION: "configuration"}
