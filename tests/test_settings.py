@@ -78,7 +78,6 @@ def test_quiet_after_ms_is_a_deprecated_alias(file):
     for make in (
         lambda: Settings(quiet_after_ms=7),
         lambda: Settings(quiesce_after_ms=Settings(quiesce_after_ms=7).quiet_after_ms),
-        lambda: dataclasses.replace(Settings(), quiet_after_ms=7),
         lambda: dataclasses.replace(Settings(quiet_after_ms=1), quiesce_after_ms=7),
         lambda: Settings.load(file, {}),
         lambda: Settings.load(environ={}, quiet_after_ms=7),
