@@ -77,7 +77,8 @@ def signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> st
     text = name if is_property else f"{name}({arguments})"
     if function.returns and function.name != "__init__":
         text += f"{':' if is_property else ' ->'} {ast.unparse(function.returns)}"
-    return textwrap.fill(text, 120, subsequent_indent="    ")
+    text = re.sub(r"(?<!,) ", "\0", text)  # Lines break only after commas.
+    return textwrap.fill(text, 120, subsequent_indent="    ").replace("\0", " ")
 
 
 def described(public: str, module: str, name: str) -> Iterator[str]:
@@ -121,7 +122,7 @@ def commands() -> Iterator[str]:
 
     yield "# Commands"
     yield "Exit codes, unless a command says otherwise: 0 success, 1 failure, 2 invalid usage, 130 Ctrl-C."
-    root = click.Context(cli.main, info_name="raftplug", terminal_width=96)
+    root = click.Context(cli.main, info_name="raftplug", terminal_width=78)
     for name in cli.built_in_commands():
         yield from helps(cli.main.get_command(root, name), root, 2)
     for package in ("raftplug_kv", "raftplug_primitives"):
