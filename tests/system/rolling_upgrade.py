@@ -40,7 +40,7 @@ def work(url, name):
     seen = defaultdict(list)
     with Client(url, "kv") as store, Client(url, "primitives") as locks:
         kv = KV(store, TIMEOUT_S)
-        shared = DistributedDict(store, "dict/", timeout=TIMEOUT_S)
+        shared = DistributedDict(store, "dict/")
         for number in itertools.count():
             if select.select([sys.stdin], [], [], 0.02)[0]:
                 break
