@@ -244,6 +244,18 @@ def test_a_client_stays_with_the_cluster_that_it_found() -> None:
     assert not world.nodes[0].requests
 
 
+def test_a_long_wait_ends_when_another_cluster_has_replaced_its_own() -> None:
+    world = World("n1")
+    world.until(world.propose(1))
+    world.nodes.pop().cluster.close()
+    waiting = world.ask(world.loop.wait, codec.encode(None), seconds=10**6)
+    world.run(15_000)
+    assert not waiting.done(), "an outage alone ends nothing"
+    world.nodes.append(world.node("n1", OTHER))
+    with pytest.raises(Unavailable, match="open a new client"):
+        world.until(waiting)
+
+
 def test_the_directory_names_the_leader() -> None:
     world = World("n1", "n2")
     world.nodes.append(world.node("n3", leader={GROUP: "n3"}))

@@ -40,6 +40,8 @@ _SEARCH_US: Final = 20_000
 """How often the directory is read while a request waits and no cluster is found."""
 _LOOK_US: Final = 1_000_000
 """How often it is read otherwise."""
+_GONE_US: Final = 10_000_000
+"""Requests fail once the directory has listed only another cluster for so long; nodes renew their records every 3 s."""
 
 
 class ClientView(NamedTuple):
@@ -107,6 +109,7 @@ class ClientLoop:
         self._refused: str | None = None  # Why the newest frame was refused.
         self._nonces: dict[Id, int] = {}  # Of each node's process; 0 where it is not known.
         self._look_at = 0
+        self._gone_since: int | None = None
         self.now = 0
         """The time of this turn, µs."""
         self.patience_us = 1000 * settings.election_timeout_ms
@@ -311,6 +314,13 @@ class ClientLoop:
             self.requester.abort("not executed", error)
             self._abandon(error)
             return
+        if found.gone is None:
+            self._gone_since = None
+        elif self._gone_since is None:
+            self._gone_since = now
+        elif now - self._gone_since >= _GONE_US:  # As after a restore: a call without a timeout would never end.
+            self.requester.abort("no answer", Unavailable(found.gone))
+            self._abandon(Unavailable(found.gone))
         if cluster_id and found.cluster_id != cluster_id:
             self.requester.forget_session("the cluster was recovered")
             self._nonces.clear()
