@@ -109,7 +109,7 @@ def test_nodes_restored_from_one_file_hold_the_same_and_are_one_new_cluster(tmp_
     with contextlib.closing(DirectoryStorage(tmp_path / "n2", "n2")) as storage:
         stored = storage.load("g")
         assert stored is not None and stored.snapshot is not None
-        assert (stored.term, stored.vote, stored.blocks, stored.leftovers) == (4, None, [], ())
+        assert stored.term > 4 and (stored.vote, stored.blocks, stored.leftovers) == (None, [], ())
         slot = stored.snapshot.slot
         reader = Reader(stored.snapshot, lambda number: storage.piece("g", slot, number))
         assert core.Configuration.from_plain(reader.configuration).voters == ("n1", "n2")

@@ -145,17 +145,16 @@ def test_a_deadline_that_stays_in_the_past_is_reported_and_slows_nothing(core: A
     world.result(world.propose(leader, {"n": 2}))
 
 
-def test_an_idle_group_quiesces_until_the_alarm(core: Any) -> None:
+def test_an_idle_group_with_a_far_alarm_quiesces_between_ever_rarer_ticks(core: Any) -> None:
     world = World(core, machine=Alarms)
     leader = world.elect()
     world.result(world.propose(leader, {"after": 3_600 * SECOND}))
-    world.run(3_000)
+    world.run(30_000)
     raft = world.raft(leader)
     before = raft.log.last_index
-    assert raft.quiesced
-    world.run(60_000)
-    assert raft.quiesced
-    assert raft.log.last_index == before
+    world.run(30_000)
+    assert 5 <= raft.log.last_index - before <= 7  # Each pause is an eighth longer than the one before.
+    world.until(lambda: raft.quiesced, 3_000)
     assert 0 < world.driver(leader).ticks.deadline() - world.now < 3_600 * SECOND
 
 
@@ -364,8 +363,8 @@ def test_what_would_never_be_answered_is_refused() -> None:
         def due(self) -> int | None: ...
         def tick(self, at: Any) -> None: ...
 
-    with pytest.raises(InvalidArgument, match="write apply_at"):
-        abilities(NoTime())
+    with pytest.warns(DeprecationWarning, match="never called without apply_at"):
+        assert not abilities(NoTime()).has_deadlines
 
 
 class Second(Alarms):

@@ -569,7 +569,7 @@ METHODS = [name for name, value in vars(StateMachine).items() if callable(value)
 def test_a_machine_with_a_method_that_does_nothing_when_it_is_called_is_refused(method: str) -> None:
     for does_nothing in (_coroutine, _generator, _asynchronous_generator, _AsyncCallable(), partial(_coroutine, 1)):
         for base in (Duck, Counter):
-            machine = type("Machine", (base,), {method: does_nothing})()
+            machine = type("Machine", (base,), {"apply_at": lambda *_: None, method: does_nothing})()
             if method == "get_pending_transitions" and does_nothing is _generator:
                 abilities(machine)
                 continue

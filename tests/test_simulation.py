@@ -80,19 +80,25 @@ def test_every_fault_happens_and_is_counted(story: tuple[str, ...]) -> None:
     assert not missing
 
 
-@pytest.mark.parametrize("seed", [0, 3])
-def test_a_rotten_follower_and_empty_nodes_elect_nobody_without_what_was_acknowledged(seed: int) -> None:
+def _holds_until(fault: str, times: int, **options: Any) -> None:
+    """No seed has a violation, up to the first one in which the fault happens so often."""
+    for seed in range(60):
+        report = Simulation(seed, **options).run()
+        assert report.violation is None, (seed, report.violation)
+        if report.faults[fault] >= times:
+            return
+    pytest.fail(f"{fault} does not happen")
+
+
+@pytest.mark.parametrize("nodes", [5, 3])
+def test_a_rotten_follower_and_empty_nodes_elect_nobody_without_what_was_acknowledged(nodes: int) -> None:
     """A leader that lacked it would violate leader completeness."""
-    report = Simulation(seed, nodes=(5, 3)[seed % 2], faults=("rotten_follower", "crash")).run()
-    assert report.faults["rotten_follower"]
-    assert report.violation is None, report.violation
+    _holds_until("rotten_follower", 1, nodes=nodes, faults=("rotten_follower", "crash"))
 
 
-def test_a_disk_whose_second_damage_undoes_the_first_is_whole_again() -> None:
-    """Two rows of a log change places twice; the node repaired its log in between, and got nothing."""
-    faults = ("rotten_follower", "crash", "row_loss", "row_swap", "delay", "old_inbox", "lose_disk")
-    report = Simulation(20, events=4_000, faults=faults).run()
-    assert report.faults["row_swap"] > 1 and report.violation is None, report.violation
+def test_rows_of_a_log_that_change_places_twice_violate_nothing() -> None:
+    """The second damage may undo the first, while the node repairs its log."""
+    _holds_until("row_swap", 2, events=4_000, faults=("crash", "row_swap", "delay", "old_inbox"))
 
 
 def test_no_log_is_repaired_whose_newest_entries_only_a_witness_has_besides() -> None:

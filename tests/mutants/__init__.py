@@ -18,6 +18,7 @@ from mutants import (
     threads,
     time,
     transport,
+    upgrades,
 )
 from mutants.mutant import Mutant
 
@@ -36,6 +37,7 @@ AREAS: dict[str, tuple[Mutant, ...]] = {
     "services": services.MUTANTS,
     "plugins": plugins.MUTANTS,
     "time": time.MUTANTS,
+    "upgrades": upgrades.MUTANTS,
 }
 MUTANTS = tuple(mutant for mutants in AREAS.values() for mutant in mutants)
 

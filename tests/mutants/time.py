@@ -36,7 +36,7 @@ MUTANTS = (
     Mutant(
         "a replica ticks by its own clock",
         APPLIER,
-        "Applier._take_tick",
+        "Applier._note_tick",
         "Tick.decode(payload)",
         "Tick.decode(payload)._replace(time_us=self._clock())",
         faults=("clock_drift",),

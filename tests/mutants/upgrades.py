@@ -1,0 +1,47 @@
+"""Mutants of the logged protocol version, closed sessions and epochs."""
+
+from mutants.mutant import Mutant
+
+_TESTS = "tests/replica/test_upgrades.py::test_"
+GATE = (_TESTS + "the_protocol_rises_only_when_the_last_member_is_upgraded",)
+CLOSE = (_TESTS + "a_closed_session_is_dropped_everywhere_unless_it_has_a_name",)
+RESTORE = (_TESTS + "serial_numbers_grow_over_each_restore_of_one_backup",)
+DEADLINE = (_TESTS + "a_deadline_passes_though_leaders_change_and_never_early",)
+
+MUTANTS = (
+    Mutant(
+        "protocol raised beside an old member",
+        "replica/upgrades.py",
+        "Upgrades.reach",
+        "if any(",
+        "if all(",
+        tests=GATE,
+    ),
+    Mutant(
+        "protocol of an earlier process believed",
+        "node/releases.py",
+        "Releases.protocol_of",
+        "nonce == self._nonce_of(id)",
+        "True",
+        tests=GATE,
+    ),
+    Mutant("named session closed", "core/sessions.py", "Sessions.close", "self._anonymous", "self", tests=CLOSE),
+    Mutant(
+        "protocol left out of a snapshot",
+        "core/sessions.py",
+        "Sessions.snapshot",
+        "self.protocol != FIRST",
+        "False",
+        faults=("restore_backup", "lose_quorum", "crash"),
+        tests=CLOSE,
+    ),
+    Mutant("restore begins no epoch", "client/restore.py", "fill", "restoring=True", "restoring=False", tests=RESTORE),
+    Mutant(
+        "no tick while a deadline is pending",
+        "replica/ticks.py",
+        "Ticks.deadline",
+        "min(due, self._time_us + pause_us)",
+        "due",
+        tests=DEADLINE,
+    ),
+)
