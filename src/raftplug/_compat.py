@@ -85,7 +85,8 @@ def renamed(**names: str) -> Callable[[_Class], _Class]:
             return property(lambda self: getattr(self, present(old)))
 
         def construct(self: Any, *arguments: Any, **keywords: Any) -> None:
-            original(self, *arguments, **{present(name): value for name, value in keywords.items()})
+            ordered = sorted(keywords, key=names.__contains__)  # The earlier name wins: `replace` passes both.
+            original(self, *arguments, **{present(name): keywords[name] for name in ordered})
 
         original = cls.__init__
         cls.__init__ = wraps(original)(construct)
