@@ -102,7 +102,7 @@ def accept_repair(storage: Any) -> None:
     from inspect import isfunction, signature  # Imported here: `--help` does not need it.
 
     load = vars(storage).get("load")
-    if isfunction(load) and len(signature(load).parameters) == 2:
+    if isfunction(load) and load.__code__.co_argcount == 2 and len(signature(load).parameters) == 2:
         deprecated(f"{storage.__name__}.load(group)", "load(group, repair=False)")
         storage.load = lambda self, group, repair=False: load(self, group)
 

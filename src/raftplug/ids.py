@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
+from enum import Enum
 from typing import Final
 
 import msgpack
@@ -36,8 +37,8 @@ def check_id(value: object, what: str = "id") -> Id:
     """
     if type(value) is int and 0 <= value < LIMIT:
         return value
-    if issubclass(type(value), str):
-        value = str.__str__(value)  # The plain text of a StrEnum, for example.
+    if issubclass(type(value), str) and issubclass(type(value), Enum):
+        value = str.__str__(value)
     if type(value) is str and 1 <= len(value) <= 64 and _CHARACTERS.issuperset(value):
         return value
     raise InvalidArgument(

@@ -1,6 +1,7 @@
 """Data and programs of earlier releases keep working."""
 
 import contextlib
+import dataclasses
 import enum
 import sys
 import uuid
@@ -82,6 +83,11 @@ def test_a_storage_with_the_earlier_interface_runs(url):
         assert Identity("n1", cluster=b"c", storage=b"s", boot=1, nonce=2).cluster == b"c"
     with raftplug.Node("n1", peers=["n1"], redis=url, storage=Own("n1"), state_machine=Items(), bootstrap=True) as one:
         assert one.propose("a").result(30) == 1
+
+
+def test_replace_takes_the_earlier_name_of_a_setting():
+    with pytest.deprecated_call():
+        assert dataclasses.replace(raftplug.Settings(), quiet_after_ms=7).quiesce_after_ms == 7
 
 
 def test_an_enum_of_texts_gives_plain_ids():

@@ -164,7 +164,7 @@ def load(name: str) -> SimpleNamespace:
 
 def _choose() -> tuple[str, str]:
     """The name of the core to use, and the reason in a sentence."""
-    wanted = os.environ.get("RAFTPLUG_CORE") or "auto"
+    wanted = os.environ.get("RAFTPLUG_CORE", "").strip().lower() or "auto"
     if wanted not in ("auto", "cython", "python"):
         raise InvalidArgument(f"RAFTPLUG_CORE={wanted} cannot be: use auto, cython or python")
     if wanted != "auto":
