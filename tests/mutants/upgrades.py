@@ -32,7 +32,6 @@ MUTANTS = (
         "Sessions.snapshot",
         "self.protocol != FIRST",
         "False",
-        faults=("restore_backup", "lose_quorum", "crash"),
         tests=CLOSE,
     ),
     Mutant("restore begins no epoch", "client/restore.py", "fill", "restoring=True", "restoring=False", tests=RESTORE),
