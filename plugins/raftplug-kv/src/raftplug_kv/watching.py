@@ -95,4 +95,8 @@ class _Eager(partial[Any]):
 
 def returns_async_generator(generator: Callable[..., Any]) -> Callable[[F], F]:
     """Make `inspect.isasyncgenfunction` true for a method that does some work and then returns `generator(...)`."""
-    return lambda method: cast("F", update_wrapper(_Eager(generator), method))
+
+    def decorate(method: F) -> F:
+        return cast("F", update_wrapper(_Eager(generator), method))
+
+    return decorate
