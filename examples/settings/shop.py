@@ -20,10 +20,10 @@ from raftplug.errors import RaftplugError
 
 
 def follow(shared: DistributedDict, stopping: Event) -> None:
-    """Reload the cache after each change.  After an error, such as a restore of the group, start over."""
+    """Reload the cache after each change.  After an error, such as an outage, start over."""
     while not stopping.is_set():
         try:
-            changes = shared.watch()  # Before the copy, so that no change is missed between the two.
+            changes = shared.watch(require_leader=True)  # Before the copy, so that no change is missed.
             app.state.settings = shared.copy()
             for _ in changes:
                 app.state.settings = shared.copy()

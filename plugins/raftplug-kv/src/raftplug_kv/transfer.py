@@ -156,7 +156,7 @@ def _read(file: IO[bytes], omitted: Counter[str]) -> Iterator[Item]:
         raise InvalidArgument(f"an export may have {_DOCUMENT_BYTES >> 20} MiB: export one prefix at a time")
     file.seek(0)
     text = reading.decode(file.read(), "the file")
-    return imports.read(parse_json(text, "the file does not start with a dump's header line, and"), omitted)
+    return imports.read(parse_json(text, "the file"), omitted)
 
 
 def _request(item: Item) -> Request:
