@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import sys
 from pathlib import Path
 from typing import Any
@@ -74,11 +75,13 @@ def test_a_setting_in_the_table_of_another_program_is_ignored_with_a_warning(fil
 
 
 def test_quiet_after_ms_is_a_deprecated_alias(file):
+    assert "quiet_after_ms" in inspect.signature(Settings).parameters
     file.write_text("[raftplug]\nquiet_after_ms = 7")
     for make in (
         lambda: Settings(quiet_after_ms=7),
         lambda: Settings(quiesce_after_ms=Settings(quiesce_after_ms=7).quiet_after_ms),
         lambda: dataclasses.replace(Settings(quiet_after_ms=1), quiesce_after_ms=7),
+        lambda: dataclasses.replace(Settings(), quiet_after_ms=7),
         lambda: Settings.load(file, {}),
         lambda: Settings.load(environ={}, quiet_after_ms=7),
         lambda: Settings.load(environ={"RAFTPLUG_QUIET_AFTER_MS": "7"}),

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
+from inspect import Parameter, Signature, signature
 from typing import Any, Final
 
 from raftplug import reading
@@ -178,6 +179,12 @@ class Settings:
 
 
 _NAMES: Final = tuple(field.name for field in fields(Settings))
+# Programs that filter their configuration by the constructor's signature must find the old names there.
+_PARAMETERS: Final = {
+    **signature(Settings.__init__).parameters,
+    **{old: Parameter(old, Parameter.KEYWORD_ONLY, default=getattr(Settings(), new)) for old, new in _RENAMED.items()},
+}
+vars(Settings.__init__)["__signature__"] = Signature(list(_PARAMETERS.values()))
 
 
 def settings_of(given: object) -> Settings:
