@@ -1,7 +1,7 @@
 """The hooks: the functions that a plugin can implement.
 
 A plugin is a module or object named by an entry point of the group "raftplug".  It has functions with these names,
-marked with `hookimpl`, and may omit arguments that it does not need.  docs/plugins.md has an example of each.
+marked with `hookimpl`, and may omit arguments that it does not need.  docs/plugins/ has an example of each.
 
 Threads: the four hooks that return something are called in any thread, and once.  The others report events; a node
 calls them in one thread for each plugin, in order, so they may take their time.

@@ -6,11 +6,12 @@ import sys
 
 import pytest
 
+import servers
 from pages import DOCS, ROOT
-from raftplug.transport.embedded_server import EmbeddedServer
 from support.dev import dev
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
+valkey_server = servers.valkey_server
 
 
 def blocks(text, language):
@@ -66,35 +67,29 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
         assert cluster.shell("""raftplug read --group bank '{"account": "alice"}'""") == "35\n"
 
 
-@pytest.fixture
-def redis():
-    with EmbeddedServer() as server:
-        yield server
-
-
 def embedding_example(word, server):
     (example,) = (each for each in blocks((DOCS / "embedding.md").read_text(), "python") if word in each)
     return example.replace("redis://localhost:6379", server.url)
 
 
-def test_the_embedded_node_continues_from_its_directory(redis, tmp_path):
-    example = embedding_example("bootstrap=", redis)
+def test_the_embedded_node_continues_from_its_directory(valkey_server, tmp_path):
+    example = embedding_example("bootstrap=", valkey_server)
     assert [python("-c", example, cwd=tmp_path) for _ in range(2)] == ["1\n1\n", "2\n2\n"]
 
 
-def test_the_recipe_for_workers_serves_before_and_after_a_fork(redis, tmp_path):
+def test_the_recipe_for_workers_serves_before_and_after_a_fork(valkey_server, tmp_path):
     server = f"""
 import multiprocessing
 def serve():
     print(app({{}}, lambda *_: None)[0].decode(), end="", flush=True)
-with raftplug.Node("w", peers=["w"], url={redis.url!r}, groups={{"kv": "kv"}}, data_dir="w", bootstrap=True):
+with raftplug.Node("w", peers=["w"], url={valkey_server.url!r}, groups={{"kv": "kv"}}, data_dir="w", bootstrap=True):
     client().propose({{"op": "put", "key": "visits", "value": 7}}, timeout=60)
     worker = multiprocessing.get_context("fork").Process(target=serve)
     worker.start()
     worker.join()
     serve()
 """
-    assert python("-c", embedding_example("gunicorn", redis) + server, cwd=tmp_path) == "7\n7\n"
+    assert python("-c", embedding_example("gunicorn", valkey_server) + server, cwd=tmp_path) == "7\n7\n"
 
 
 def test_the_reference_is_not_stale():
