@@ -380,12 +380,12 @@ def no_service(node: Node, group: str, url: str) -> None: ...
         (["echo://x?group="], "names the group '', which"),
         (["echo://x", "echo://x"], "a URL stands twice in serve="),
         ("echo://x", "serve= is a list of URLs"),
-        (["echo:hunter2"], "is no URL: write it like beanstalkd://"),
-        (["hunter2"], "is no URL"),
-        ([""], "is no URL"),
-        ([None], "is no URL"),
-        (["echo://[hunter2"], "is no URL"),
-        (["echo://:hun/ter2@x"], "characters @ / ? # of a password as %40 %2F %3F %23"),
+        (["echo:hunter2"], "expected SCHEME://HOST:PORT"),
+        (["hunter2"], "invalid serve= URL"),
+        ([""], "invalid serve= URL"),
+        ([None], "invalid serve= URL"),
+        (["echo://[hunter2"], "invalid serve= URL"),
+        (["echo://:hun/ter2@x"], "percent-encode it (@ is %40"),
     ],
 )
 def test_a_url_that_cannot_be_served_is_refused_and_nothing_is_started(tmp_path: Path, urls: Any, text: str) -> None:
@@ -467,7 +467,7 @@ def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: 
     options = ("--id", "n1", "--peers", "n1", "--machine", "kv", "--data-dir", str(tmp_path / "n1"), "--bootstrap")
     for url, words in {
         "apends://x": ("no plugin provides a service 'apends'", "installed: appends"),
-        "appends": ("--serve names something that is no URL",),
+        "appends": ("invalid --serve URL",),
     }.items():
         refused(raftplug("node", *options, *where, "--serve", url, PYTHONPATH=path), 2, *words)
         assert not (tmp_path / "n1").exists()

@@ -107,6 +107,15 @@ def accept_repair(storage: Any) -> None:
         storage.load = lambda self, group, repair=False: load(self, group)
 
 
+class StatusRow(dict[str, Any]):
+    """The result of `Node.status`, which warns of its old key."""
+
+    def __getitem__(self, key: str) -> Any:
+        if key == "quiet":
+            deprecated('status()["quiet"]', 'status()["quiesced"]')
+        return super().__getitem__(key)
+
+
 class AppliedLog:
     """The `log` of a simulated register, for a caller that gives the function `applied(count, history)`."""
 

@@ -68,8 +68,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "status tells the password of a service",
         SERVICES,
         "_Service.__init__",
-        "parts.netloc.rpartition('@')[2]",
-        "parts.netloc",
+        "urls.build(parts.scheme, parts.host, parts.port, parts.path)",
+        "self.url",
         tests=(_TESTS + "test_status_and_log_tell_no_secret_of_a_services_url",),
     ),
 )

@@ -21,8 +21,7 @@ def test_a_lease_is_judged_by_a_time_after_the_read_arrived(core, place):
             world.result(world.propose(world.elect(), {"add": 100}))
             world.nodes[id] = node
             reads.append(world.read(id, consistency=LEASE))
-            if here == "commit":
-                node.mark_ready(world.driver(id))  # So that the turn has a second visit.
+            node.mark_ready(world.driver(id))  # As a turn that was handed over leaves it.
 
     for id in IDS:
         world.restart(id, commit_here=lambda job, done, id=id: (pause(id, "commit"), run_here(job, done)))

@@ -14,8 +14,10 @@ from earlier_releases import RELEASES, VALUES, Items, ids_of, node, unpack
 from raftplug._compat import MOVED
 from raftplug.client.restore import restore
 from raftplug.ids import check_id
+from raftplug.node.recovery import recover
 from raftplug.storage.interface import Identity
 from raftplug.storage.records import MemoryStorage
+from raftplug.testing.simulation import Register
 
 
 @pytest.fixture
@@ -41,6 +43,24 @@ def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, 
         new = stack.enter_context(node("new", path, url, ["kv"], join=True))
         stack.enter_context(raftplug.Client(url, "kv")).change_members("add", "new")
         assert new.read({"op": "get", "key": "in the log"}, timeout=30) == VALUES["in the log"]
+
+
+def test_the_numbers_of_a_command_line_name_members_whose_ids_are_digits(tmp_path, url):
+    path = unpack("5ebeb5a", tmp_path) / "stopped"
+    with contextlib.ExitStack() as stack:
+        assert [stack.enter_context(node(id, path, url)).id for id in (1, 2, 3)] == ["1", "2", "3"]
+        client = stack.enter_context(raftplug.Client(url, "items"))
+        assert client.transfer_leadership(2, 30) == "2"
+        assert client.snapshot(1, 30)["id"] == "1"
+        assert client.change_members("remove", 3)["voters"] == ["1", "2"]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_one_directory_can_be_recovered(release, tmp_path, url):
+    path = unpack(release, tmp_path) / "killed"
+    recover(path / "1", 1)
+    with node(1, path, url) as survivor:
+        assert_has_everything(survivor)
 
 
 @pytest.mark.parametrize("group", ["items", "kv"])
@@ -93,3 +113,11 @@ def test_replace_takes_the_earlier_name_of_a_setting():
 def test_an_enum_of_texts_gives_plain_ids():
     id = check_id(enum.Enum("Ids", {"FIRST": "n1"}, type=str).FIRST)
     assert id == "n1" and type(id) is str
+
+
+def test_a_simulated_register_calls_applied():
+    counts = []
+    with pytest.deprecated_call():
+        register = Register(applied=lambda count, history: counts.append(count))
+    register.apply_transition({"op": "put", "key": "a", "value": 1})
+    assert counts == [1]

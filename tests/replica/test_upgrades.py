@@ -173,3 +173,15 @@ def test_a_failure_of_the_machines_storage_stops_the_replica_and_a_wrong_stateme
     local = [full, wrapped, error_of("", tmp_path / "damaged"), sqlite3.Error("disk I/O error"), LocalFailure("gone")]
     assert all(map(results.stops, local))
     assert not any(map(results.stops, [error_of("insert into t values(1), (1)"), error_of("select b from t")]))
+
+
+def test_a_client_that_never_learns_the_cluster_id_is_named_while_it_asks(core):
+    world = World(core)
+    leader = world.elect()
+    sender = core.Sender("~old", world.uuid, bytes(16), 0, 7, None)
+    for _ in range(5):
+        world.nodes[leader].cluster.send_message(leader, sender.encode(leader, []))
+        world.run(1_000)
+    assert "release 5ebeb5a" in world.driver(leader).status()["problems"][0]
+    world.run(9_000)
+    assert not world.driver(leader).status()["problems"]

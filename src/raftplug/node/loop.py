@@ -333,9 +333,9 @@ class NodeLoop:
 
     def visit_soon(self, driver: Driver) -> None:
         """Visit the driver in this turn, for a proposal, an append or its answer, or the end of a write."""
-        if driver.group not in self._ready and driver.group in self.drivers:
+        if driver.group in self.drivers:
             self._ready[driver.group] = driver
-            driver.set_time(self.now)
+            driver.set_time(self.now)  # Also if it was ready: a turn that was handed over leaves it with an old time.
 
     def _run_all_calls(self) -> None:
         self._run_calls(len(self.calls))
@@ -754,7 +754,8 @@ class NodeLoop:
             else:
                 accepted = False
                 self._greet(frame)
-                self.releases.not_believed(frame, self.now)
+                if cluster_id == self._cluster_identity.names:
+                    self.releases.not_believed(source, nonce, self.now)
             for group, kind, body in items:
                 if kind in ABOUT_INCARNATIONS:
                     self._learn_incarnations(source, kind, body)

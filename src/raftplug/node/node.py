@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 from raftplug import codec, forks, threads
 from raftplug import core as chosen_core
+from raftplug._compat import StatusRow
 from raftplug.arguments import check_consistency, seconds
 from raftplug.constants import LINEARIZABLE
 from raftplug.core import Future, decode, encode, ends_at
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, RaftplugError, TooLarge, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.foreign import described, notes_of, short, text_of, type_name
-from raftplug.ids import NO_CLUSTER, Id, check_group, check_id, check_ids, listed, names_digest
+from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, check_ids, listed, names_digest
 from raftplug.node.events import Event, Events, Subscription
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.node.loop_thread import LoopThread
@@ -208,6 +209,8 @@ class Node(forks.OfOneProcess):
         if self._thread is not None:
             raise InvalidArgument("a node is started once: make a new one")
         storage = self._storage or self._open_storage()
+        known = [storage.identity.node, *(each.node for each in storage.heard)]  # 1 and "1": the stored form wins.
+        self.id, self._peers = as_known(self.id, known), [as_known(peer, known) for peer in self._peers]
         store = Worker(f"raftplug-store-{self.id}", may_wait=False)
         thread = self._thread = LoopThread(
             f"raftplug-{self.id}",
@@ -515,7 +518,7 @@ class Node(forks.OfOneProcess):
             row: dict[str, Any] = future.result(5.0)
         except TimeoutError:
             raise Unavailable("this node is too busy to answer") from None
-        return row
+        return StatusRow(row)
 
     def client_options(self) -> dict[str, Any]:
         """Arguments for a `Client` of this cluster: `Client(group=…, **node.client_options())`.  They hold its key.

@@ -56,7 +56,7 @@ def recover(data_dir: str | os.PathLike[str], id: Id) -> list[dict[str, Any]]:
     with contextlib.closing(DirectoryStorage(data_dir, id, begin=False)) as storage:
         writes, reports = [], []
         for group in storage.groups():
-            write, report = sole_voter(storage, group, id, time.time_ns() // 1000)
+            write, report = sole_voter(storage, group, storage.identity.node, time.time_ns() // 1000)
             writes.append(write)
             reports.append(report)
         commit(storage, writes)

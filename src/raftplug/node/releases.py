@@ -11,17 +11,14 @@ from collections.abc import Callable, Iterable
 from struct import Struct
 from typing import Final
 
-import msgpack
-
-from raftplug.constants import REQUEST
 from raftplug.ids import Id, is_client
 from raftplug.protocol import SUPPORTED
-from raftplug.transport.frames import Frame
 
 _logger = logging.getLogger("raftplug")
 _BODY: Final = Struct("<I?")  # The sender's protocol version, and whether it asks for the receiver's.
-_PATIENCE: Final = 30  # Questions or greetings without an answer, after which a process counts as old.
+_PATIENCE: Final = 30  # Questions without an answer, after which a process counts as old.
 _SHOWN_US: Final = 8_000_000  # How long `status` names a refused process after its last frame.
+_LEARNS_US: Final = 3_000_000
 _MOST: Final = 100
 
 
@@ -40,7 +37,7 @@ class Releases:
         self._send = send
         self._known: dict[Id, tuple[int, int]] = {}  # Nonce and protocol version.
         self._asked: dict[tuple[Id, int], int] = {}  # By process, how often.
-        self._greeted: dict[tuple[Id, int], int] = {}
+        self._strangers: dict[tuple[Id, int], int] = {}  # By process, since when its frames lack the cluster id.
         self._refused: dict[str, int] = {}  # The text for `status`, and until when it stands there.
 
     def protocol_of(self, id: Id) -> int:
@@ -70,19 +67,13 @@ class Releases:
             if asks:
                 self._send(source, _BODY.pack(SUPPORTED, False))
 
-    def not_believed(self, frame: Frame, now: int) -> None:
-        """Look at a frame that carries the cluster's names and not its id, as all frames of release 5ebeb5a do."""
-        if is_client(frame.source):
-            if any(kind == REQUEST and _has_no_addressee(body) for _, kind, body in frame.items):
-                self._refuse("a client of release 5ebeb5a is too old for this cluster: upgrade raftplug there", now)
-            return
-        if len(self._greeted) > _MOST:
-            self._greeted.clear()
-        process = frame.source, frame.nonce
-        count = self._greeted[process] = self._greeted.get(process, 0) + 1
-        if count >= _PATIENCE and self._nonce_of(frame.source) != frame.nonce:
-            text = "ignores greetings: it receives nothing from this node, or runs release 5ebeb5a, which is too old"
-            self._refuse(f"{frame.source} {text}", now)
+    def not_believed(self, source: Id, nonce: int, now: int) -> None:
+        """A frame carries the cluster's names and not its id.  All processes learn it soon, but those of 5ebeb5a."""
+        if len(self._strangers) > _MOST:
+            self._strangers.clear()
+        if now - self._strangers.setdefault((source, nonce), now) >= _LEARNS_US and self._nonce_of(source) != nonce:
+            text = "does not learn the cluster id: it runs release 5ebeb5a, which is too old, or it receives nothing"
+            self._refuse(f"{'a client' if is_client(source) else source} {text}", now)
 
     def status(self, members: Iterable[Id], protocol: int, now: int) -> tuple[list[str], list[str]]:
         """Problems and notes for `status`, of a group with these members at this protocol version."""
@@ -106,11 +97,3 @@ class Releases:
 def _older(id: Id, version: int) -> str:
     unless = ", or receives nothing from this node" if version == 1 else ""
     return f"{id} runs an older release (protocol version {version}){unless}"
-
-
-def _has_no_addressee(request: bytes) -> bool:
-    try:
-        counter, name, _ = msgpack.unpackb(request, strict_map_key=False)
-    except (ValueError, TypeError, msgpack.UnpackException):
-        return False
-    return type(counter) is int and type(name) is str

@@ -15,9 +15,8 @@ import threading
 import time
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import parse_qs, urlsplit
 
-from raftplug import forks, threads
+from raftplug import forks, threads, urls
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, trace_of
 from raftplug.ids import listed
@@ -36,29 +35,18 @@ class _Service:
     """One URL that a node serves.  The services' thread changes it, any thread reads it."""
 
     def __init__(self, url: str, groups: Collection[str], plugins: Plugins) -> None:
-        try:
-            parts = urlsplit(url if isinstance(url, str) else "")
-        except ValueError:  # Such as a bracket that is not closed.
-            parts = urlsplit("")
-        if not parts.scheme or "://" not in url or "@" in f"{parts.path}{parts.query}{parts.fragment}":
-            # The text may contain a password: the error does not repeat it.
-            raise InvalidArgument(
-                "serve= names something that is no URL: write it like beanstalkd://0.0.0.0:11300?group=jobs, and the "
-                "characters @ / ? # of a password as %40 %2F %3F %23"
-            )
+        parts = urls.parse(url, what="serve= URL")
         self.serve = plugins.service(parts.scheme)
-        self.url = url
-        parameters = parse_qs(parts.query, keep_blank_values=True)
-        self.group = ",".join(parameters.get("group", [next(iter(groups))]))
+        self.url = url.strip()
+        self.group = ",".join([value for name, value in parts.pairs if name == "group"] or [next(iter(groups))])
         if self.group not in groups:
             raise InvalidArgument(
                 f"{parts.scheme}://… names the group {self.group!r}, which this node does not carry; it carries: "
                 f"{listed(groups)}"
             )
-        own = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
-        self.shown = parameters.get("advertise", [own])[0]
-        others = "&".join(pair for pair in parts.query.split("&") if not pair.startswith("group="))
-        self._secret = parts._replace(query=others).geturl()
+        self.shown = parts.options.get("advertise", urls.build(parts.scheme, parts.host, parts.port, parts.path))
+        head, _, query = self.url.partition("?")
+        self._secret = f"{head}?" + "&".join(pair for pair in query.split("&") if not pair.startswith("group="))
         self.is_running = False
         self.restarts = 0
         self.error: str | None = None

@@ -7,6 +7,7 @@ reads from its storage, `status` what it shows.
 * `proposals` are entries that wait for their outcome, `reads` look at the state machine, `remote_caller` gets a reply.
 * `membership` plans and answers changes of the members; `directory_ids` are those by which the group knows them.
 * `leadership` counts logged time and transfers; `ticks` logs that time, `versions` finds the version to apply at.
+* `upgrades` logs the protocol version, and the epoch after a restore.
 * `execution` gives the state machine one `job` after another; `pace` says whether it needs a thread of its own.
 * `applier` runs the state machine, `results` encodes what came of it.
 * `transition_states` passes the state of each transition to the state machine and the hooks.

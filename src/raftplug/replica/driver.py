@@ -544,6 +544,7 @@ class Driver:
         self._closed = self.reads.closed = True
         self.job.close()
         self.requester.close()
+        self.requester.release_session()
         self.proposals.close()
         self.leadership.moves_until = 0
         self.raft.resign()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug.constants import MOVED, OK, UNKNOWN
 from raftplug.errors import InvalidArgument, WrongDirectory
-from raftplug.ids import Id, check_id
+from raftplug.ids import Id, as_known, check_id
 from raftplug.replica.environment import Context
 from raftplug.replica.remote_caller import RemoteCaller
 
@@ -32,7 +32,7 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
     voters, learners, joining = list(now.voters), list(now.learners), list(now.joining)
     witnesses = list(now.witnesses)
     for member in members:
-        check_id(member, "member")
+        member = as_known(check_id(member, "member"), now.members())
         if action != "remove" and member in now.members() and (member in now.witnesses) != (action == "witness"):
             raise InvalidArgument(_IN_PLACE.format(member))
         if (action == "learn" and member in voters) or (action == "demote" and member not in now.members()):

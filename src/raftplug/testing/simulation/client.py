@@ -56,7 +56,6 @@ class GroupClient(Client):
         )
         self.deadlines = Deadlines(self.id)
         self._pending = 0
-        self._expired_after = -1  # How many faults had ended sessions when it began the operation that last found none.
         if not self._idle:
             world.after(world.random.randint(0, 100 * MS), self._next, self._incarnations)
 
@@ -66,8 +65,10 @@ class GroupClient(Client):
 
     def crash(self) -> None:
         """End, with every operation under way, and start as another client."""
-        self.world.network.links.pop(self.id, None)
         self.loop.close()
+        if self._incarnations % 2:  # An orderly end.
+            self.loop.release_session()
+        self.world.network.links.pop(self.id, None)
         self.deadlines.check_closed()
         self._start()
 
@@ -127,8 +128,6 @@ class GroupClient(Client):
             world.answers.adds_begun[key] += 1
         world.answers.reads += operation["op"] == "get"
         self._pending += 1
-        ended_sessions = report.faults["session_expiry"]
-        opens_another = self._expired_after == ended_sessions
 
         def ended(_: Future) -> None:
             self._pending -= 1
@@ -147,10 +146,8 @@ class GroupClient(Client):
             elif isinstance(error, OutcomeUnknown):
                 report.unknown += 1
             else:
-                if isinstance(error, SessionExpired):
-                    if opens_another and ended_sessions == report.faults["session_expiry"]:
-                        world.raise_soon(Violation(f"sessions: {self.id} goes on with one that has ended"))
-                    self._expired_after = ended_sessions
+                if isinstance(error, SessionExpired) and self.session() is None:
+                    world.raise_soon(Violation(f"sessions: {self.id} does not open another one"))
                 report.history.remove(recorded)  # It certainly was not executed.
                 world.answers.reads -= operation["op"] == "get"
             world.note(self.id, operation["op"], operation["key"], type(error).__name__ if error else "ok")

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 from zlib import crc32
 
 from raftplug import codec
+from raftplug._compat import AppliedLog
 from raftplug.state_machine import Snapshot, StateMachine
 
 WRONG = "flipped"
@@ -30,12 +31,13 @@ class Register(StateMachine):
         log: receives each transition.
     """
 
-    def __init__(self, log: Log | None = None) -> None:
+    def __init__(self, *given: Any, log: Log | None = None, applied: Any = None) -> None:
+        (first,) = given or (applied or log,)  # Releases differ in the name of the first argument.
         self.values: dict[str, Any] = {}
         self.count = 0
         self.history = 0
         self.flipped = 0  # Set by a fault only; each answer is marked as wrong then.
-        self._log = log
+        self._log: Log | None = AppliedLog(first) if callable(first) else first
 
     def apply_transition(self, transition: Any) -> Any:
         self.count += 1
