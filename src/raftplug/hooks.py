@@ -54,6 +54,7 @@ def raftplug_services() -> Mapping[str, Callable[[Any, str, str], Awaitable[obje
     Returns:
         An async function for each scheme, called as `serve(node, group, url)`: the running `raftplug.Node`, the name of
         the group to serve, and the URL as given.  It serves until it is cancelled; see `raftplug.node.services`.
+        If it has an attribute `check`, `Node` first calls `check(url)`, which raises InvalidArgument for a bad URL.
     """
 
 
