@@ -74,7 +74,6 @@ def moved(module: str) -> Callable[[str], Any]:
 
 def renamed(**names: str) -> Callable[[_Class], _Class]:
     """Return a class decorator: the fields `old="new"` keep their earlier names, as attributes and as keywords."""
-    from inspect import Parameter, signature  # Imported here: `--help` does not need it.
 
     def decorate(cls: Any) -> Any:
         def present(name: str) -> str:
@@ -91,9 +90,6 @@ def renamed(**names: str) -> Callable[[_Class], _Class]:
 
         original = cls.__init__
         cls.__init__ = wraps(original)(construct)
-        declared = signature(original)
-        earlier = [Parameter(old, Parameter.KEYWORD_ONLY, default=...) for old in names]
-        cls.__init__.__signature__ = declared.replace(parameters=[*declared.parameters.values(), *earlier])
         for old in names:
             setattr(cls, old, attribute(old))
         return cls
