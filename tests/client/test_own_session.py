@@ -7,8 +7,8 @@ from raftplug import Client, Node
 from raftplug.client.restore import restore
 from raftplug.errors import OutcomeUnknown
 from raftplug.settings import Settings
-from servers import wait_until
-from world import IDS, World
+from support.waiting import wait_until
+from support.world import IDS, World
 
 URL = "memory://own-session"
 

@@ -5,7 +5,7 @@ import pytest
 from raftplug.constants import LEASE
 from raftplug.settings import Settings
 from raftplug.threads import run_here
-from world import IDS, World
+from support.world import IDS, World
 
 
 @pytest.mark.parametrize("place", ["transport", "commit"])

@@ -10,7 +10,6 @@ from importlib import import_module
 import pytest
 
 import raftplug
-from earlier_releases import RELEASES, VALUES, Items, ids_of, node, unpack
 from raftplug._compat import MOVED
 from raftplug.client.restore import restore
 from raftplug.ids import check_id
@@ -18,6 +17,7 @@ from raftplug.node.recovery import recover
 from raftplug.storage.interface import Identity
 from raftplug.storage.records import MemoryStorage
 from raftplug.testing.simulation import Register
+from support.earlier_releases import RELEASES, VALUES, Items, ids_of, node, unpack
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-import servers
-from pages import DOCS, ROOT
+from support import servers
 from support.dev import dev
+from support.pages import DOCS, ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
 valkey_server = servers.valkey_server

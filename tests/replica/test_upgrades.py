@@ -15,7 +15,7 @@ from raftplug.replica import results
 from raftplug.replica.snapshots import Reader
 from raftplug.state_machine import Snapshot
 from raftplug.storage.interface import StoredSnapshot
-from world import GROUP, IDS, World
+from support.world import GROUP, IDS, World
 
 
 class Tokens:

@@ -12,7 +12,6 @@ import sqlite3
 import pytest
 from click.testing import CliRunner
 
-from earlier_releases import unpack
 from raftplug.cli import main
 from raftplug.errors import Corrupt, DirectoryInUse, DiskFull, StorageError, WrongDirectory
 from raftplug.storage import migration
@@ -21,6 +20,7 @@ from raftplug.storage.files import Files
 from raftplug.storage.migration import DATABASE, WAL
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.segment import TABLES
+from support.earlier_releases import unpack
 
 only_killed = pytest.mark.parametrize("old", ["killed"], indirect=True)
 only_stopped = pytest.mark.parametrize("old", ["stopped"], indirect=True)

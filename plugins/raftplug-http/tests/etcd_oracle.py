@@ -12,13 +12,14 @@ import http.client
 import json
 import random
 import re
-import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from pathlib import Path
 from typing import Any
 
 import click
@@ -27,6 +28,9 @@ from raftplug_kv.errors import KVError
 from raftplug_kv.machine import QUERIES, Machine
 
 from raftplug import ApplyContext
+
+sys.path.append(str(Path(__file__).parents[3] / "tests"))
+from support.ports import free_ports
 
 KEYS = [b"a", b"b", b"ba", b"bb", b"c", b"\xff", b"\xff\xff"]
 ENDS = [*KEYS, b"\0"]
@@ -214,15 +218,6 @@ class Etcd:
                 events += json.loads(answer.readline())["result"].get("events", [])
         self.connection.close()
         return events
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports of the loopback interface that nothing uses."""
-    with contextlib.ExitStack() as sockets:
-        listeners = [sockets.enter_context(socket.socket()) for _ in range(count)]
-        for listener in listeners:
-            listener.bind(("127.0.0.1", 0))
-        return [listener.getsockname()[1] for listener in listeners]
 
 
 @contextlib.contextmanager

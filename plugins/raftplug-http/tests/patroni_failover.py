@@ -20,20 +20,21 @@ import tempfile
 import threading
 import time
 import urllib.request
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
-from etcd_oracle import free_ports
 
 from raftplug import Client
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.ports import free_ports
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
-from processes import Running
+from support.processes import Running
+from support.waiting import wait_until
 
 IDS = ("n1", "n2", "n3")
 TTL_S = 20  # The least that Patroni takes.
@@ -46,14 +47,7 @@ def tell(text: str) -> None:
     click.echo(f"{time.monotonic() - started_at:6.1f} s  {text}")
 
 
-def wait_until(condition: Callable[[], Any], what: str) -> Any:
-    """Return the first true result, or end with an error."""
-    end = time.monotonic() + PATIENCE_S
-    while not (found := condition()):
-        if time.monotonic() > end:
-            raise click.ClickException(f"not within {PATIENCE_S:.0f} s: {what}")
-        time.sleep(0.1)
-    return found
+wait_for = partial(wait_until, timeout=PATIENCE_S)
 
 
 class Nodes:
@@ -78,7 +72,7 @@ class Nodes:
 
     def kill_leader(self) -> str:
         """Kill the leader.  Returns its id."""
-        leader: str = wait_until(lambda: self.client.status()["leader"], "the nodes have a leader")
+        leader: str = wait_for(lambda: self.client.status()["leader"], "the nodes have a leader")
         self._running[leader].end()
         return leader
 
@@ -189,7 +183,7 @@ def fail_over(both: list[Postgres], nodes: Nodes, writer: Writer, with_leader: b
     """Kill the primary, and wait until the other one has its place, and it is the other's replica."""
     old = next(each for each in both if each.is_primary())
     new = next(each for each in both if each is not old)
-    wait_until(new.is_synchronous, f"{new.name} replicates synchronously")
+    wait_for(new.is_synchronous, f"{new.name} replicates synchronously")
     before = len(writer.acknowledged)
     killed_at = time.monotonic()
     old.kill()
@@ -199,13 +193,13 @@ def fail_over(both: list[Postgres], nodes: Nodes, writer: Writer, with_leader: b
         time.sleep(TTL_S - 4)
         leader = nodes.kill_leader()
         tell(f"killed {leader}, which led the nodes")
-    wait_until(new.is_primary, f"{new.name} is promoted")
+    wait_for(new.is_primary, f"{new.name} is promoted")
     tell(f"{new.name} is the primary, {time.monotonic() - killed_at:.1f} s later")
-    wait_until(lambda: len(writer.acknowledged) > before + 5, "rows are acknowledged again")
+    wait_for(lambda: len(writer.acknowledged) > before + 5, "rows are acknowledged again")
     if leader:
         nodes.start(leader)
     old.start()
-    wait_until(old.is_synchronous, f"{old.name} rejoins")
+    wait_for(old.is_synchronous, f"{old.name} rejoins")
     tell(f"{old.name} has rejoined as the replica")
 
 
@@ -229,9 +223,9 @@ def main(rounds: int, patroni: str, keep: bool) -> None:
         for name in ("a", "b"):
             both.append(Postgres(name, directory, nodes, patroni, binaries))
             stack.callback(both[-1].kill)
-        first = wait_until(lambda: next((each for each in both if each.is_primary()), None), "there is a primary")
+        first = wait_for(lambda: next((each for each in both if each.is_primary()), None), "there is a primary")
         tell(f"{first.name} is the primary")
-        wait_until(lambda: first.ask("CREATE TABLE IF NOT EXISTS rows (number int)") is not None, "a table is made")
+        wait_for(lambda: first.ask("CREATE TABLE IF NOT EXISTS rows (number int)") is not None, "a table is made")
         writer = Writer(both)
         writer.start()
         for number in range(rounds):

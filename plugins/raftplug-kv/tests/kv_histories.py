@@ -29,7 +29,7 @@ sys.path.append(str(Path(__file__).parent))
 
 from transactions import Operation, violation
 
-from faulty_world import STEP_US, FakeClient, FaultyWorld
+from support.faulty_world import STEP_US, FakeClient, FaultyWorld
 
 CLIENTS = 4
 KEYS = (b"ka", b"kb", b"kc")

@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 from raftplug_primitives import contender, lease, requests
 
-from faulty_world import FakeClient
 from raftplug.kit import keepalive
+from support.faulty_world import FakeClient
 
 
 @contextmanager

@@ -43,7 +43,7 @@ sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
 from fake_clock import fake_clock
 
-from faulty_world import STEP_US, FakeClient, FaultyWorld
+from support.faulty_world import STEP_US, FakeClient, FaultyWorld
 
 CLIENTS = 5
 LONGEST_TTL_S = 10

@@ -33,7 +33,8 @@ from raftplug.transport.embedded_server import EmbeddedServer
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
-from processes import Running, wait_until
+from support.processes import Running
+from support.waiting import wait_until
 
 IDS = ("n1", "n2", "n3")
 PROCESSES = 2

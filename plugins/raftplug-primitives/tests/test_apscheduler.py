@@ -12,7 +12,8 @@ from raftplug_primitives.apscheduler import LeaderOnly
 
 from raftplug import Client
 from raftplug.testing import ThreeNodes
-from servers import PATIENCE_S, wait_until
+from support.servers import PATIENCE_S
+from support.waiting import wait_until
 
 
 def test_a_job_that_a_standby_adds_runs(client):

@@ -20,7 +20,7 @@ sys.path.append(str(Path(__file__).parent))
 
 from fake_clock import fake_clock
 
-from faulty_world import FakeClient, FaultyWorld
+from support.faulty_world import FakeClient, FaultyWorld
 
 
 class Keeper(FakeClient):

@@ -27,7 +27,7 @@ from raftplug import Client, Node
 from raftplug.errors import SessionExpired
 from raftplug.testing import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
-from servers import PATIENCE_S, valkey_server  # noqa: F401  (a fixture)
+from support.servers import PATIENCE_S, valkey_server  # noqa: F401  (a fixture)
 
 PERIOD_S, TTL_S, TICK_S = 1, 2, 1
 BUSY_S = 2  # What a busy machine may add.

@@ -31,7 +31,7 @@ from raftplug_primitives import (
 from raftplug import Client
 from raftplug.errors import Unavailable
 from raftplug.testing import ThreeNodes
-from servers import wait_until
+from support.waiting import wait_until
 
 SHARED = (Lock, RLock, ReadLock, WriteLock, partial(Semaphore, limit=1), Election, Group)
 

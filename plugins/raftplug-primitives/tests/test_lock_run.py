@@ -10,7 +10,8 @@ from raftplug_primitives import Lock, Primitives
 
 from raftplug import Client, Node
 from raftplug.transport.embedded_server import EmbeddedServer
-from servers import PATIENCE_S, wait_until
+from support.servers import PATIENCE_S
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
 

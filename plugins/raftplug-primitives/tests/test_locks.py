@@ -33,7 +33,7 @@ from raftplug_primitives import (
 from raftplug import Client
 from raftplug.errors import InvalidArgument
 from raftplug.testing import ThreeNodes
-from servers import wait_until
+from support.waiting import wait_until
 
 
 @pytest.fixture

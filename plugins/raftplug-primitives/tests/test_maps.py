@@ -26,7 +26,7 @@ from raftplug_primitives import (
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument
-from servers import wait_until
+from support.waiting import wait_until
 
 
 def test_a_map_has_the_methods_of_a_dict(client: Client) -> None:

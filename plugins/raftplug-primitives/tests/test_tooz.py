@@ -14,7 +14,7 @@ from tooz.coordination import get_coordinator
 
 from raftplug import Node
 from raftplug.transport.embedded_server import EmbeddedServer
-from servers import wait_until
+from support.waiting import wait_until
 
 CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
 SKIPPED = {

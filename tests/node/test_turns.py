@@ -1,0 +1,273 @@
+"""What a node's loop owes its groups, its disk and its peers, on a clock that only the test moves."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from raftplug.constants import APPEND, FOLLOWER, PUT_OFF_ENTRIES, PUT_OFF_US
+from raftplug.core import Future
+from raftplug.errors import DiskFull, StorageFailed, Unavailable, WrongDirectory
+from raftplug.ids import NO_CLUSTER
+from raftplug.node.loop import _FRAME_BYTES
+from raftplug.operations import ChangeMembers
+from raftplug.replica.stuck import TIMEOUTS
+from raftplug.settings import Settings
+from raftplug.storage.interface import Write
+from raftplug.storage.records import RecordStorage
+from raftplug.threads import run_here
+from raftplug.transport.frames import Sender, decode_frame
+from support.world import GROUP, IDS, World
+
+
+class Disk(RecordStorage):
+    """A disk that may have no space."""
+
+    is_full = False
+    attempts = 0
+
+    def commit(self, writes: Sequence[Write], *arguments: Any) -> None:
+        self.attempts += 1
+        if self.is_full:
+            raise DiskFull("no space is left")
+        super().commit(writes, *arguments)
+
+
+@pytest.fixture
+def world(core: Any) -> World:
+    world = World(core)
+    for id in IDS:
+        world.storages[id].__class__ = Disk
+        world.boot(id, commit_here=run_here)
+    return world
+
+
+def disk_of(world: World, id: str) -> Disk:
+    storage = world.storages[id]
+    assert isinstance(storage, Disk)
+    return storage
+
+
+def test_a_leader_whose_disk_is_full_leaves_the_lead_to_who_has_space(world: World) -> None:
+    old = world.elect()
+    world.result(world.propose(old, {"add": 1}))
+    disk_of(world, old).is_full = True
+    lost = world.propose(old, {"add": 1, "tag": "no space"}, timeout_ms=60_000)
+    world.until(lambda: world.leader() not in (None, old), 5 * world.settings.election_timeout_ms)
+    new = world.leader()
+    assert new is not None
+    done = [world.result(world.propose(new, {"add": 1})) for _ in range(3)]
+    assert done[-1] - done[0] == 2
+    assert any("disk full" in each for each in world.nodes[old].drivers[GROUP].status()["problems"])
+    disk_of(world, old).is_full = False
+    world.until(lambda: world.machines[old].value == world.machines[new].value)
+    world.until(lost.done)
+    assert not any("disk full" in each for each in world.nodes[old].drivers[GROUP].status()["problems"])
+
+
+def test_a_node_whose_disk_is_full_does_not_campaign(world: World) -> None:
+    """Found by `raftplug sim --seed 53 --nodes 3`: its requests for votes delayed the others' elections."""
+    old = world.elect()
+    raft = world.nodes[old].drivers[GROUP].raft
+    disk_of(world, old).is_full = True
+    world.propose(old, {"add": 1})
+    world.until(lambda: raft.role == FOLLOWER)
+    world.cut = set(IDS) - {old}
+    for _ in range(10 * world.settings.election_timeout_ms // 10):
+        world.run(10)
+        assert raft.role == FOLLOWER
+    disk_of(world, old).is_full = False
+    world.until(lambda: raft.role != FOLLOWER)
+
+
+def test_a_node_whose_disk_is_full_answers_what_has_waited_too_long(world: World) -> None:
+    """Found by `raftplug sim --seed 338 --nodes 5`: a leap of its clock made election and answer due at once."""
+    old = world.elect()
+    disk_of(world, old).is_full = True
+    world.propose(old, {"add": 1})
+    raft = world.nodes[old].drivers[GROUP].raft
+    world.until(lambda: raft.role == FOLLOWER)
+    world.cut = {old}
+    asked = world.propose(old, {"add": 1}, timeout_ms=100)
+    world.run(10)
+    assert not asked.done()
+    world.now = raft.deadline()  # The disk is tried again later.
+    world.nodes[old].turn()
+    assert asked.done()
+
+
+def test_a_state_machine_that_needs_more_than_a_turn_goes_on_in_the_next_one(world: World) -> None:
+    leader = world.elect()
+    for _ in range(9):
+        world.result(world.propose(leader, {"add": 1}))  # From then on the usual turns are short.
+    machine, node = world.machines[leader], world.nodes[leader]
+    apply = machine.apply_transition
+
+    def slow(transition: Any) -> Any:
+        world.now += world.settings.apply_budget_us // 40
+        return apply(transition)
+
+    machine.apply_transition = slow
+    asked = [world.propose(leader, {"add": 1}) for _ in range(300)]
+    for _ in range(40):
+        for each in world.nodes.values():
+            each.turn()
+        assert world.driver(leader).applied == world.raft(leader).commit or node.due() <= world.now
+    assert all(each.done() for each in asked)
+
+
+def test_a_read_has_an_answer_although_an_error_ends_the_turn_in_which_the_leader_lost_it(core: Any) -> None:
+    """Found by `raftplug sim --seed 0 --long`: the turn ended before it refused the read."""
+    world = World(core)
+    leader = world.elect()
+    world.cut = set(IDS) - {leader}
+    asked = world.read(leader)
+    world.run(10)
+    node, driver = world.nodes[leader], world.nodes[leader].drivers[GROUP]
+
+    def fail(*_: Any) -> None:
+        raise StorageFailed("it fails")
+
+    driver.reads.fail = fail
+    driver.raft.resign()
+    with pytest.raises(StorageFailed):
+        world.run(2 * world.settings.election_timeout_ms)
+    assert not asked.done()
+    node.close()
+    assert asked.done() and isinstance(asked.exception(0), Unavailable)
+
+
+def test_a_full_disk_that_shows_when_no_group_writes_costs_the_lead_once_one_would(world: World) -> None:
+    """Found by `raftplug sim --seed 20 --events 1000 --faults disk_full`: what was to be written waited for ever."""
+    old = world.elect()
+    world.result(world.propose(old, {"add": 1}))
+    world.run(500)
+    disk_of(world, old).is_full = True
+    world.restart(next(id for id in IDS if id != old))  # It hears another process of that node, and nothing else.
+    world.until(lambda: world.nodes[old].inspect().keeping)
+    world.propose(old, {"add": 1})
+    world.until(lambda: world.leader() not in (None, old), 6 * world.settings.election_timeout_ms)
+
+
+def test_a_leader_whose_disk_hangs_gives_up_the_lead_and_not_before_a_slow_one_would_be_done(core: Any) -> None:
+    world = World(core)
+    old = world.elect()
+    world.result(world.propose(old, {"add": 1}))
+    world.stuck[old] = []
+    world.propose(old, {"add": 1})
+    patience = TIMEOUTS * world.settings.election_timeout_ms
+    world.run(patience - 100)
+    assert world.leader() == old
+    world.until(lambda: world.leader() not in (None, old), 5 * world.settings.election_timeout_ms)
+    new = world.leader()
+    assert new is not None
+    assert world.result(world.propose(new, {"add": 1})) == 3
+
+
+def test_a_leader_whose_machine_is_stuck_hands_over_and_waits_longer_each_time(core: Any) -> None:
+    world = World(core)
+    jobs: list[Any] = []
+    for id in IDS:
+        world.boot(id, apply=lambda job, done: jobs.append((job, done)))
+    old = world.elect()
+    patience = TIMEOUTS * world.settings.election_timeout_ms
+    led = [old]
+    for _ in range(20 * patience // 50):
+        world.run(50)
+        leader = world.leader()
+        if leader is not None:
+            world.propose(leader, {"add": 1})  # It is not quiet.
+            led += [leader] if leader != led[-1] else []
+    assert 3 <= len(led) <= 12  # It is stuck everywhere: they soon try less and less often.
+
+
+def test_a_disk_that_was_full_is_tried_again_now_and_then_and_not_all_the_time(world: World) -> None:
+    leader = world.elect()
+    follower = next(id for id in IDS if id != leader)
+    world.run(200)
+    disk = disk_of(world, follower)
+    disk.is_full, disk.attempts = True, 0
+    world.result(world.propose(leader, {"add": 1}))
+    world.run(5_000)
+    assert world.machines[follower].value == 0
+    assert 3 <= disk.attempts <= 10
+    disk.is_full = False
+    world.until(lambda: world.machines[follower].value == 1, 2_000)
+
+
+def test_no_frame_is_longer_than_it_may_be_however_much_there_is_to_say(core: Any) -> None:
+    world = World(core, settings=Settings(max_append_bytes=200_000, window_bytes=8 << 20))
+    leader = world.elect()
+    world.run(200)
+    sizes: list[int] = []
+    appends: list[int] = []
+
+    def see(source: Any, target: Any, message: bytes) -> bool:
+        if source == leader:
+            sizes.append(len(message))
+            appends.append(sum(item.kind == APPEND for item in decode_frame(message).items))
+        return False
+
+    world.hub.drop = see
+    futures = [world.propose(leader, {"add": 1, "tag": "x" * 150_000}) for _ in range(12)]
+    assert [world.result(each) for each in futures] == list(range(1, 13))
+    assert max(appends) > 1, "several appends share a frame"
+    assert max(sizes) <= _FRAME_BYTES + 200_000 + 1_000
+
+
+def test_what_a_leader_knows_of_a_member_goes_with_it(world: World) -> None:
+    leader = world.elect()
+    driver: Any = world.nodes[leader].drivers[GROUP]
+    gone = next(id for id in IDS if id != leader)
+    world.until(lambda: gone in driver.inspect().directories)
+    older = world.copy(gone)
+    for _ in range(5):
+        world.result(world.propose(leader, {"add": 1}))
+    world.run(200)
+    world.restart(gone, older)
+    with pytest.raises(WrongDirectory):
+        world.run(3_000)
+    del world.nodes[gone]
+    assert driver.inspect().lost == (gone,)
+    assert any(gone in each for each in driver.status()["problems"])
+    answer = Future()
+    world.client().requester.ask(
+        ChangeMembers("remove", [gone], driver.raft.configuration_index), answer, world.now + 60_000_000
+    )
+    world.result(answer)
+    assert gone not in driver.raft.configuration.members()
+    assert gone not in driver.inspect().directories and gone not in driver.inspect().lost
+    assert not any(gone in each for each in driver.status()["problems"])
+
+
+def test_what_a_node_remembers_of_frames_that_it_refused_is_bounded(world: World) -> None:
+    node = world.nodes[world.elect()]
+    for number in range(1_000):
+        node.receive(Sender("n9", NO_CLUSTER, NO_CLUSTER, 1, 5).encode(f"x{number}", []))
+    assert len(node.refused) <= 101
+
+
+def test_a_follower_leaves_few_entries_unexecuted_after_its_answers_and_none_for_long(world: World) -> None:
+    leader = world.elect()
+    followers = [world.driver(id) for id in IDS if id != leader]
+    behind = []
+    for _ in range(60):
+        world.result(world.propose(leader, {"add": 1}))
+        for driver in followers:
+            behind.append(driver.raft.applicable() - driver.applied)
+            assert driver.raft.now - (driver.execution.put_off_at or driver.raft.now) <= PUT_OFF_US
+    assert 0 < max(behind) < PUT_OFF_ENTRIES
+    world.run(world.settings.heartbeat_ms)  # Nothing is written, but the commit index arrives.
+    assert {machine.value for machine in world.machines.values()} == {60}
+
+
+def test_a_proposal_that_arrives_after_its_deadline_ends_in_the_same_turn(world: World) -> None:
+    """Found by `raftplug sim --seed 20005 --nodes 5`: a process that was paused left its callers without an answer."""
+    leader = world.elect()
+    world.run(3 * world.settings.heartbeat_ms)
+    late = world.propose(leader, {"add": 1}, timeout_ms=0)
+    world.now += 1_000
+    world.nodes[leader].turn()
+    assert late.done()

@@ -1,0 +1,97 @@
+"""What a commit costs, in counts that no noise of the machine changes: bytecodes, system calls, commands to the server.
+
+A change that makes them fewer lowers the limits; one that makes them more has a reason, or goes.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any
+
+import pytest
+import redis
+
+from raftplug import core
+from raftplug.transport.embedded_server import EmbeddedServer
+from support import servers
+
+valkey_server = servers.valkey_server
+COMMITS = 100
+SYSTEM_CALLS = {"fdatasync", "getrusage", "poll", "pwrite", "recv", "recv_into", "send", "thread_time_ns"}
+LIMITS = {"leader": (500, 3), "followers": (600, 5)}
+"""Of each role, for one commit: bytecodes, and the system calls that Python makes; both followers together."""
+COMMANDS = 8.5
+"""To the server, of all nodes, for one commit: each is a system call, or two, of a node and of the server."""
+
+
+def benchmark(name: str) -> ModuleType:
+    """A script in benchmarks/, as a module."""
+    folder = Path(__file__).parents[2] / "benchmarks"
+    spec = importlib.util.spec_from_file_location(name, folder / f"{name}.py")
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    sys.path.insert(0, str(folder))
+    try:
+        spec.loader.exec_module(module)
+    finally:
+        sys.path.remove(str(folder))
+    return module
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("role", LIMITS)
+def test_a_commit_takes_no_more_bytecodes_and_system_calls_than_it_did(
+    role: str, valkey_server: EmbeddedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if core.name != "cython":
+        pytest.skip("the rules are compiled where it matters")
+    bytecodes, calls = 0, Counter[str]()
+    begun = False
+
+    def trace(frame: FrameType, event: str, _: Any) -> Any:
+        nonlocal bytecodes
+        frame.f_trace_opcodes, frame.f_trace_lines = True, False
+        bytecodes += event == "opcode"
+        return trace
+
+    def profile(_: FrameType, event: str, called: Any) -> None:
+        if event == "c_call" and called.__name__ in SYSTEM_CALLS:
+            calls[called.__name__] += 1
+
+    @contextmanager
+    def measured(part: str) -> Iterator[None]:
+        if begun and part == role:
+            sys.settrace(trace)
+            sys.setprofile(profile)
+        try:
+            yield
+        finally:
+            sys.setprofile(None)
+            sys.settrace(None)
+
+    instructions = benchmark("instructions")
+    for module, name in instructions.INTERVALS:  # What is due every so often would count more on a slower machine.
+        monkeypatch.setattr(module, name, 3_600.0)
+    trio = instructions.Trio(valkey_server.url, tmp_path, measured)
+    for _ in range(20):
+        trio.commit(1)
+    begun, before = True, commands(valkey_server)
+    for _ in range(COMMITS):
+        trio.commit(1)
+    most_bytecodes, most_calls = LIMITS[role]
+    assert bytecodes / COMMITS <= most_bytecodes
+    assert calls.total() / COMMITS <= most_calls, calls
+    assert (commands(valkey_server) - before) / COMMITS <= COMMANDS
+
+
+def commands(server: EmbeddedServer) -> int:
+    """How many frames were sent, and asked for, since the server started."""
+    with redis.Redis.from_url(server.url) as client:
+        found = client.info("commandstats")
+    return sum(found.get(f"cmdstat_{name}", {"calls": 0})["calls"] for name in ("xadd", "xread"))

@@ -1,0 +1,95 @@
+"""The programs in examples/ do what their READMEs say."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from raftplug_kv import Machine
+from websockets.sync.client import connect
+
+from raftplug import Node
+from raftplug.transport.embedded_server import EmbeddedServer
+from support.ports import free_ports
+from support.servers import valkey_server  # noqa: F401  (a fixture)
+from support.waiting import wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.server]
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+
+
+@contextlib.contextmanager
+def running(directory: Path, url: str, commands: list[list[str]]) -> Iterator[list[subprocess.Popen[bytes]]]:
+    """Run Python with these arguments, each in a process."""
+    environment = {**os.environ, "RAFTPLUG_REDIS": url}
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for command in commands:
+            process = subprocess.Popen([sys.executable, *command], cwd=directory, env=environment)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        yield processes
+
+
+def test_a_chat_misses_no_message_when_a_server_is_killed(
+    valkey_server: EmbeddedServer,  # noqa: F811
+    tmp_path: Path,
+) -> None:
+    ports = free_ports(3)
+    commands = [[str(EXAMPLES / "chat/chat.py"), f"n{number}", str(port)] for number, port in enumerate(ports, 1)]
+
+    def is_served(port: int) -> bool:
+        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/lobby", timeout=30) as page:
+            return b"<title>Chat</title>" in page.read()
+        return False
+
+    def enter(port: int, after: int = 0) -> Any:
+        return connect(f"ws://127.0.0.1:{port}/rooms/lobby?after={after}")
+
+    with running(tmp_path, valkey_server.url, commands) as servers:
+        for port in ports:
+            wait_until(lambda port=port: is_served(port), "a server answers")
+        with enter(ports[0]) as ann:
+            with enter(ports[1]) as bob:
+                ann.send("hello")
+                first = json.loads(bob.recv(30))
+                assert first["text"] == "hello"
+                servers[1].kill()
+            for text in ("are you there?", "Bob?"):
+                ann.send(text)
+            with enter(ports[2], first["revision"]) as bob:
+                assert [json.loads(bob.recv(30))["text"] for _ in range(2)] == ["are you there?", "Bob?"]
+
+
+def test_a_setting_that_one_process_changes_is_in_the_others(
+    valkey_server: EmbeddedServer,  # noqa: F811
+    tmp_path: Path,
+) -> None:
+    ports = free_ports(2)
+    options = ["-m", "uvicorn", "shop:app", "--app-dir", str(EXAMPLES / "settings"), "--log-level", "warning", "--port"]
+
+    def ask(port: int, path: str, value: Any = None) -> Any:
+        data, headers = None if value is None else json.dumps(value).encode(), {"Content-Type": "application/json"}
+        request = urllib.request.Request(
+            f"http://127.0.0.1:{port}{path}", data, headers, method="PUT" if data else "GET"
+        )
+        with contextlib.suppress(OSError), urllib.request.urlopen(request, timeout=30) as answer:
+            return json.load(answer)
+
+    node = Node(
+        "n1", peers=["n1"], url=valkey_server.url, data_dir=tmp_path / "n1", state_machine=Machine(), bootstrap=True
+    )
+    with node, running(tmp_path, valkey_server.url, [[*options, str(port)] for port in ports]):
+        for port in ports:
+            wait_until(lambda port=port: ask(port, "/price/100") == "100.00 EUR", "a process answers")
+        ask(ports[0], "/settings/vat", 0.19)
+        wait_until(lambda: ask(ports[1], "/price/100") == "119.00 EUR", "the other process knows the VAT")

@@ -1,0 +1,231 @@
+"""The house stays small, and its imports point down."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import io
+import re
+import tokenize
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftplug import constants
+from raftplug.settings import Settings
+from raftplug.testing.simulation import FAULTS
+
+SOURCE = Path(__file__).parents[2] / "src" / "raftplug"
+
+# From the bottom up: a package imports only what is listed before it.  Every other module at the top level belongs to
+# the vocabulary, which all of these may use, and which uses none of them.
+PACKAGES = (
+    "core",
+    "transport",
+    "storage",
+    "replica",
+    "plugins",
+    "node",
+    "client",
+    "kit",
+    "bench",
+    "testing",
+    "cli",
+    "__main__",
+)
+# These only re-export names: the public ones, and those of earlier releases.
+FACES = {"__init__", "_compat", "embedded", "cluster", "events", "backup", "redis_streams"}
+CLASS_LINES, FUNCTION_LINES, ARGUMENTS = 600, 80, 12
+PUBLIC_CONSTRUCTORS = {"Node.__init__", "Client.__init__"}
+FORBIDDEN_IN_RULES = {"time", "datetime", "socket", "threading", "random", "secrets", "logging", "pluggy", "asyncio"}
+
+# Exceptions to the limits, with the reason.  An entry that no longer applies fails the test.
+OVER_A_LIMIT = {
+    "Raft": "the rules decide in one class",
+}
+
+
+def _code(text: str) -> set[int]:
+    """The numbers of the lines that hold more than blanks, comments, docstrings and declarations of attributes."""
+    left_out: set[int] = set()
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.ClassDef):
+            for each in node.body:
+                if isinstance(each, ast.AnnAssign):
+                    left_out.update(range(each.lineno, (each.end_lineno or each.lineno) + 1))
+        if isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
+            first = node.body[0] if node.body else None
+            if (
+                isinstance(first, ast.Expr)
+                and isinstance(first.value, ast.Constant)
+                and isinstance(first.value.value, str)
+            ):
+                left_out.update(range(first.lineno, (first.end_lineno or first.lineno) + 1))
+    code: set[int] = set()
+    skipped = {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
+    for token in tokenize.generate_tokens(io.StringIO(text).readline):
+        if token.type not in skipped:
+            code.update(range(token.start[0], token.end[0] + 1))
+    return code - left_out
+
+
+def _too_large(path: Path) -> Iterator[tuple[str, str]]:
+    """Each class, function and constructor of a file that is over a limit, and by how much."""
+    text = path.read_text()
+    code = functools.cache(lambda: _code(text))
+
+    def visit(node: ast.AST, outer: str) -> Iterator[tuple[str, str]]:
+        for each in ast.iter_child_nodes(node):
+            if not isinstance(each, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
+                yield from visit(each, outer)
+                continue
+            name = f"{outer}{each.name}"
+            lines = range(each.lineno, (each.end_lineno or each.lineno) + 1)
+            limit = CLASS_LINES if isinstance(each, ast.ClassDef) else FUNCTION_LINES
+            if len(lines) > limit and len(code().intersection(lines)) > limit:
+                yield name, f"{len(code().intersection(lines))} lines"
+            if each.name == "__init__" and not isinstance(each, ast.ClassDef) and name not in PUBLIC_CONSTRUCTORS:
+                arguments = len([*each.args.posonlyargs, *each.args.args, *each.args.kwonlyargs]) - 1
+                if arguments > ARGUMENTS:
+                    yield f"{name}()", f"{arguments} arguments"
+            yield from visit(each, f"{name}.")
+
+    yield from visit(ast.parse(text), "")
+
+
+@functools.cache
+def _imports(path: Path) -> set[str]:
+    """The modules that a file imports when it is loaded or later; type-checking imports do not count."""
+    tree = ast.parse(path.read_text())
+    found: set[str] = set()
+
+    def visit(node: ast.AST) -> None:
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+            return
+        if isinstance(node, ast.Import):
+            found.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module is not None:
+            if node.module == "raftplug":
+                found.update(f"raftplug.{alias.name}" for alias in node.names)
+            else:
+                found.add(node.module)
+        for child in ast.iter_child_nodes(node):
+            visit(child)
+
+    visit(tree)
+    return found
+
+
+def _room(module: str) -> str:
+    """The file, or the whole of a package in ours, that a module's name stands for."""
+    return module.split(".")[1]
+
+
+def _rooms() -> dict[str, set[str]]:
+    """Each room and the other rooms that it imports."""
+    found: dict[str, set[str]] = {}
+    for path in SOURCE.rglob("*.py"):
+        own = path.relative_to(SOURCE).with_suffix("").parts[0]
+        found.setdefault(own, set()).update(
+            _room(module) for module in _imports(path) if module.startswith("raftplug.") and _room(module) != own
+        )
+    # `from raftplug import Node` names no room; nobody inside may write that.
+    return {own: others for own, others in found.items() if own not in FACES}
+
+
+def _files(package: str) -> dict[str, set[str]]:
+    """Each file of a package, and the other files of it that it imports."""
+    root = SOURCE.parent
+    modules = {
+        ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in (root / package.replace(".", "/")).rglob("*.py")
+    }
+    return {own: {each for each in _imports(path) if each in modules} - {own} for own, path in modules.items()}
+
+
+def test_the_rules_hold_fewer_than_1000_lines_of_code() -> None:
+    lines = {name: len(_code((SOURCE / name).read_text())) for name in ("core/raft.py", "core/configuration.py")}
+    assert sum(lines.values()) < 1000, lines
+
+
+def test_the_rules_import_no_clock_socket_thread_chance_or_logging() -> None:
+    for name in ("core/raft.py", "core/configuration.py"):
+        outside = {module.split(".")[0] for module in _imports(SOURCE / name)}
+        assert not outside & FORBIDDEN_IN_RULES
+
+
+def test_imports_point_down_only() -> None:
+    place = {package: number for number, package in enumerate(PACKAGES)}
+    rooms = _rooms()
+    for own, others in rooms.items():
+        for room in others - {"_core", "_compat"}:
+            assert room in rooms, f"{own} imports {room}, which does not exist"
+            assert place.get(room, -1) < place.get(own, 0), f"{own} imports {room}, which is not below it"
+
+
+@pytest.mark.parametrize("package", ["", *(each for each in PACKAGES if (SOURCE / each).is_dir())])
+def test_imports_go_in_no_circle(package: str) -> None:
+    left = _files(f"raftplug.{package}") if package else _rooms()
+    while True:  # Take away whatever imports nothing that is left, until nothing is.
+        ground = [own for own, others in left.items() if not others & left.keys()]
+        if not ground:
+            break
+        for own in ground:
+            del left[own]
+    assert not left, f"these import each other in a circle: {sorted(left)}"
+
+
+def test_no_class_function_or_constructor_is_too_large() -> None:
+    found = {name: size for path in SOURCE.rglob("*.py") for name, size in _too_large(path)}
+    assert not {name: size for name, size in found.items() if name not in OVER_A_LIMIT}, "split these"
+    complying = sorted(OVER_A_LIMIT.keys() - found.keys())
+    assert not complying, f"remove from OVER_A_LIMIT in tests/project/test_size.py: {complying}"
+
+
+def test_nothing_pickles() -> None:
+    for path in SOURCE.rglob("*.py"):
+        assert not {"pickle", "marshal", "shelve", "dill"} & {module.split(".")[0] for module in _imports(path)}
+
+
+def test_the_table_of_features_names_what_exists() -> None:
+    """Each test, scenario, fault and setting that docs/internals/features.md names."""
+    tests = Path(__file__).parents[1]
+    text = (tests.parent / "docs" / "internals" / "features.md").read_text()
+    for file, _, name in re.findall(r"`(test_\w+\.py)(::(\w+))?`", text):
+        assert f"def {name}" in "".join(path.read_text() for path in tests.rglob(file)), (file, name)
+    for line in re.findall(r"`test_scenarios.py`\s+\(([^)]*)\)", text):
+        assert all((tests / "proof" / "scenarios" / f"{name}.txt").exists() for name in re.findall(r"`(\w+)`", line)), (
+            line
+        )
+    faults = re.findall(r"`(\w+)`", "".join(re.findall(r"- Simulator:.*(?:\s  .*)*", text)))
+    assert len(faults) > 15 and set(faults) <= set(FAULTS)
+    for name in re.findall(r"`Settings\.(\w+)`|`(max_\w+|keep_\w+)`", text):
+        field = "".join(name)
+        assert field == "load" or field in Settings.__dataclass_fields__, field
+
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_the_protocol_names_each_kind_and_code_by_its_number() -> None:
+    rows = (ROOT / "docs" / "internals" / "protocol.md").read_text().splitlines()
+    found = [re.match(r"\| (\d+) (?:\| )?`([A-Z_]+)`", row) for row in rows]
+    named = {(match[2], int(match[1])) for match in found if match is not None}
+    assert named == {(name, vars(constants)[name]) for name, _ in named}
+    kinds = (constants.EntryKind, constants.MessageKind, constants.ItemKind, constants.ReplyCode)
+    assert {name for name, _ in named} == {each.name for every in kinds for each in every}
+
+
+@pytest.mark.parametrize("page", ["concepts.md", "turn.md", "protocol.md"])
+def test_the_code_that_a_page_names_is_there(page: str) -> None:
+    names = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "internals" / page).read_text()))
+    files = [path for path in SOURCE.rglob("*.py*") if path.suffix in (".py", ".pyx")]
+    texts = [path.read_text() for path in files]
+    for name in names:
+        if name.endswith((".py", ".pyx")):
+            assert any(str(path).endswith(f"/{name}") for path in files), name
+        elif match := re.fullmatch(r"([A-Z]\w+)\.(\w+)", name):
+            owner, member = re.compile(rf"^(cdef )?class {match[1]}\b", re.MULTILINE), match[2]
+            is_there = re.compile(rf"def {member}\b|\b{member}: |self\.{member} = ")
+            assert any(owner.search(text) and is_there.search(text) for text in texts), name

@@ -1,0 +1,215 @@
+"""Whose frames and requests count: the cluster's id, recorded requests, lost acknowledgements."""
+
+from mutants.mutant import Mutant
+
+FOUNDING = "replica/cluster_identity.py"
+SENDERS = "node/incarnations.py"
+DRIVER = "replica/driver.py"
+LOOP = "node/loop.py"
+RAFT = "core/raft.py"
+RECOVERY = "node/recovery.py"
+APPLY = "replica/applier.py"
+
+_FOREIGN = ("foreign_frames", "crash")
+_TESTS = "tests/node/test_founding.py::test_"
+
+MUTANTS = (
+    Mutant(
+        "a frame of another cluster is believed",
+        FOUNDING,
+        "ClusterIdentity.judge",
+        "return UNKNOWN if frame.cluster_id == self.names else FOREIGN",
+        "return BELIEVED",
+        faults=_FOREIGN,
+    ),
+    Mutant(
+        "a founder believes processes that did not greet it",
+        FOUNDING,
+        "ClusterIdentity.judge",
+        "if self._greeted.get(frame.source) != frame.nonce:",
+        "if False:",
+        faults=_FOREIGN,
+    ),
+    Mutant(
+        "a greeting of an earlier process counts",
+        FOUNDING,
+        "ClusterIdentity.judge",
+        "item.kind == GREETING and item.body == self._greeting",
+        "item.kind == GREETING",
+        faults=_FOREIGN,
+    ),
+    Mutant(
+        "a founder does not ask a node that has restarted to greet it",
+        FOUNDING,
+        "ClusterIdentity.judge",
+        "self._spoken.pop(frame.source, None)",
+        "pass",
+        tests=(_TESTS + "a_founder_that_knows_no_id_hears_a_node_that_knows_it_again_after_its_restart[python]",),
+    ),
+    Mutant(
+        "a founder answers with the names only",
+        FOUNDING,
+        "ClusterIdentity.id_for",
+        "return self.id or self._spoken.get(target, self.names)",
+        "return self.id or self.names",
+        tests=(_TESTS + "a_founder_that_knows_no_id_makes_a_quorum_with_one_that_does[python]",),
+    ),
+    Mutant(
+        "one frame uses up the sequences of a node",
+        SENDERS,
+        "Incarnations.judge",
+        "min(frame.sequence, furthest)",
+        "frame.sequence",
+        tests=(_TESTS + "a_forged_frame_far_ahead_keeps_no_node_from_being_heard[python-9223372036854775806]",),
+    ),
+    Mutant(
+        "a node whose frames are far behind is not told so",
+        SENDERS,
+        "Incarnations.judge",
+        "if not is_client and frame.sequence < sequence - _FRAMES_BEHIND:",
+        "if False:",
+        tests=(_TESTS + "a_forged_frame_far_ahead_keeps_no_node_from_being_heard[python-2000]",),
+    ),
+    Mutant(
+        "an id that the cluster had before a recovery is taken",
+        "replica/directory_ids.py",
+        "DirectoryIds.learn_cluster_id",
+        "if found and (leader == self._raft.id or cluster_identity.may_be(found, leader)):",
+        "if found:",
+        tests=(_TESTS + "a_node_that_joins_a_recovered_cluster_takes_its_last_id[python-False]",),
+    ),
+    Mutant(
+        "an id from before a recovery is taken when the leader has restarted",
+        FOUNDING,
+        "ClusterIdentity.may_be",
+        "self._spoken.get(source)",
+        "self._spoken.get(source, self.names)",
+        tests=(_TESTS + "a_node_that_joins_a_recovered_cluster_takes_its_last_id[python-True]",),
+    ),
+    Mutant(
+        "transitions are acknowledged before the cluster has an id",
+        "replica/directory_ids.py",
+        "DirectoryIds.awaits_cluster_id",
+        "return self._cluster_identity is not None and self._cluster_identity.id is None",
+        "return False",
+        tests=(_TESTS + "nothing_is_acknowledged_before_the_cluster_has_an_id[python]",),
+    ),
+    Mutant(
+        "a founder takes part in a cluster with another directory under its id",
+        "replica/directory_ids.py",
+        "DirectoryIds.check_founder",
+        "if not self._joined and",
+        "if self._joined and",
+        tests=(_TESTS + "a_new_directory_that_is_founded_under_a_known_id_stops_and_says_what_to_do[python]",),
+    ),
+    Mutant(
+        "the cluster's id is not on the disk",
+        LOOP,
+        "NodeLoop._learn_cluster",
+        "self._storage.set_cluster_id(id)",
+        "pass",
+        tests=(_TESTS + "the_id_is_known_after_a_restart_and_no_other_is_taken[python]",),
+    ),
+    Mutant(
+        "a recovered cluster keeps its id",
+        RECOVERY,
+        "recovered_id",
+        "return cluster_id_of(",
+        "return identity.cluster_id or cluster_id_of(",
+        tests=(_TESTS + "a_cluster_that_is_recovered_has_another_id_and_hears_the_lost_nodes_no_more[python]",),
+    ),
+    Mutant(
+        "two nodes recover a cluster to one and the same",
+        RECOVERY,
+        "recovered_id",
+        'identity.cluster_id, {identity.node: identity.directory_id + identity.boot.to_bytes(8, "little")}',
+        "identity.cluster_id, {}",
+        tests=(_TESTS + "two_nodes_that_each_recover_a_cluster_found_two[python]",),
+    ),
+    Mutant(
+        "members are changed for any configuration",
+        "replica/membership.py",
+        "Membership.change",
+        "if target != now and index != raft.configuration_index:",
+        "if False:",
+        tests=(_TESTS + "a_recorded_request_to_change_members_changes_nothing_again[python-False]",),
+    ),
+    Mutant(
+        "a request hands leadership over again within its term",
+        "replica/requests.py",
+        "Requests._answer",
+        "if (term, transfers) == (self._raft.term, leadership.transfers):",
+        "if term == self._raft.term:",
+        tests=(_TESTS + "a_recorded_request_to_hand_over_moves_no_leadership_again[python]",),
+    ),
+    Mutant(
+        "a client that was forgotten raises no floor",
+        SENDERS,
+        "Incarnations.judge",
+        "self._floor = max(self._floor, boot)",
+        "pass",
+        tests=(_TESTS + "a_client_that_was_forgotten_is_asked_to_count_on_and_goes_on[python]",),
+    ),
+    Mutant(
+        "one message raises a term to the end",
+        RAFT,
+        "Raft._become_follower",
+        "self._enter_term(term if term - self.term < TERMS_AHEAD else self.term + TERMS_AHEAD, None)",
+        "self._enter_term(term, None)",
+        tests=("tests/proof/test_rules.py::test_one_message_does_not_use_up_the_terms[python-6]",),
+    ),
+    Mutant(
+        "what a message of a term far ahead says counts",
+        RAFT,
+        "Raft.step",
+        "return  # Its term is reached in steps: see `_become_follower`.",
+        "pass",
+        tests=("tests/proof/test_scenarios.py::test_a_story_goes_as_it_is_told[python-forged_term]",),
+    ),
+    Mutant(
+        "a late rejection is taken for a loss",
+        RAFT,
+        "Raft._doubt",
+        "elif answered >= progress.doubted:",
+        "else:",
+        tests=("tests/proof/test_scenarios.py::test_a_story_goes_as_it_is_told[python-acknowledged_entries_are_lost]",),
+    ),
+    Mutant(
+        "a node that lost what it acknowledged is not told",
+        "replica/directory_ids.py",
+        "DirectoryIds.notice_loss",
+        "self._send(source, DISPLACED, incarnation(directory_id, nonce))",
+        "pass",
+        tests=(
+            "tests/node/test_identity.py::test_a_follower_that_lost_what_it_acknowledged_is_reported_and_stops[python]",
+        ),
+    ),
+    Mutant(
+        "an entry that cannot be decoded stops the replica",
+        APPLY,
+        "Applier._take",
+        "except MalformedMessage as error:",
+        "except KeyError as error:",
+        tests=(
+            "tests/replica/test_apply.py::test_an_entry_that_cannot_be_decoded_stops_no_replica_also_not_at_a_restart",
+        ),
+    ),
+    Mutant(
+        "members that no version can read stop the replica",
+        RAFT,
+        "Raft._adopt",
+        "except MalformedMessage:",
+        "except KeyError:",
+        tests=("tests/proof/test_scenarios.py::test_a_story_goes_as_it_is_told[python-entry_without_members]",),
+    ),
+    Mutant(
+        "who is refused for what it answered is not told why",
+        SENDERS,
+        "Incarnations.judge",
+        "item.kind in ABOUT_INCARNATIONS and item.kind != INCARNATIONS for item",
+        "item.kind in ABOUT_INCARNATIONS for item",
+        tests=(
+            "tests/node/test_identity.py::test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused[python]",
+        ),
+    ),
+)

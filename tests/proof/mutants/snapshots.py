@@ -1,0 +1,202 @@
+"""Snapshots: made, fetched, stored."""
+
+from mutants.mutant import Mutant
+
+SNAPSHOTS = "replica/snapshots.py"
+MACHINES = "testing/simulation/machines.py"
+
+MUTANTS = (
+    Mutant(
+        "number of a piece ignored",
+        SNAPSHOTS,
+        "SnapshotDownload.take",
+        "self._arrived.setdefault(number, data)",
+        "self._arrived.setdefault(next(each for each in self._asked if each not in self._arrived), data)",
+    ),
+    Mutant(
+        "damaged piece taken",
+        SNAPSHOTS,
+        "decode_piece",
+        " or crc32(data, number) != checksum",
+        "",
+    ),
+    Mutant(
+        "pieces count as stored before they are",
+        "replica/install.py",
+        "Installer.written",
+        "        else:\n            self._end_download(writing)",
+        "        elif writing.download is not None:\n            writing.download.have = writing.snapshot.count\n            self._end_download(writing)",
+    ),
+    Mutant(
+        "current snapshot dropped while it is fetched",
+        SNAPSHOTS,
+        "Snapshots.adopt",
+        "if self._is_fetched(before, now):",
+        "if False:",
+    ),
+    Mutant(
+        "snapshot that grows while it is written",
+        MACHINES,
+        "_Streaming.stream_snapshot",
+        "return (captured[at : at + 50] for at in range(0, len(captured), 50))",
+        "return (codec.encode(self.create_snapshot(index, term).data)[at : at + 50] for at in range(0, len(captured), 50))",
+    ),
+    Mutant(
+        "each new offer begins a fetch again",
+        "replica/install.py",
+        "Installer._consider",
+        "if download is not None and not download.is_silent(now, 4 * self._patience_us):",
+        "if False:",
+        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+    ),
+    Mutant(
+        "pieces of a snapshot that was overtaken stay",
+        SNAPSHOTS,
+        "Snapshots.abandon_making",
+        "self.discard(self.making.slot, self.making.count)",
+        "pass",
+        tests=(
+            "tests/replica/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
+        ),
+    ),
+    Mutant(
+        "pieces of a fetch that was given up stay",
+        "replica/install.py",
+        "Installer._abandon",
+        "self._store.discard(coming.snapshot.slot, max(1, download.have) if download else coming.snapshot.count)",
+        "pass",
+        tests=("tests/replica/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew",),
+    ),
+    Mutant(
+        "a fetch does not turn to the new leader",
+        "replica/install.py",
+        "Installer._consider",
+        "download.turn_to(source)",
+        "pass",
+        tests=("tests/replica/test_snapshots.py::test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead",),
+    ),
+    Mutant(
+        "pieces of the snapshot before stay",
+        SNAPSHOTS,
+        "Snapshots.adopt",
+        "self.discard(before.slot, before.count)",
+        "pass",
+        tests=("tests/replica/test_snapshots.py::test_what_is_overtaken_leaves_nothing_on_any_disk",),
+    ),
+    Mutant(
+        "pieces of a snapshot that was fetched stay",
+        SNAPSHOTS,
+        "Snapshots.tick",
+        "self.discard(self._previous.slot, self._previous.count)",
+        "pass",
+        tests=(
+            "tests/replica/test_snapshots.py::test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it",
+        ),
+    ),
+    Mutant(
+        "a lost piece is not asked for again",
+        SNAPSHOTS,
+        "SnapshotDownload.wanted",
+        "self._asked.get(number, -self._patience_us) + self._patience_us <= now",
+        "number not in self._asked",
+        tests=("tests/replica/test_snapshots.py::test_lost_pieces_are_asked_for_again",),
+    ),
+    Mutant(
+        "the snapshot before is given to nobody",
+        SNAPSHOTS,
+        "Snapshots.on_request",
+        "for each in (self.current, self._previous)",
+        "for each in (self.current,)",
+        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+    ),
+    Mutant(
+        "who fetches a snapshot is not noticed",
+        SNAPSHOTS,
+        "Snapshots.on_request",
+        "self._record_request(snapshot.slot, source, now)",
+        "pass",
+        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+    ),
+    Mutant(
+        "a complete fetch is forgotten by a restart",
+        "replica/install.py",
+        "Installer._download",
+        "self._end_download(self.coming)",
+        "pass",
+        tests=("tests/replica/test_snapshots.py::test_a_fetch_that_a_restart_finds_complete_is_taken_over",),
+    ),
+    Mutant(
+        "what a restart finds left over stays",
+        SNAPSHOTS,
+        "Snapshots.__init__",
+        "deque(stored.leftovers)",
+        "deque()",
+        tests=(
+            "tests/replica/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
+        ),
+    ),
+    Mutant(
+        "a slot is used that is left over",
+        SNAPSHOTS,
+        "Snapshots.__init__",
+        "slots = [each.slot for each in stored.leftovers]",
+        "slots = []",
+        tests=(
+            "tests/replica/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
+        ),
+    ),
+    Mutant(
+        "a machine's own bytes begin too early",
+        SNAPSHOTS,
+        "Reader.stream",
+        "skip = max(0, skip - len(piece))",
+        "skip = 0",
+        tests=("tests/replica/test_snapshots.py::test_a_snapshot_is_read_as_it_was_made_however_it_was_cut",),
+    ),
+    Mutant(
+        "who turned to another source asks nothing",
+        SNAPSHOTS,
+        "SnapshotDownload.turn_to",
+        "source, False, None",
+        "source, self.gone, None",
+        tests=(
+            "tests/replica/test_snapshots.py::test_who_turns_to_another_source_asks_it_though_the_first_one_has_nothing_more",
+        ),
+    ),
+    Mutant(
+        "a snapshot is made while the one before is fetched",
+        SNAPSHOTS,
+        "Snapshots.may_make",
+        "return self._previous is None or not self._is_fetched(self._previous, now)",
+        "return True",
+        tests=(
+            "tests/replica/test_snapshots.py::test_no_snapshot_is_made_while_the_one_before_and_the_current_one_are_fetched",
+        ),
+    ),
+    Mutant(
+        "a source that gives is taken for silent",
+        SNAPSHOTS,
+        "SnapshotDownload.take",
+        "self.heard_us = now",
+        "pass",
+        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+    ),
+    Mutant(
+        "a snapshot in the making is not given up for one that is fetched",
+        "replica/install.py",
+        "Installer._consider",
+        "self._store.abandon_making()",
+        "pass",
+        tests=(
+            "tests/replica/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
+        ),
+    ),
+    Mutant(
+        "a verified snapshot of any size is right",
+        SNAPSHOTS,
+        "verify",
+        "(size, hasher.digest()) != (snapshot.size, snapshot.digest)",
+        "size != snapshot.size",
+        tests=("tests/replica/test_snapshots.py::test_other_bytes_have_another_digest",),
+    ),
+)

@@ -1,0 +1,172 @@
+"""Planted bugs of logged time, waiting queries, watches, and leases that are renewed late."""
+
+from mutants.mutant import Mutant
+
+APPLIER = "replica/applier.py"
+TICKS = "replica/ticks.py"
+WAITS = "replica/waits.py"
+WATCH = "client/watch.py"
+KEEPALIVE = "kit/keepalive.py"
+_BELIEF = "plugins/raftplug-primitives/tests/test_belief.py::test_a_late_answer_to_a_renewal_renews_"
+LATE = (_BELIEF + "no_longer_than_the_group_and_no_belief_that_is_over",)
+_TESTS = "plugins/raftplug-primitives/tests/"
+SHORTER = (_TESTS + "test_belief.py::test_a_shorter_ttl_is_believed_in_although_the_answer_to_it_was_lost",)
+REPEATED = (
+    _TESTS + "test_cancellation.py::test_a_request_for_a_ticket_that_is_repeated_after_its_withdrawal_leaves_none",
+)
+
+MUTANTS = (
+    Mutant(
+        "logged time without the maximum",
+        "core/sessions.py",
+        "Sessions.take_tick",
+        "max(tick.time_us, self.tick.time_us)",
+        "tick.time_us",
+        faults=("rival_ticks", "crash_at_due"),
+    ),
+    Mutant(
+        "an alarm rings when its tick is proposed",
+        TICKS,
+        "Ticks._append",
+        "self._term, self._time_us = raft.term, time_us",
+        "self._term, self._time_us = raft.term, time_us\n"
+        "        self._applier._take_tick(self._index, raft.log.entries(self._index, self._index + 1)[0][2])",
+        faults=("rival_ticks", "crash_at_due"),
+    ),
+    Mutant(
+        "a replica ticks by its own clock",
+        APPLIER,
+        "Applier._note_tick",
+        "Tick.decode(payload)",
+        "Tick.decode(payload)._replace(time_us=self._clock())",
+        faults=("clock_drift",),
+    ),
+    Mutant(
+        "the seed is drawn when an entry is applied",
+        "apply_context.py",
+        "ApplyContext.set_tick",
+        "self.version = tick",
+        "self.version = *tick[:2], random.randbytes(8), tick.version",
+        faults=("wall_jump",),
+    ),
+    Mutant(
+        "a quiesced group forgets its alarm",
+        TICKS,
+        "Ticks.deadline",
+        "if raft.role != LEADER",
+        "if raft.quiesced or raft.role != LEADER",
+        faults=("quiet_wanted", "wall_jump"),
+    ),
+    Mutant(
+        "the topics of an earlier batch are lost",
+        APPLIER,
+        "Applier._execute_run",
+        "context, first = self._context, self._first",
+        "context, first = self._context, self._first\n                context.take_touched()",
+        faults=("node_burst", "wall_jump"),
+    ),
+    Mutant(
+        "a touched query is parked again without a look",
+        WAITS,
+        "Waits.touch",
+        "self._ask_again(query)",
+        "self._park(taken := self._take(query), taken.wait)",
+        faults=("wall_jump",),
+    ),
+    Mutant(
+        "the first look of a waiting query is stale",
+        WAITS,
+        "Waits.wait",
+        "STALE if is_there else LINEARIZABLE",
+        "STALE",
+        faults=("parked_deposed", "isolate"),
+    ),
+    Mutant(
+        "queries stay parked on a replica that knows its divergence",
+        "replica/driver.py",
+        "Driver._react",
+        "self.waits.refuse(self._refusal)",
+        "pass",
+        faults=("parked_diverged",),
+    ),
+    Mutant(
+        "parked queries are forgotten when a snapshot is installed",
+        "replica/execution.py",
+        "Execution._end_load",
+        "self._waits.touch_all()",
+        "pass",
+        tests=("tests/replica/test_logged_time.py::test_a_waiting_query_is_answered_after_a_snapshot_was_installed",),
+    ),
+    Mutant(
+        "a look at a busy state machine has no end",
+        WAITS,
+        "Waits._look",
+        "max(query.callers[0][0], self._raft.now + self._patience_us)",
+        "1 << 62",
+        tests=("tests/replica/test_logged_time.py::test_a_waiting_query_ends_although_the_state_machine_hangs",),
+    ),
+    Mutant(
+        "a watch resumes one event too late",
+        WATCH,
+        "Watch._take",
+        "self.cursor, changes = answer",
+        "self.cursor, changes = answer[0] + 1, answer[1]",
+        faults=("wall_jump",),
+    ),
+    Mutant(
+        "a watch resumes one event too early",
+        WATCH,
+        "Watch._take",
+        "self.cursor, changes = answer",
+        "self.cursor, changes = answer[0] - 1, answer[1]",
+        faults=("wall_jump",),
+    ),
+    Mutant(
+        "refused proposals append ticks",
+        "replica/proposals.py",
+        "Proposals.append_all",
+        " and room >= 0 and places > 0",
+        "",
+        tests=("tests/replica/test_logged_time.py::test_refused_proposals_append_no_ticks",),
+    ),
+    Mutant(
+        "a late answer renews a lease from its arrival on",
+        KEEPALIVE,
+        "Keepalive._renewed",
+        "hold.renewed(sent)",
+        "hold.renewed(now)",
+        tests=LATE,
+    ),
+    Mutant(
+        "a late answer renews a lease that the holder has lost",
+        KEEPALIVE,
+        "Keepalive._renewed",
+        "hold.id in ended or (hold.token and now >= hold.deadline)",
+        "hold.id in ended",
+        tests=LATE,
+    ),
+    Mutant(
+        "a shorter TTL counts only once it is acknowledged",
+        KEEPALIVE,
+        "Keepalive.shorten",
+        "min(hold.deadline, sent + BELIEF * ttl)",
+        "hold.deadline",
+        tests=SHORTER,
+    ),
+    Mutant(
+        "a ticket is withdrawn while the request for it is under way",
+        "raftplug_primitives/contender.py",
+        "Contender._withdraw",
+        "if asked is None:",
+        "if True:",
+        tests=REPEATED,
+    ),
+    Mutant(
+        "a late request renews a lease that has expired",
+        "leases.py",
+        "Leases.expire",
+        "del self._leases[lease.id], self._numbered[",
+        "del self._numbered[",
+        tests=("tests/replica/test_leases.py::test_leases_expire_in_order_and_survive_a_snapshot",),
+    ),
+)

@@ -1,0 +1,179 @@
+"""The simulator: reproducible on both cores, quiet about what is right, and able to find what is wrong."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+import mutation_gate
+from mutants import EQUIVALENT, MUTANTS
+from raftplug.testing.simulation import FAULTS, Register, Simulation
+from raftplug.testing.simulation.faults.table import LEASED, PARKED, THEMES, TIMED
+from support.processes import raftplug, refused
+
+pytestmark = pytest.mark.sim
+
+SEEDS = range(10)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_invariant_is_violated_and_a_majority_recovers(both_cores: Any, seed: int) -> None:
+    report = Simulation(seed, core=both_cores[seed % 2], events=4_000, nodes=(5, 3, 4)[seed % 3]).run()
+    assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --events 4000"
+    assert report.acknowledged
+
+
+@pytest.mark.parametrize("seed", [4, 6, 11])  # They need few events for it; `raftplug sim --long` runs others.
+def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
+    report = Simulation(seed, core=both_cores[seed % 2], events=10_000, operations=1_050, clients=6).run()
+    assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --long"
+    assert len(report.history) >= 1_000
+    assert sum(each.operation["op"] == "get" for each in report.history) >= 300
+
+
+@pytest.mark.parametrize("seed", [*range(6), 14, 18, 46, 92])  # The last ones found what short turns forgot.
+def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
+    events = 3_000 if seed < 6 else 8_000
+    python, cython = (Simulation(seed, core=core, events=events, keep_trace=True).run() for core in both_cores)
+    assert python.trace == cython.trace
+    assert (python.trace_sha256, python.faults, python.events) == (cython.trace_sha256, cython.faults, cython.events)
+
+
+def test_the_trace_does_not_depend_on_the_hash_seed() -> None:
+    traces = set()
+    for hash_seed in ("0", "1", "12345"):
+        done = subprocess.run(
+            [sys.executable, "-m", "raftplug", "sim", "--seeds", "3", "--events", "2000", "--json"],
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            capture_output=True,
+            text=True,
+            check=True,
+        )
+        traces.add(json.loads(done.stdout.splitlines()[-1])["trace_sha256"])
+    assert len(traces) == 1
+
+
+def _stories() -> list[Any]:
+    """Faults that are looked for together: those of each theme, and the others in small groups."""
+    themes = [*(theme for theme, _ in THEMES if theme), TIMED, tuple(PARKED), LEASED]  # Leases rely on clocks.
+    others = [name for name in FAULTS if not any(name in theme for theme in themes)]
+    groups = themes + [tuple(others[first::4]) for first in range(4)]
+    return [pytest.param(group, id=group[0]) for group in groups]
+
+
+@pytest.mark.parametrize("story", _stories())
+def test_every_fault_happens_and_is_counted(story: tuple[str, ...]) -> None:
+    missing = set(story)
+    for seed in range(100):
+        # All at once, then the rarest by themselves: some need conditions that others prevent.
+        faults = (*(name for name in story if name in missing), "crash") if seed % 2 else story
+        simulation = Simulation(seed, events=4_000, faults=faults)
+        simulation.run_faults()
+        missing -= simulation.report.faults.keys()
+        if not missing:
+            break
+    assert not missing
+
+
+def _holds_until(fault: str, times: int, **options: Any) -> None:
+    """No seed has a violation, up to the first one in which the fault happens so often."""
+    for seed in range(60):
+        report = Simulation(seed, **options).run()
+        assert report.violation is None, (seed, report.violation)
+        if report.faults[fault] >= times:
+            return
+    pytest.fail(f"{fault} does not happen")
+
+
+@pytest.mark.parametrize("nodes", [5, 3])
+def test_a_rotten_follower_and_empty_nodes_elect_nobody_without_what_was_acknowledged(nodes: int) -> None:
+    """A leader that lacked it would violate leader completeness."""
+    _holds_until("rotten_follower", 1, nodes=nodes, faults=("rotten_follower", "crash"))
+
+
+def test_rows_of_a_log_that_change_places_twice_violate_nothing() -> None:
+    """The second damage may undo the first, while the node repairs its log."""
+    _holds_until("row_swap", 2, events=4_000, faults=("crash", "row_swap", "delay", "old_inbox"))
+
+
+def test_no_log_is_repaired_whose_newest_entries_only_a_witness_has_besides() -> None:
+    """A witness never leads, and votes for no older log: the group would wait for `members recover`."""
+    simulation = next(each for each in (Simulation(seed, nodes=5) for seed in range(100)) if each.plan.witnesses)
+    processes = [simulation.processes[id] for id in simulation.plan.first_members]
+    damaged, other = [each for each in processes if each.id not in simulation.plan.witnesses][:2]
+    for each in processes:
+        each.disk.last = (1, 2 if each is damaged or each.id in simulation.plan.witnesses else 1)
+    assert not simulation.faults.disks.may_repair(damaged)
+    other.disk.last = (1, 2)
+    assert simulation.faults.disks.may_repair(damaged)
+
+
+def test_a_machine_that_is_not_deterministic_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    honest = Register.apply_transition
+
+    def moody(self: Register, transition: Any) -> Any:
+        return honest(self, {**transition, "value": id(self)} if transition["op"] == "put" else transition)
+
+    monkeypatch.setattr(Register, "apply_transition", moody)
+    found = [Simulation(seed).run().violation for seed in range(5)]
+    assert any(violation is not None and violation.startswith("state machine safety") for violation in found)
+
+
+@pytest.mark.parametrize("name", ["ack before fsync", "duplicate sequence executed again"])
+def test_a_planted_bug_is_found(name: str) -> None:
+    mutant = next(each for each in MUTANTS if each.name == name)
+    result = mutation_gate.run(mutant, seeds=20)
+    assert result["outcome"] == "killed", result
+
+
+def test_every_mutant_changes_one_place_of_the_sources_as_they_are() -> None:
+    sources = mutation_gate.SOURCES
+    texts = {str(path.relative_to(each)): path.read_text() for each in sources for path in each.rglob("*.py")}
+    for mutant in (*MUTANTS, *EQUIVALENT):
+        text = texts[mutant.file]
+        changed = mutant.plant(text)  # Raises, unless the place is there exactly once.
+        compile(changed, mutant.name, "exec")
+        assert changed != text or not mutant.old, mutant.name
+
+
+def test_every_mutant_has_a_name_of_its_own_and_names_what_exists() -> None:
+    names = [mutant.name for mutant in (*MUTANTS, *EQUIVALENT)]
+    assert len(set(names)) == len(names)
+    for mutant in MUTANTS:
+        assert set(mutant.faults) <= set(FAULTS), mutant.name
+        for test in mutant.tests:
+            file, _, name = test.partition("::")
+            text = (mutation_gate.ROOT / file).read_text()
+            # A function, or one of Hypothesis's state machines.
+            first = name.partition("::")[0].partition("[")[0]
+            assert f"def {first}(" in text or f"\n{first} = " in text or f"\nclass {first}" in text, (mutant.name, test)
+
+
+def test_sim_prints_one_object_and_names_the_command_that_replays() -> None:
+    command = [sys.executable, "-m", "raftplug", "sim", "--seeds", "2", "--events", "1000", "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    found = json.loads(done.stdout)
+    assert set(found) == {"seeds", "events", "events_per_s", "violations", "faults", "trace_sha256"}
+    assert (found["seeds"], found["violations"]) == (2, [])
+    assert set(found["faults"]) == set(FAULTS)
+
+
+@pytest.mark.parametrize(
+    ("seed", "nodes", "events"),
+    [
+        *((502232, 5, 2_000), (104131, 5, 4_000), (144, 5, 4_000), (70, 5, 8_000), (102945, 5, 8_000), (53, 3, 8_000)),
+        *((1202, 5, 4_000), (4689, 5, 4_000)),
+    ],
+)
+def test_what_a_seed_once_found_stays_mended(seed: int, nodes: int, events: int) -> None:
+    report = Simulation(seed, nodes=nodes, events=events).run()
+    assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --nodes {nodes} --events {events}"
+
+
+def test_a_fault_of_clocks_is_refused_with_one_that_needs_leases() -> None:
+    refused(raftplug("sim", "--faults", "strand_leader,late_answers"), 2, "late_answers needs leases", "strand_leader")

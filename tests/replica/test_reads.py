@@ -1,0 +1,102 @@
+"""Reads by each consistency, in real nodes over a real server; the rules behind them are tested elsewhere."""
+
+from __future__ import annotations
+
+import pytest
+
+import raftplug
+from raftplug import Client, Settings
+from raftplug.errors import InvalidArgument, NotLeader, QueryFailed, RaftplugError, Unavailable
+from support.leaders import leading, node_of, put
+from support.processes import PEERS, Cluster, cluster, server
+from support.servers import inside
+from support.waiting import wait_until
+
+__all__ = ["cluster", "server"]
+
+GET = {"op": "get", "key": "k"}
+LEASES = {"RAFTPLUG_LEASE_MS": "400"}
+LONG = {"election_timeout_ms": 5_000, "lease_ms": 3_000, "quiesce_after_ms": 0}  # Also on a busy machine.
+
+
+def test_followers_and_learners_answer_linearizably(cluster: Cluster) -> None:
+    cluster.start(*PEERS, bootstrap=True)
+    with node_of(cluster, "n4", join=True) as learner, Client(cluster.server.url, group="g") as client:
+        client.propose(put(0), timeout=30)
+        client.change_members("learn", "n4", timeout=30)
+        for value in range(50):
+            client.propose(put(value), timeout=30)
+            assert learner.read(GET, timeout=30) == value
+        assert client.members()["learners"] == ["n4"]
+
+
+def test_reads_that_come_together_share_a_round(cluster: Cluster) -> None:
+    with leading(cluster) as node:
+        node.read(GET, timeout=30)
+        loop = inside(node).loop
+        before = loop.inspect().frames
+        answers = [node.read_async(GET, timeout=30) for _ in range(2_000)]
+        assert [answer.result(30) for answer in answers] == [0] * 2_000
+        # A round of its own for each would be 4,000 frames; heartbeats and announcements are among these.
+        assert loop.inspect().frames - before < 400
+
+
+def test_a_stale_read_needs_no_quorum_and_a_linearizable_one_does(cluster: Cluster) -> None:
+    with leading(cluster) as node:
+        cluster.kill("n2", "n3")
+        assert node.read(GET, consistency="stale") == 0
+        with pytest.raises((Unavailable, NotLeader)):
+            node.read(GET, timeout=1)
+        with Client(cluster.server.url, group="g") as client:
+            assert client.read(GET, consistency="stale") == 0
+            with pytest.raises(RaftplugError):
+                client.read(GET, timeout=1)
+
+
+def test_a_lease_answers_alone_until_it_ends_and_is_refused_where_there_are_none(cluster: Cluster) -> None:
+    with leading(cluster, Settings(**LONG), **{f"RAFTPLUG_{name.upper()}": str(LONG[name]) for name in LONG}) as node:
+        for _ in range(5):
+            assert node.read(GET, timeout=30) == 0  # A quorum answers: a lease begins.
+            with cluster.held("n2", "n3"):
+                assert node.read(GET, timeout=1, consistency="lease") == 0
+        cluster.hold("n2", "n3")
+
+        def is_refused() -> bool:
+            try:
+                return bool(node.read(GET, timeout=1, consistency="lease") is None)
+            except (Unavailable, NotLeader):
+                return True
+
+        wait_until(is_refused, "the lease ends")
+        assert is_refused()
+    with Client(cluster.server.url, group="g") as client, pytest.raises(InvalidArgument):
+        client.read(GET, consistency="for lunch")
+
+
+def test_a_quiet_group_holds_no_lease_and_wakes_on_a_read(cluster: Cluster) -> None:
+    with leading(cluster, Settings(lease_ms=400), **LEASES) as node:
+        wait_until(lambda: node.status()["quiesced"], "it is quiet")
+        assert node.read(GET, timeout=30, consistency="lease") == 0
+        wait_until(lambda: node.status()["quiesced"], "it is quiet again")
+        cluster.hold("n2", "n3")
+        with pytest.raises((Unavailable, NotLeader)):  # At once: a lease that had been kept would answer.
+            node.read(GET, timeout=0.3, consistency="lease")
+
+
+def test_a_lease_is_not_kept_over_a_transfer(cluster: Cluster) -> None:
+    """Whoever led keeps nothing that it could answer by, and shows what its successor acknowledged."""
+    with leading(cluster, Settings(lease_ms=400), **LEASES) as node, Client(cluster.server.url, group="g") as client:
+        for value in range(1, 11):
+            target = "n2" if node.leader == "n1" else "n1"
+            client.transfer_leadership(target, timeout=30)
+            client.propose(put(value), timeout=30)
+            assert node.read(GET, timeout=30, consistency="lease") == value
+
+
+def test_what_a_query_raises_is_the_readers_error_by_every_consistency(cluster: Cluster) -> None:
+    with leading(cluster, Settings(lease_ms=400), **LEASES) as node, Client(cluster.server.url, group="g") as client:
+        for consistency in ("linearizable", "lease", "stale"):
+            with pytest.raises(QueryFailed):
+                client.read({"op": "no such"}, timeout=30, consistency=consistency)
+            with pytest.raises(raftplug.errors.QueryFailed):
+                node.read({"op": "no such"}, timeout=30, consistency=consistency)

@@ -1,0 +1,175 @@
+"""A plain class with replicated methods is a state machine."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+import pytest
+
+import raftplug
+from raftplug import codec, errors
+from raftplug.testing import ThreeNodes
+from raftplug.testing.kits import Check
+from raftplug.testing.kits.machine import checks
+from support.pages import PLUGIN_GUIDE
+
+
+class Stock:
+    def __init__(self) -> None:
+        self.items: dict[str, int] = {}
+        self.log: list[Any] = []
+
+    @raftplug.replicated
+    def add(self, name: str, count: int = 1) -> int:
+        """Add to a thing."""
+        if type(count) is not int:
+            raise TypeError("count must be an int")
+        self.items[name] = self.items.get(name, 0) + count
+        return self.items[name]
+
+    @raftplug.replicated
+    def note(self, what: Any, *, times: int = 1) -> list[Any]:
+        self.log += [what] * times
+        return self.log
+
+    @raftplug.replicated
+    def spoil(self) -> None:
+        self.names = {"a"}
+
+    def count(self, name: str) -> int:
+        return self.items.get(name, 0)
+
+
+@pytest.fixture(scope="module")
+def three() -> Iterator[ThreeNodes]:
+    with ThreeNodes(Stock) as three:
+        yield three
+
+
+def example(random: Random) -> list[Any]:
+    return random.choice([["add", random.choice("abc"), random.randrange(9)], ["note", [random.random()]]])
+
+
+@pytest.mark.parametrize("check", checks(Stock, example, [["count", "a"], ["count", "b"]]), ids=str)
+def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
+    check()
+
+
+def test_a_proxy_calls_replicated_methods_on_every_node_and_reads_with_the_others(three: ThreeNodes) -> None:
+    stock = raftplug.proxy(Stock, three.client)
+    assert [stock.add("apples", 3), stock.add(count=2, name="apples"), stock.add("pears")] == [3, 5, 1]
+    assert stock.count("apples") == 5
+    assert stock.add.__doc__ == "Add to a thing."
+    assert stock.note({"a": [1]}) == [{"a": [1]}]
+    assert stock.note(0, times=2) == [{"a": [1]}, 0, 0]
+    three.kill(three.client.status()["leader"])
+    assert stock.add("apples") == 6
+
+
+class Direct:
+    """A client that applies each request to one object, through the codec."""
+
+    def __init__(self, machine, is_mixed=False):
+        self.machine, self.is_mixed, self.log = machine, is_mixed, []
+
+    def upgrade_protocol(self, timeout):
+        if self.is_mixed:
+            raise errors.Unavailable("a member is too old")
+
+    def propose(self, request, timeout):
+        self.log.append(request)
+        return self.machine.apply_transition(codec.decode(codec.encode(request)))
+
+    def read(self, request, timeout):
+        return self.machine.query(codec.decode(codec.encode(request)))
+
+
+def random_class(random):
+    """A class whose three methods have one random signature, and return their arguments."""
+    defaults = ["=None", "=7", "='x'", "=(1,)", "=[]", "=..."]
+    required = random.randrange(3)
+    names = "abcd"[: random.randrange(5)]
+    parts = [name + (random.choice(defaults) if at >= required else "") for at, name in enumerate(names)]
+    if parts and random.random() < 0.3:
+        parts.insert(random.randint(1, len(parts)), "/")
+    parts += random.choice([[], [], ["*args"], ["*", "timeout"], ["*args", "timeout=3"], ["*", "name=()"]])
+    parts += random.choice([[], ["**more"]])
+    rest = ", ".join(parts) + ": repr({**locals(), 'self': 0})"
+    method, static = eval(f"(lambda self, {rest}), (lambda {rest})")  # noqa: S307
+    return type("Any", (), {"write": raftplug.replicated(method), "ask": method, "static": staticmethod(static)})
+
+
+def test_a_proxy_call_equals_the_plain_call_for_random_signatures() -> None:
+    random, compared = Random(1), 0
+    for _ in range(300):
+        machine = random_class(random)
+        proxy = raftplug.proxy(machine, Direct(machine()))
+        for name in ("write", "ask", "static") * 5:
+            args = range(random.randrange(5))
+            kwargs = {key: {key: 1} for key in random.sample([*"abcd", "timeout", "name"], random.randrange(4))}
+            try:
+                expected = getattr(machine(), name)(*args, **kwargs)
+            except TypeError:
+                with pytest.raises(TypeError):
+                    getattr(proxy, name)(*args, **kwargs)
+            else:
+                assert getattr(proxy, name)(*args, **kwargs) == expected
+                compared += bool(kwargs)
+    assert compared > 300
+
+
+def test_a_group_with_an_old_member_is_sent_only_lists() -> None:
+    class Account:
+        @raftplug.replicated
+        def withdraw(self, amount, note="", dry_run=False, **tags):
+            return dry_run
+
+    client = Direct(Account(), is_mixed=True)
+    account = raftplug.proxy(Account, client)
+    assert account.withdraw(30, dry_run=True) is True
+    with pytest.raises(errors.Unavailable):
+        account.withdraw(30, reason="rent")
+    assert client.log == [["withdraw", 30, "", True]]
+
+
+def test_a_wrong_call_changes_nothing_and_says_why(three: ThreeNodes) -> None:
+    stock = raftplug.proxy(Stock, three.client)
+    with pytest.raises(TypeError, match="missing a required argument: 'name'"):
+        stock.add()  # type: ignore[call-arg]
+    with pytest.raises(errors.TransitionFailed, match="count must be an int"):
+        stock.add("plums", 1.5)  # type: ignore[arg-type]
+    with pytest.raises(AttributeError, match="Stock has no method 'items'"):
+        _ = stock.items
+    with pytest.raises(errors.TransitionFailed, match="a list is wanted: one of add, note, spoil, and its arguments"):
+        three.client.propose(["count", "plums"])
+    with pytest.raises(errors.QueryFailed, match="a list is wanted: one of count, and its arguments"):
+        three.client.read(["add", "plums"])
+    assert stock.count("plums") == 0
+
+
+def test_an_attribute_that_no_snapshot_holds_is_named_by_the_next_call() -> None:
+    machine: Any = Stock()
+    machine.apply_transition(["spoil"])
+    with pytest.raises(TypeError, match=r"Stock\.names is set: use plain data"):
+        machine.apply_transition(["add", "a"])
+    assert machine.items == {}
+
+
+def test_what_cannot_be_replicated_is_refused_when_it_is_written() -> None:
+    with pytest.raises(errors.InvalidArgument, match="replicated marks a method, not 7"):
+        raftplug.replicated(7)  # type: ignore[type-var]
+    with pytest.raises(errors.InvalidArgument, match="has no replicated method"):
+        raftplug.proxy(dict, None)  # type: ignore[arg-type]
+
+
+def test_the_class_of_the_documentation_works() -> None:
+    section = PLUGIN_GUIDE.split("### A plain class\n")[1]
+    code = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
+    names: dict[str, Any] = {}
+    exec(code, names)  # noqa: S102
+    with ThreeNodes(names["Stock"]) as three:
+        stock = raftplug.proxy(names["Stock"], three.client)
+        assert stock.add("apples", 3) == stock.count("apples") == 3

@@ -1,0 +1,345 @@
+"""The journal holds what was acknowledged after any crash, and says so when a file was damaged."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import random
+import threading
+from collections import Counter
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import disk_states
+from raftplug import core, errors
+from raftplug.constants import TRANSITION
+from raftplug.storage import journal
+from raftplug.storage.files import Files
+from raftplug.storage.interface import Write
+from raftplug.storage.journal import Journal
+from raftplug.storage.records import RecordStorage
+from raftplug.storage.rows import Delete, Put
+from raftplug.testing.simulation.files import RecordedFiles
+
+
+@pytest.fixture
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Files that a short trace fills."""
+    for name, value in disk_states.SMALL.items():
+        monkeypatch.setattr(journal, name, value)
+
+
+@pytest.mark.sim
+@pytest.mark.usefixtures("small")
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way(seed: int) -> None:
+    """More states: `python tests/proof/disk_states.py`."""
+    count = 0
+    for image, allowed in disk_states.crash_states(seed, steps=150, most=18):
+        count += 1
+        assert disk_states.check_crash(image, allowed) is None
+    assert count >= 4000
+
+
+@pytest.mark.sim
+@pytest.mark.usefixtures("small")
+def test_a_damaged_directory_opens_as_it_was_or_is_refused() -> None:
+    outcomes: Counter[str] = Counter()
+    generator = random.Random(1)
+    for moment in disk_states.moments(1, steps=200):
+        for _ in range(8):
+            damage = disk_states.damaged(moment, generator)
+            if damage is not None:
+                kind, field, image = damage
+                outcome, wrong = disk_states.check_damage(moment, kind, image)
+                assert wrong is None, f"{kind} of {field}: {wrong}"
+                outcomes[outcome] += 1
+    assert outcomes["same"] > 500 and outcomes["refused"] > 500
+
+
+@pytest.mark.sim
+@pytest.mark.usefixtures("small")
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
+def test_whichever_call_fails_what_was_acknowledged_is_there(code: int) -> None:
+    seen: Counter[str] = Counter()
+    number = 1
+    while (outcome := disk_states.check_fault(8, 40, number, code)) is not None:
+        what, wrong = outcome
+        assert wrong is None, f"call {number}, {what}: {wrong}"
+        seen[what] += 1
+        number += 1
+    assert seen.keys() == {"create", "allocate", "write", "sync", "rename", "remove", "sync_names"}
+
+
+@pytest.mark.usefixtures("small")
+@pytest.mark.parametrize("seed", range(5))
+def test_the_short_way_of_usual_commits_writes_the_same_bytes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    if core.tail is None:
+        pytest.skip("only the compiled core has it")
+    images, short = [], 0
+    write_tail = Journal.write_tail
+
+    def count(journal: Journal, encoded: Any) -> None:
+        nonlocal short
+        short += 1
+        write_tail(journal, encoded)
+
+    monkeypatch.setattr(Journal, "write_tail", count)
+    for tail in (core.tail, None):
+        monkeypatch.setattr(core, "tail", tail)
+        trace = disk_states.Trace(RecordedFiles(), seed)
+        trace.start(bootstrap=True)
+        for _ in range(300):
+            trace.step()
+        images.append((trace.files.image, len(trace.states)))
+    assert images[0] == images[1]
+    assert short > 10
+
+
+def test_what_a_usual_commit_wrote_can_be_read_at_once() -> None:
+    opened = made(RecordedFiles())
+    storage = RecordStorage(opened, "n1", bootstrap=True)
+    storage.create("g", b"configuration")
+    log = core.Log()
+    log.append(1, TRANSITION, b"first")
+    for index in range(1, 9):
+        storage.commit([Write("g", 1, "n1", index, log.slice(index, index + 1))])
+        assert opened.floor("log", "g", 99) == (index, log.slice(index, index + 1))
+        assert [number for number, _ in opened.scan("log", "g")] == list(range(1, index + 1))
+        log.append(1, TRANSITION, b"another")
+    found = storage.load("g")
+    assert found is not None and b"".join(found.blocks) == log.slice(1, 9)
+
+
+def test_usual_commits_are_found_after_one_that_is_not() -> None:
+    storage = RecordStorage(made(RecordedFiles()), "n1", bootstrap=True)
+    storage.create("g", b"configuration")
+    log = core.Log()
+    for index in range(1, 9):
+        log.append(1, TRANSITION, b"an entry")
+        storage.commit([Write("g", 1, "n1", index, log.slice(index, index + 1))], () if index == 8 else None)
+    found = storage.load("g")
+    assert found is not None and b"".join(found.blocks) == log.slice(1, 9)
+
+
+def made(files: Files) -> Journal:
+    Journal.make(files)
+    opened = Journal(files, "d")
+    opened.begin()
+    return opened
+
+
+def test_a_transaction_is_one_write_and_one_sync() -> None:
+    calls: list[str] = []
+    files = RecordedFiles()
+    opened = made(files)
+    files.fails = lambda what, number: calls.append(what)  # type: ignore[func-returns-value]
+    for number in range(100):
+        opened.apply([Put("log", "g", number, bytes(500)), Put("state", "g", 0, bytes(30))])
+    assert calls == ["write", "sync"] * 100
+
+
+def test_the_files_stay_below_twice_the_live_rows_and_a_tail_of_five_pairs() -> None:
+    files = RecordedFiles()
+    opened = made(files)
+    generator = random.Random(1)
+    for number in range(3000):
+        changes: list[Put | Delete] = [Put("log", "g", number, bytes(generator.randrange(20_000)))]
+        changes.append(Put("state", f"idle {number % 500}", 0, bytes(30)))
+        if number >= 200:
+            changes.append(Delete("log", "g", 0, number - 200))
+        opened.apply(changes)
+        if number % 100 == 0:
+            live = sum(len(value) for _, value in opened.scan("log", "g")) + 500 * 100
+            sizes = [len(data) for data in files.image.values()]
+            assert sum(sizes) <= 2 * live + 10 * max(sizes)
+
+
+@pytest.mark.usefixtures("small")
+def test_on_a_full_disk_terms_and_votes_are_still_written() -> None:
+    files = RecordedFiles()
+    opened = made(files)
+    files.fails = lambda what, number: OSError(errno.ENOSPC, "full") if what == "create" else None
+    number = 0
+    with contextlib.suppress(errors.DiskFull):
+        for number in range(1000):
+            opened.apply([Put("log", "g", number, bytes(500))])
+    assert 10 < number < 999
+    for term in range(20):
+        opened.apply([Put("state", "g", 0, b"term %d" % term)])
+    with pytest.raises(errors.DiskFull):
+        opened.apply([Put("log", "g", number, bytes(500))])
+    files.fails = lambda what, call: None
+    opened.apply([Put("log", "g", number, bytes(500))])
+    again = Journal(files, "d")
+    assert again.get("state", "g", 0) == b"term 19"
+    assert [each for each, _ in again.scan("log", "g")] == list(range(number + 1))
+
+
+def test_a_copy_by_a_hard_link_is_not_written_to(tmp_path: Path) -> None:
+    directory = os.open(tmp_path, os.O_RDONLY)
+    opened = made(Files(directory))
+    opened.apply([Put("state", "g", 0, b"1")])
+    opened.close()
+    (tmp_path / "copy").mkdir()
+    for each in tmp_path.glob("raftplug*"):
+        (tmp_path / "copy" / each.name).hardlink_to(each)
+    before = {each.name: each.read_bytes() for each in (tmp_path / "copy").iterdir()}
+    opened = Journal(Files(directory), str(tmp_path))
+    opened.begin()
+    opened.apply([Put("state", "g", 0, b"2")])
+    opened.close()
+    os.close(directory)
+    assert {each.name: each.read_bytes() for each in (tmp_path / "copy").iterdir()} == before
+
+
+@pytest.mark.usefixtures("small")
+def test_a_closed_directory_has_only_files_that_are_needed(tmp_path: Path) -> None:
+    """Another thread removes them."""
+    directory = os.open(tmp_path, os.O_RDONLY)
+    opened = made(Files(directory))
+    for number in range(1, 301):
+        opened.apply([Put("log", "g", number, bytes(9000)), Delete("log", "g", 0, number - 1)])
+    opened.close()
+    os.close(directory)
+    sizes = [each.stat().st_size for each in tmp_path.iterdir()]
+    assert sum(sizes) <= 12 * max(sizes)
+
+
+def test_a_transaction_does_not_wait_while_the_next_files_are_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = os.open(tmp_path, os.O_RDONLY)
+    opened = made(Files(directory))
+    may_begin, create = threading.Event(), Files.create
+
+    def waiting(*arguments: Any) -> None:
+        may_begin.wait(5)
+        create(*arguments)
+
+    monkeypatch.setattr(Files, "create", waiting)
+    rows = [(number, bytes(9000)) for number in range(60)]
+    for number, value in rows[:30]:
+        opened.apply([Put("log", "g", number, value)])
+    assert opened.written[1:] == ("raftplug.journal.000001.a", "raftplug.journal.000001.b")
+    assert len(list(tmp_path.iterdir())) == 3
+    may_begin.set()
+    for number, value in rows[30:]:
+        opened.apply([Put("log", "g", number, value)])
+    opened.close()
+    again = Journal(Files(directory), str(tmp_path))
+    os.close(directory)
+    assert again.scan("log", "g") == rows
+    again.close()
+
+
+@pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSPC])
+def test_a_file_that_cannot_be_allocated_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    def posix_fallocate(descriptor: int, at: int, size: int) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "posix_fallocate", posix_fallocate)
+    directory = os.open(tmp_path, os.O_RDONLY)
+    opened = made(Files(directory))
+    outcome = contextlib.nullcontext() if code != errno.ENOSPC else pytest.raises(errors.DiskFull)
+    with outcome:
+        opened.apply([Put("log", "g", 1, bytes(1 << 20))])
+    opened.apply([Put("log", "g", 2, b"small")])
+    opened.close()
+    again = Journal(Files(directory), str(tmp_path))
+    os.close(directory)
+    assert [number for number, _ in again.scan("log", "g")] == ([2] if code == errno.ENOSPC else [1, 2])
+    again.close()
+
+
+def test_two_blocks_in_each_others_place_are_not_taken_for_a_torn_end() -> None:
+    """Also where one is of the newest record, and the other of its identifier."""
+    files = RecordedFiles()
+    opened = made(files)
+    generator = random.Random(1)
+    for number in range(4):
+        opened.apply([Put("log", "g", number, generator.randbytes(9000))])
+    name, data = next((name, data) for name, data in files.image.items() if name.endswith(".a"))
+    blocks = [data[at : at + 4096] for at in range(0, len(data), 4096)]
+    used = max(number for number, block in enumerate(blocks) if any(block))
+    outcomes: Counter[str] = Counter()
+    for low, high in combinations(range(1, used + 2), 2):
+        swapped = [*blocks]
+        swapped[low], swapped[high] = blocks[high], blocks[low]
+        try:
+            again = Journal(RecordedFiles(files.image | {name: b"".join(swapped)}), "d")
+        except errors.Corrupt:
+            outcomes["refused"] += 1
+        else:
+            found = again.scan("log", "g")
+            assert found == opened.scan("log", "g") or again.lost, (low, high)
+            outcomes["found"] += 1
+    assert len(outcomes) == 2
+
+
+def test_damage_of_a_record_that_nothing_needs_any_more_changes_nothing() -> None:
+    files = RecordedFiles()
+    opened = made(files)
+    opened.apply([Put("log", "g", 0, b"removed")])
+    for number in range(1, 9):
+        opened.apply([Put("log", "g", number, b"%d" % number), Delete("log", "g", 0, 0)])
+    image = {name: data.replace(b"removed", b"damaged") for name, data in files.image.items()}
+    assert image != files.image
+    assert Journal(RecordedFiles(image), "d").scan("log", "g") == opened.scan("log", "g")
+
+
+def test_a_torn_end_does_not_hide_damage_of_the_record_before_it() -> None:
+    """The identifier of the torn record is there, so its write had begun: the one before had been acknowledged."""
+    files = RecordedFiles()
+    opened = made(files)
+    values = [random.Random(number).randbytes(9000) for number in range(6)]
+    for number, value in enumerate(values):
+        opened.apply([Put("log", "g", number, value)])
+    image = files.image
+    for name, data in files.image.items():
+        if values[5] in data:
+            image[name] = data.replace(values[5], bytes(9000))
+        elif values[4] in data:
+            image[name] = data[: data.index(values[4]) - 100].ljust(len(data), b"\0")
+    with pytest.raises(errors.Corrupt, match="it ends with record 4, not 6"):
+        Journal(RecordedFiles(image), "d")
+
+
+def test_a_file_of_another_directory_is_refused() -> None:
+    """Of the same place, with records of the same numbers."""
+    images = []
+    for value in (b"1", b"2"):
+        files = RecordedFiles()
+        opened = made(files)
+        for number in range(6):
+            opened.apply([Put("log", "g", number, value)])
+        images.append(files.image)
+    for name in images[0]:
+        mixed = images[0] | {name: images[1][name]}
+        if mixed != images[0]:
+            with pytest.raises(errors.Corrupt):
+                Journal(RecordedFiles(mixed), "d")
+
+
+@pytest.mark.parametrize("kept", [4096, -1], ids=["the record", "all but one byte"])
+def test_what_found_no_room_is_not_there_after_a_restart(kept: int) -> None:
+    """A file system that copies what is written may have no room for a block that is there."""
+    files = RecordedFiles()
+    opened = made(files)
+    opened.apply([Put("log", "g", 1, b"there")])
+    write = files.write
+
+    def without_room(name: str, data: bytes, at: int) -> None:
+        write(name, data[:kept] if len(data) > 4096 else data, at)
+        if len(data) > 4096:
+            raise OSError(errno.ENOSPC, "full")
+
+    files.write = without_room  # type: ignore[method-assign]
+    with pytest.raises(errors.DiskFull):
+        opened.apply([Put("log", "g", 2, b"not there")])
+    again = Journal(RecordedFiles(files.image), "d")
+    assert again.scan("log", "g") == [(1, b"there")]

@@ -1,0 +1,47 @@
+"""A world whose nodes run several groups."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from raftplug.replica.driver import Driver
+from raftplug.settings import Settings
+from raftplug.state_machine import StateMachine
+from support import world as worlds
+
+
+class Adder(StateMachine):
+    def __init__(self) -> None:
+        self.value = 0
+
+    def apply_transition(self, transition: Any) -> int:
+        self.value += transition
+        return self.value
+
+
+class World(worlds.World):
+    """Three whole nodes with some groups each, which counts frames and visits."""
+
+    def __init__(self, core: Any, groups: int = 2, settings: Settings | None = None) -> None:
+        self.frames: Counter[tuple[Any, Any]] = Counter()
+        self.visits: Counter[str] = Counter()  # How often a driver of the group had a turn, on any node.
+        names = [f"g{number}" for number in range(groups)]
+        super().__init__(core, settings=settings, machine=Adder, groups=names)
+
+    def _drop(self, source: Any, target: Any, message: bytes) -> bool:
+        self.frames[source, target] += 1
+        return super()._drop(source, target, message)
+
+    def boot(self, id: str, **options: Any) -> None:
+        super().boot(id, **options)
+        for driver in self.nodes[id].drivers.values():
+            driver.turn = self._counted(driver, driver.turn)  # type: ignore[method-assign]
+
+    def _counted(self, driver: Driver, turn: Callable[..., Any]) -> Callable[..., Any]:
+        def counted(*arguments: Any) -> Any:
+            self.visits[driver.group] += 1
+            return turn(*arguments)
+
+        return counted

@@ -1,0 +1,321 @@
+"""`raftplug bench`: its file has the documented shape, a wrong option is one line; how fast it is, no test says."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import time
+import xml.etree.ElementTree
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftplug import bench, codec
+from raftplug.bench import plot
+from raftplug.bench.floor import DISKS, Floor
+from raftplug.bench.member import transition_of
+from raftplug.errors import InvalidArgument
+from raftplug.transport.embedded_server import EmbeddedServer
+from support.processes import Running, raftplug, refused, succeeded
+from support.waiting import wait_until
+
+pytestmark = pytest.mark.process
+
+FIELDS = {"suite", "name", "core", "payload_bytes", "window", "value", "unit", "runs"}
+MACHINE = {"cpu", "cores", "memory_mib", "system", "python", "sqlite", "raftplug", "measured_at", "load_average"}
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]:
+    """The file of one very short run, and what was printed."""
+    file = tmp_path_factory.mktemp("bench") / "b.json"
+    done = raftplug("bench", "--quick", "--seconds", "0.02", "--json", str(file))
+    assert not done.stderr, done.stderr
+    succeeded(done)
+    return json.loads(file.read_text()), done.stdout
+
+
+@pytest.fixture
+def compiled() -> None:
+    from raftplug import core
+
+    try:
+        core.load("cython")
+    except InvalidArgument as error:
+        pytest.skip(str(error))
+
+
+def test_every_record_has_its_fields_and_its_spread(made: tuple[dict[str, Any], str]) -> None:
+    records = made[0]["records"]
+    assert {record["suite"] for record in records} == {"core", "parts", "e2e"}  # Peers take longer than a minute.
+    for record in records:
+        assert set(record) == FIELDS
+        assert record["runs"] and all(run >= 0 for run in record["runs"])
+        assert record["value"] == statistics.median(record["runs"])
+        assert record["unit"]
+        assert record["core"] in ("cython", "python", None)
+    keys = [tuple(record[name] for name in sorted(FIELDS - {"runs", "value"})) for record in records]
+    assert len(set(keys)) == len(keys)
+
+
+def test_the_file_says_what_machine_and_versions_it_holds_for(made: tuple[dict[str, Any], str]) -> None:
+    machine = made[0]["machine"]
+    assert machine.keys() >= MACHINE | {"server"}
+    assert os.uname().nodename not in json.dumps(machine).split('"')
+
+
+def test_the_ratios_are_there_each_with_its_pairs(made: tuple[dict[str, Any], str], compiled: None) -> None:
+    data = made[0]
+    assert data["ratios"].keys() >= {f"core.w{window}.cython_over_python" for window in (1, 64, 1024)}
+    assert "e2e.w1.p50_over_floor" in data["ratios"]
+    assert data["ratio_runs"].keys() == data["ratios"].keys()
+    for name, value in data["ratios"].items():
+        assert value > 0
+        assert value == statistics.median(data["ratio_runs"][name])
+
+
+def test_each_level_measures_what_it_should(made: tuple[dict[str, Any], str]) -> None:
+    names = {(record["suite"], record["name"], record["window"]) for record in made[0]["records"]}
+    assert {("core", "commit", window) for window in (1, 64, 1024)} <= names
+    assert ("core", "applied_objects", 1024) in names
+    parts = {name for suite, name, _ in names if suite == "parts"}
+    assert {"append", "encode", "acknowledge", "memcpy", "commit.3", "commit.9", "vote_count.7"} <= parts
+    for share in ("p50", "p99"):
+        assert {("e2e", f"tcp.{what}_{share}", 1) for what in ("loop", "client", "floor_sqlite")} <= names
+    assert {("e2e", f"tcp.{what}", w) for what in ("throughput", "cpu") for w in (64, 1024, 10_000)} <= names
+
+
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
+def test_a_compiled_log_takes_at_most_32_bytes_an_entry_besides_the_payload(compiled: None) -> None:
+    """Of this process, in one of its own: its pages, and nothing that others freed."""
+    code = (
+        "from raftplug import core\nfrom raftplug.bench.core import log_bytes_per_entry\n"
+        "print(log_bytes_per_entry(core.load('cython'), 16))"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    assert 41 <= float(done.stdout) <= 16 + 32
+
+
+RATIOS = {1: 10, 64: 15, 1024: 16}
+"""By how much the compiled core must be ahead, at least, for each window: less than half of what was measured."""
+
+
+def test_the_compiled_core_is_ahead(compiled: None) -> None:
+    """The gate in CI: the ratio of interleaved runs in CPU time, for others run beside us; no absolute time decides."""
+    from raftplug import core
+    from raftplug.bench.core import Group
+
+    payload = bytes(16)
+    for window, least in RATIOS.items():
+        groups = [Group(core.load(name)) for name in ("python", "cython")]
+        count = max(
+            1, 3_000 // window
+        )  # Some 200 µs on the compiled core: less shows only what others left in the caches.
+        ratios = []
+        for _ in range(11):
+            elapsed = []
+            for group in groups:
+                begin = time.thread_time_ns()
+                for _ in range(count):
+                    group.commit([payload] * window)
+                elapsed.append(time.thread_time_ns() - begin)
+            ratios.append(elapsed[0] / elapsed[1])
+        assert statistics.median(ratios[1:]) >= least, (window, ratios)
+
+
+def test_the_table_shows_the_range(made: tuple[dict[str, Any], str]) -> None:
+    _, printed = made
+    header = printed.splitlines()[0].split()
+    assert header == ["LEVEL", "WHAT", "CORE", "BYTES", "WINDOW", "MEDIAN", "FROM", "TO", "UNIT"]
+    assert "e2e.w1.p50_over_floor" in printed
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        (("--only", "disk"), ("'disk'", "core")),
+        (("--seconds", "-1"), ("-1",)),
+        (("--plot", "b.png"), ("b.svg",)),
+        (("--json", "no/such/directory/b.json"), ("no/such/directory",)),
+        (("--directory", "no/such/directory"), ("no/such/directory",)),
+        (("--fast",), ("--fast",)),
+        (("level",), ("level",)),
+    ],
+    ids=lambda value: " ".join(value),
+)
+def test_a_wrong_option_is_one_clear_error(arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
+    refused(raftplug("bench", *arguments), 2, *words)
+
+
+@pytest.mark.parametrize("level", ["e2e", "peers"])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+def test_nothing_is_left_when_it_is_killed(number: signal.Signals, level: str, bare_path: str, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+    options = ("--only", level, "--quick", "--directory", str(data))
+    running = Running(tmp_path / "log", "bench", *options, TMPDIR=str(tmp_path), PATH=bare_path)
+    try:
+        wait_until(lambda: list(data.glob("**/n3/*")), "the nodes have directories")
+        before = _mentioning(str(data))
+        assert len(before) >= 4  # The bench itself and three nodes at least.
+    finally:
+        running.end(number)
+    wait_until(lambda: not _mentioning(str(data)), "no process of it is left")
+    wait_until(lambda: not list(data.iterdir()), "no directory is left")
+
+
+@pytest.fixture
+def server() -> Iterator[EmbeddedServer]:
+    with EmbeddedServer() as server:
+        yield server
+
+
+@pytest.mark.parametrize("disk", DISKS)
+@pytest.mark.parametrize("transport", ["tcp", "unix"])
+def test_the_floor_writes_the_bytes_on_both_sides(
+    server: EmbeddedServer, disk: str, transport: str, tmp_path: Path
+) -> None:
+    url = server.url if transport == "tcp" else server.unix_url
+    with Floor(url, tmp_path / "floor", disk, 41) as floor:
+        assert all(floor.exchange() > 0 for _ in range(3))
+        written = [b"".join(path.read_bytes() for path in (tmp_path / "floor").glob(f"{side}*")) for side in "ab"]
+        assert [data.count(b"x" * 41) >= 3 for data in written] == [True, True]
+
+
+@pytest.mark.parametrize("size", [3, 16, 256, 258, 65536, 100_000])
+def test_a_transition_of_the_wanted_size_is_made(size: int) -> None:
+    assert size - 2 <= len(codec.encode(transition_of(size))) <= size
+    if size in (16, 256):
+        assert len(codec.encode(transition_of(size))) == size
+
+
+def test_growth_measures_every_curve(scripts: Path, tmp_path: Path) -> None:
+    options = ("--longest", "1000", "--groups", "1", "--runs", "1", "--json", str(tmp_path / "g.json"))
+    succeeded(_run(scripts / "growth.py", *options))
+    records = json.loads((tmp_path / "g.json").read_text())["records"]
+    curves = {record["name"].partition(".")[0] for record in records}
+    assert curves == {"log_length", "voters", "payload", "groups", "idle_groups"}
+    assert all(set(record) == FIELDS and record["suite"] == "growth" for record in records)
+
+
+def test_a_peer_that_is_not_installed_is_skipped_with_a_line(bare_path: str, tmp_path: Path) -> None:
+    """One line each, which says how to install it; raftplug's own figures of that level are there."""
+    (tmp_path / "hidden").mkdir()
+    (tmp_path / "hidden" / "sitecustomize.py").write_text("import sys\nsys.modules['pysyncobj'] = None\n")
+    options = ("--quick", "--only", "peers", "--seconds", "0.05", "--json", str(tmp_path / "p.json"))
+    done = raftplug("bench", *options, PATH=bare_path, PYTHONPATH=str(tmp_path / "hidden"))
+    succeeded(done)
+    skipped = done.stderr.splitlines()
+    assert len(skipped) == 3 and all(line.startswith("skipped: ") for line in skipped), done.stderr
+    for words in ("pip install pysyncobj", "apt-get install etcd-server", "apt-get install golang-go"):
+        assert sum(words in line for line in skipped) == 1, words
+    data = json.loads((tmp_path / "p.json").read_text())
+    names = {(record["name"], record["window"]) for record in data["records"]}
+    assert names == {("raftplug", w) for w in (1, 64, 1024)} | {("raftplug.p50", 1), ("raftplug.p99", 1)}
+    assert all(set(record) == FIELDS and record["suite"] == "peers" for record in data["records"])
+    assert len(data["skipped"]) == 3 and data["promises"].keys() == {"raftplug"} and not data["ratios"]
+
+
+def test_each_peer_that_is_installed_stands_beside_raftplug(bare_path: str, tmp_path: Path) -> None:
+    """PySyncObj, if it is there; what is built in Go takes too long for this suite."""
+    pytest.importorskip("pysyncobj")
+    options = ("--quick", "--only", "peers", "--seconds", "0.05", "--json", str(tmp_path / "p.json"))
+    succeeded(raftplug("bench", *options, PATH=bare_path))
+    data = json.loads((tmp_path / "p.json").read_text())
+    assert data["ratios"].keys() == {f"peers.w{window}.raftplug_over_pysyncobj" for window in (1, 64, 1024)}
+    runs = {(record["name"], record["window"]): len(record["runs"]) for record in data["records"]}
+    assert all(runs["raftplug", window] == runs["pysyncobj", window] for window in (1, 64, 1024))
+    assert data["promises"].keys() == {"raftplug", "pysyncobj"} and "pysyncobj" in data["machine"]
+
+
+@pytest.fixture
+def bare_path(tmp_path: Path) -> str:
+    """A PATH with no peer on it."""
+    programs = tmp_path / "bin"
+    programs.mkdir()
+    for name in ("rm", "sleep"):  # Those that watchdogs need.
+        (programs / name).symlink_to(shutil.which(name) or f"/bin/{name}")
+    return str(programs)
+
+
+@pytest.fixture
+def scripts() -> Path:
+    directory = Path(__file__).parents[2] / "benchmarks"
+    if not directory.is_dir():
+        pytest.skip("the tests lie outside the source tree")
+    return directory
+
+
+def _run(script: Path, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, str(script), *arguments],
+        capture_output=True,
+        text=True,
+        timeout=100,
+        env={**os.environ, **environment},
+        check=False,
+    )
+
+
+def texts_of(picture: Path) -> str:
+    """The texts of a picture: matplotlib writes each as a comment beside its outlines."""
+    assert xml.etree.ElementTree.parse(picture).getroot().tag.endswith("svg")
+    return picture.read_text()
+
+
+def test_only_measures_only_that_level_and_the_plot_shows_it(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+    files = "--json", str(tmp_path / "b.json"), "--plot", str(tmp_path / "b.svg")
+    succeeded(raftplug("bench", "--quick", "--only", "parts", "--seconds", "0.01", *files))
+    assert {record["suite"] for record in json.loads((tmp_path / "b.json").read_text())["records"]} == {"parts"}
+    text = texts_of(tmp_path / "b.svg")
+    assert "<!-- Acknowledgements that commit an entry -->" in text and "<!-- Three durable nodes -->" not in text
+
+
+@pytest.mark.parametrize("name", ["bench", "growth"])
+def test_the_pictures_of_the_docs_show_the_recorded_figures(name: str, scripts: Path, tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+    plot.main(str(scripts / f"{name}.json"), str(tmp_path / "again.svg"))
+    titles = [
+        set(re.findall("<!-- (.*) -->", texts_of(file)))
+        for file in (tmp_path / "again.svg", scripts.parent / "docs" / f"{name}.svg")
+    ]
+    assert titles[0] == titles[1] and len(titles[0]) > 10
+
+
+def test_a_plot_without_matplotlib_is_refused_before_anything_is_measured(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['matplotlib'] = None\n")
+    done = raftplug("bench", "--plot", str(tmp_path / "b.svg"), PYTHONPATH=str(tmp_path))
+    refused(done, 1, "pip install 'raftplug[bench]'")
+
+
+def test_outside_a_checkout_the_peers_level_says_where_it_is_measured(tmp_path: Path) -> None:
+    """A copy of the package, run from another directory."""
+    source = Path(bench.__file__).parents[1]
+    shutil.copytree(source, tmp_path / "raftplug", ignore=shutil.ignore_patterns("__pycache__", "*.c"))
+    command, environment = [sys.executable, "-m", "raftplug", "bench"], {**os.environ, "PYTHONPATH": str(tmp_path)}
+    options = ("--only", "peers")
+    done = subprocess.run([*command, *options], cwd="/", env=environment, capture_output=True, text=True, check=False)
+    refused(done, 1, "only in a checkout")
+
+
+def _mentioning(text: str) -> list[int]:
+    """Pids of processes whose command line names `text`."""
+    if not sys.platform.startswith("linux"):
+        pytest.skip("reads /proc")
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            if text.encode() in path.read_bytes():
+                found.append(int(path.parent.name))
+        except OSError:
+            continue
+    return found

@@ -1,0 +1,122 @@
+"""Ids keep their type: what is printed can be given back."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+import raftplug
+from raftplug.cli import main, options
+from raftplug.errors import InvalidArgument
+from raftplug.ids import as_known, check_group, check_id, check_ids, parse_id
+from raftplug.state_machine import StateMachine
+from raftplug.storage.records import MemoryStorage
+from raftplug.transport.embedded_server import EmbeddedServer
+from support.processes import Cluster, Running, server, succeeded
+from support.waiting import wait_until
+
+__all__ = ["server"]
+
+
+class Sum(StateMachine):
+    def apply_transition(self, transition: Any) -> Any:
+        return transition
+
+
+@pytest.mark.parametrize("id", [0, 1, 42, (1 << 63) - 1, "n1", "1a", "a1", "1.5", "-1", "1e5", "_", "x" * 64])
+def test_what_is_printed_for_an_id_is_read_as_that_id(id: Any) -> None:
+    assert check_id(id) == id
+    read = parse_id(str(id))
+    assert read == id and type(read) is type(id)
+
+
+@pytest.mark.parametrize("id", ["1", "0", "42", "007", "9" * 19, str(1 << 63), "9" * 64])
+def test_a_text_of_digits_is_a_deprecated_id_that_the_command_line_can_name(id: str) -> None:
+    with pytest.warns(DeprecationWarning, match="a text of digits"):
+        node = raftplug.Node(id, peers=[id], redis="memory://x", storage=MemoryStorage(id), state_machine=Sum())
+    assert node.id == id == as_known(parse_id(id), [7, "n1", id])
+
+
+def test_two_peers_that_print_alike_are_refused() -> None:
+    with pytest.raises(InvalidArgument, match="name the same node"):
+        check_ids([1, "1"])
+
+
+NO_IDS = ["", "9" * 70, "9" * 5_000, "\u0661", "a b", "~c", "x" * 65, "1,2"]
+
+
+@pytest.mark.parametrize("text", NO_IDS)
+def test_what_is_no_id_is_refused_on_the_command_line(text: str) -> None:
+    with pytest.raises(InvalidArgument):
+        parse_id(text)
+    result = CliRunner().invoke(main, ["members", "remove", text, "--redis", "memory://nobody", "--timeout", "1"])
+    assert result.exit_code == 2 and result.output.count("\n") == 1 and "-1" not in result.output
+
+
+def test_a_count_on_the_command_line_has_a_bound() -> None:
+    for option in ("--seeds", "--events"):
+        result = CliRunner().invoke(main, ["sim", option, "9" * 26])
+        assert result.exit_code == 2 and "range" in result.output
+
+
+def test_groups_are_texts_of_digits_too() -> None:
+    assert check_group("2024") == "2024"
+    with pytest.raises(InvalidArgument):
+        check_group(2024)
+
+
+@pytest.mark.parametrize(
+    "text", ["1e999", "[-1e999]", "[1e400]", '{"a": [1, 1e309]}', "NaN", "Infinity", "[-Infinity]"]
+)
+def test_a_number_that_no_float_can_be_is_refused_on_the_command_line(text: str) -> None:
+    for what in ("propose", "read"):
+        result = CliRunner().invoke(main, [what, text, "--redis", "memory://nobody", "--timeout", "1"])
+        assert result.exit_code == 2, result.output
+        assert "is not JSON that raftplug supports" in result.output and result.output.count("\n") == 1
+    result = CliRunner().invoke(main, ["propose", "-", "--redis", "memory://nobody", "--timeout", "1"], input=text)
+    assert result.exit_code == 2 and "is not JSON that raftplug supports" in result.output
+
+
+def test_every_number_that_a_float_can_be_is_taken_on_the_command_line() -> None:
+    for text in ("1e308", "-1.7976931348623157e308", "5e-324", "1e-999", "0.1", "-0.0", "12"):
+        assert repr(options.parse_json(text, "x")) == repr(json.loads(text))
+
+
+def test_members_whose_ids_are_numbers_can_be_listed_removed_and_led(server: EmbeddedServer, tmp_path: Path) -> None:
+    cluster = Cluster(server, tmp_path)
+    peers = ("1", "2", "n3")
+    try:
+        for id in peers:
+            words = ("--id", id, "--machine", "kv", "--data-dir", str(tmp_path / id), "--peers", ",".join(peers))
+            cluster.nodes[id] = Running(tmp_path / f"{id}.log", "node", *words, "--bootstrap", *cluster.options)
+        for id in peers:
+            cluster.nodes[id].wait_for_line(rf"^{id}: node of group g, ")
+        wait_until(lambda: cluster.status()["leader"] is not None, "a leader")
+        listed = succeeded(cluster.run("members list"))
+        assert [line.split()[0] for line in listed.stdout.splitlines()[1:]] == ["1", "2", "n3"]
+        assert json.loads(succeeded(cluster.run("members list", "--json")).stdout)["voters"] == [1, 2, "n3"]
+        succeeded(cluster.run("members transfer", "2"))
+        assert cluster.status()["leader"] == 2
+        succeeded(cluster.run("members remove", "1"))
+        cluster.nodes["1"].wait_for_line("removed")
+        assert [row["id"] for row in cluster.status()["nodes"]] == [2, "n3"]
+        with raftplug.Client(server.url, group="g") as client:
+            assert client.members()["voters"] == [2, "n3"]
+            assert client.snapshot(2)["id"] == 2
+        succeeded(cluster.run("snapshot", "--id", "2"))
+        succeeded(cluster.run("backup", str(tmp_path / "backup"), "--id", "2"))
+        restored = raftplug_restore(tmp_path)
+        assert "node 7 of 7, 8" in restored
+    finally:
+        cluster.end()
+
+
+def raftplug_restore(directory: Path) -> str:
+    from support.processes import raftplug as command
+
+    words = (str(directory / "backup"), "--id", "7", "--peers", "7,8", "--data-dir", str(directory / "7"))
+    return succeeded(command("restore", *words)).stdout

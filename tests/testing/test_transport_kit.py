@@ -1,0 +1,120 @@
+"""The kit of a transport passes those of raftplug, and finds the broken promise of a wrong one."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from raftplug import hookimpl
+from raftplug.ids import Id
+from raftplug.plugins import Plugins
+from raftplug.testing.kits import FAILED, PASSED, Check, run
+from raftplug.testing.kits import transport as kit
+from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.memory import MemoryCluster, MemoryHub
+from support import servers
+from support.pages import PLUGIN_GUIDE
+
+redis_server = servers.redis_server
+
+
+@pytest.mark.parametrize("check", kit.checks("memory://kit"), ids=str)
+def test_the_transport_in_memory_keeps_its_contract(check: Check) -> None:
+    check()
+
+
+def test_the_transport_of_the_documentation_keeps_its_contract(tmp_path: Path) -> None:
+    page = PLUGIN_GUIDE
+    module = ModuleType("files")
+    exec(page.split("### raftplug_clusters()")[1].split("```python")[1].split("```")[0], module.__dict__)  # noqa: S102
+    plugins = Plugins()
+    plugins.register(module)
+    outcomes = list(run(kit.checks(f"files://{tmp_path}", plugins)))
+    assert {outcome.result for outcome in outcomes} == {PASSED}, outcomes
+
+
+def test_redis_streams_keep_the_contract(redis_server: EmbeddedServer) -> None:
+    assert [outcome for outcome in run(kit.checks(redis_server.url)) if outcome.result == FAILED] == []
+
+
+class Repeats(MemoryCluster):
+    def receive_messages(self) -> list[bytes]:
+        return [each for message in super().receive_messages() for each in (message, message)]
+
+
+class Reorders(MemoryCluster):
+    def receive_messages(self) -> list[bytes]:
+        return super().receive_messages()[::-1]
+
+
+class Strips(MemoryCluster):
+    def send_message(self, to_id: Id, message: bytes) -> None:
+        super().send_message(to_id, message.strip())
+
+
+class CutsOff(MemoryCluster):
+    def send_message(self, to_id: Id, message: bytes) -> None:
+        super().send_message(to_id, message[: self.largest_message])
+
+
+class Raises(MemoryCluster):
+    def send_message(self, to_id: Id, message: bytes) -> None:
+        if to_id == "n3":
+            raise ConnectionError
+        super().send_message(to_id, message)
+
+
+class Broadcasts(MemoryCluster):
+    def send_message(self, to_id: Id, message: bytes) -> None:
+        super().send_message(to_id, message)
+        if to_id == "n2":
+            super().send_message("n3", message)
+
+
+class SleepsOn(MemoryCluster):
+    def wake(self) -> None: ...
+
+
+class KeepsItsRecord(MemoryCluster):
+    def close(self) -> None:
+        self._announced = None
+        super().close()
+
+
+class ClosesSlowly(MemoryCluster):
+    def close(self) -> None:
+        time.sleep(6)
+        super().close()
+
+
+@pytest.mark.parametrize(
+    ("kind", "check"),
+    [
+        (Repeats, "messages arrive in their order and once"),
+        (Reorders, "messages arrive in their order and once"),
+        (Strips, "any bytes arrive unchanged"),
+        (CutsOff, "a message that is too large holds up no other"),
+        (Raises, "an absent process is no error"),
+        (Broadcasts, "messages reach only their receiver"),
+        (SleepsOn, "a wake ends a wait"),
+        (KeepsItsRecord, "the directory shows the newest record of each process"),
+        (ClosesSlowly, "closing takes half a second at most"),
+    ],
+)
+def test_a_wrong_transport_fails_the_check_that_is_meant_for_it(
+    kind: Any, check: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Plugin:
+        @hookimpl
+        def raftplug_clusters(self) -> Any:
+            return {"wrong": lambda url, *, own_id, cluster, **options: kind(hub, own_id, cluster)}
+
+    monkeypatch.setattr(kit, "_PATIENCE_S", 2.0)
+    hub, plugins = MemoryHub(), Plugins()
+    plugins.register(Plugin())
+    (found,) = run([each for each in kit.checks("wrong://x", plugins) if each.name == check])
+    assert found.result == FAILED, found
