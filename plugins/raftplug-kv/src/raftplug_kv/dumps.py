@@ -26,8 +26,8 @@ from typing import Any, Final, NamedTuple
 from raftplug import reading
 from raftplug.cli import parse_json
 from raftplug.errors import InvalidArgument
+from raftplug.kit.ops import short
 from raftplug_kv.encoding import decoded, encoded, to_json, utf8
-from raftplug_kv.values import short
 
 FORMAT: Final = "raftplug-kv"
 VERSION: Final = 2

@@ -8,8 +8,9 @@ from typing import Any
 import msgpack
 
 from raftplug.errors import InvalidArgument
+from raftplug.kit.ops import short
 from raftplug_kv.errors import InvalidValue
-from raftplug_kv.values import same, short
+from raftplug_kv.values import same
 
 
 def encoded(value: Any) -> bytes:

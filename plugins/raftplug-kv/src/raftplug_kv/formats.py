@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from sortedcontainers import SortedSet
 
-from raftplug_kv.digests import hashed
+from raftplug.kit.state import hashed
 from raftplug_kv.store import ALL, Store, prefix_end
 
 MOST_PREFIX_BYTES: Final = 1_024

@@ -8,9 +8,9 @@ from typing import Any
 
 from raftplug import reading
 from raftplug.errors import InvalidArgument
+from raftplug.kit.ops import short
 from raftplug_kv.dumps import Item
 from raftplug_kv.encoding import utf8
-from raftplug_kv.values import short
 
 
 def read(document: Any, omitted: Counter[str]) -> Iterator[Item]:

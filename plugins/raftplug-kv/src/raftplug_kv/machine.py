@@ -11,13 +11,15 @@ from typing import Any, Final
 import msgpack
 
 from raftplug import ApplyContext, Snapshot, StateMachine, Wait
+from raftplug.kit.ops import short
+from raftplug.kit.state import digest_of
 from raftplug.leases import LeaseExists, Leases, UnknownLease
 from raftplug_kv import errors, snapshots, values
 from raftplug_kv.formats import MOST_PREFIX_BYTES, Formats
 from raftplug_kv.requests import Request, complete
 from raftplug_kv.store import ALL, Event, Store, Version
 from raftplug_kv.traces import Traces
-from raftplug_kv.values import Values, kind, short
+from raftplug_kv.values import Values, kind
 
 KEPT_REVISIONS: Final = 100_000
 """After so many further revisions, older versions are compacted."""
@@ -401,8 +403,11 @@ class Machine(StateMachine):
 
     def digest(self) -> bytes:
         """Return 16 bytes that are the same wherever the items are."""
-        whole = self._values.digest() + self._store.digest() + self._store.revision + self._formats.digest
-        return (whole % (1 << 128)).to_bytes(16, "little")
+        return digest_of(self._values.sum.value(), self._store.sum.value(), self._store.revision, self._formats.digest)
+
+    def size(self) -> int:
+        """The encoded bytes of the present keys and values, without history."""
+        return self._values.sum.size() + self._store.sum.size()
 
     def create_snapshot(self, last_included_index: int, last_included_term: int) -> Snapshot:
         return Snapshot(last_included_index, last_included_term, snapshots.to_plain(self._capture()))

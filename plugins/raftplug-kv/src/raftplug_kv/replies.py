@@ -7,8 +7,8 @@ from typing import Any, Final
 from raftplug import Client, Future
 from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
 from raftplug.facade import Steps
+from raftplug.kit.ops import short
 from raftplug_kv.errors import KVError, Unsupported
-from raftplug_kv.values import short
 
 OWN_ERRORS: Final = frozenset(each.__name__ for each in KVError.__subclasses__())
 _STATUS_S: Final = 2.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+from raftplug.kit.ops import Check, Ops, int64, of_type, one_of, optional, short
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.store import covers
-from raftplug_kv.values import short
 
 ORDERS: Final = ("NONE", "ASCEND", "DESCEND")
 TARGETS: Final = ("KEY", "VERSION", "CREATE", "MOD", "VALUE")
@@ -62,7 +62,7 @@ def complete(request: Request) -> Request:
         InvalidRequest: a field is unknown or has a wrong type, or the request can never be executed.
     """
     op = request["op"]
-    fields = _fields(request, FIELDS[op], op)
+    fields = _OPS.fields(op, request)
     if "key" in fields and not fields["key"]:
         raise InvalidRequest("etcdserver: key is not provided")
     if op == "put" and fields["ignore_value"] and fields["value"]:
@@ -87,7 +87,7 @@ def _complete_txn(txn: Request, most: int) -> None:
             if type(each) is not dict or each.get("op") not in _IN_TXN:
                 raise InvalidRequest(f"a txn consists of {', '.join(_IN_TXN)}, not of {short(each)}")
             if each["op"] == "txn":
-                inner = _fields(each, FIELDS["txn"], "txn")
+                inner = _OPS.fields("txn", each)
                 _complete_txn(inner, most - count)
                 requests.append(inner)
             else:
@@ -100,7 +100,7 @@ def _compare(compare: Any) -> Request:
         raise InvalidRequest(f"a compare is a dict, not {short(compare)}")
     given = dict(compare)
     value = given.pop("value", b"" if given.get("target") == "VALUE" else 0)
-    fields = _fields(given, _COMPARE, "compare")
+    fields = _OPS.fields("compare", given)
     fields["value"] = value
     if type(fields["value"]) is not (bytes if fields["target"] == "VALUE" else int):
         raise InvalidRequest(f"compare: {short(fields['value'])} has the wrong type for {fields['target']}")
@@ -136,27 +136,18 @@ def _written(requests: Iterable[Request]) -> tuple[set[bytes], list[tuple[bytes,
     return put, deleted
 
 
-def _fields(request: Request, known: Request, what: str) -> Request:
-    """The defaults, and what a request has instead of them: most requests have few fields."""
-    found: Request = {"op": what, **_DEFAULTS[what]}
-    for name, value in request.items():
-        if name == "op":
-            continue
-        if name not in known:
-            raise InvalidRequest(f"{what}: unknown field {short(name)}")
-        default = known[name]
-        if type(default) is tuple:
-            if value not in default or type(value) is not str:
-                raise InvalidRequest(f"{what}: {name} must be one of {', '.join(default)}, not {short(value)}")
-        elif type(value) is not type(default) and name != "cursor":
-            raise InvalidRequest(f"{what}: {name} must be {type(default).__name__}, not {short(value)}")
-        elif type(value) is int and not -(1 << 63) <= value < 1 << 63:
-            raise InvalidRequest(f"{what}: {name} must have 64 bits, not {short(value)}")
-        found[name] = value
-    return found
+def _check_of(name: str, default: Any) -> Check:
+    if type(default) is tuple:
+        return optional(one_of(*default), default[0])
+    if name == "cursor":  # The machine validates those that are no revision.
+        return optional(lambda value, what: int64(value, what) if type(value) is int else None, default)
+    return optional(int64 if type(default) is int else of_type(type(default)), default)
 
 
-_DEFAULTS: Final[dict[str, Request]] = {
-    what: {name: default[0] if type(default) is tuple else default for name, default in known.items()}
-    for what, known in {**FIELDS, "compare": _COMPARE}.items()
-}
+_OPS: Final = Ops(
+    {
+        op: {name: _check_of(name, default) for name, default in fields.items()}
+        for op, fields in {**FIELDS, "compare": _COMPARE}.items()
+    },
+    InvalidRequest,
+)

@@ -13,13 +13,11 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
+from raftplug.kit.ops import short
+from raftplug.kit.state import check_layout, packed, unpacked
 from raftplug_kv.store import Store
-from raftplug_kv.values import short
 
 LAYOUT: Final = 3
-_PART_BYTES: Final = 64 << 10
 
 
 class State(NamedTuple):
@@ -52,18 +50,13 @@ def from_plain(data: Any) -> State:
 
 def to_stream(state: State) -> Iterator[bytes]:
     """A snapshot in pieces."""
-    packer, items = msgpack.Packer(autoreset=False), chain.from_iterable(state.values.items())
-    for part in chain([state.header] if state.header else [], items, [None, state.leases], state.store):
-        packer.pack(part)
-        if packer.getbuffer().nbytes >= _PART_BYTES:
-            yield packer.bytes()
-            packer.reset()
-    yield packer.bytes()
+    items = chain.from_iterable(state.values.items())
+    return packed(chain([state.header] if state.header else [], items, [None, state.leases], state.store))
 
 
 def from_stream(pieces: Iterator[bytes]) -> State:
     """Read a stream of any layout.  Raises ValueError, or StopIteration if it is truncated."""
-    found = _unpacked(pieces)
+    found = unpacked(pieces)
     header: dict[str, Any] = {}
     values: dict[str, Any] = {}
     for key in found:
@@ -79,11 +72,7 @@ def from_stream(pieces: Iterator[bytes]) -> State:
 
 
 def _checked(header: dict[str, Any]) -> dict[str, Any]:
-    if header.get("layout") != LAYOUT:
-        raise ValueError(
-            f"kv snapshot layout {short(header.get('layout'))} is not supported: "
-            f"this release reads layouts 1 to {LAYOUT}; upgrade raftplug-kv"
-        )
+    check_layout(header.get("layout"), "kv", LAYOUT)
     return header
 
 
@@ -91,16 +80,3 @@ def _text_only(header: dict[str, Any], values: dict[str, Any]) -> State:
     if header:
         raise ValueError("the kv snapshot is truncated")
     return State({}, values, [0, []], Store().snapshot())
-
-
-def _unpacked(pieces: Iterator[bytes]) -> Iterator[Any]:
-    unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=0)
-    fed = used = 0
-    for piece in pieces:
-        unpacker.feed(piece)
-        fed += len(piece)
-        for value in unpacker:
-            used = unpacker.tell()
-            yield value
-    if used != fed:
-        raise ValueError("it is truncated")

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from sortedcontainers import SortedDict, SortedSet
 
-from raftplug_kv.digests import ABSENT, ItemSum
+from raftplug.kit.state import ItemSum
 from raftplug_kv.errors import compacted, future
 from raftplug_kv.traces import Traces
 
@@ -57,6 +57,7 @@ class Store:
         first: the first revision whose changes are there.
         gaps: for each restore, the last revision before it and the first after it.  Those between them are lost.
         traces: of the changes before `first` that no stored version shows.
+        sum: digest and size of the present versions.
     """
 
     def __init__(self) -> None:
@@ -70,7 +71,7 @@ class Store:
         self.traces = Traces()
         self._changes: list[list[bytes]] = []  # The keys that each revision changed, from `first` on.
         self._changing: list[bytes] = []
-        self._sum = ItemSum(lambda key: self._live.get(key, ABSENT))
+        self.sum = ItemSum(lambda key, default: self._live.get(key, default), lambda: self._live)
 
     def __len__(self) -> int:
         return len(self._live)
@@ -213,7 +214,7 @@ class Store:
         return before
 
     def _replace(self, key: bytes, before: Version | None) -> None:
-        self._sum.note(key, ABSENT if before is None else before)
+        self.sum.note(key)
         self._changing.append(key)
         if before is not None:
             self._old.setdefault(key, []).append(before)
@@ -289,11 +290,7 @@ class Store:
         """Claim no knowledge of the changes that were forgotten so far."""
         self.traces = Traces(self.first + 1 if self.first > 2 else 0)
 
-    # -- snapshots and digests -------------------------------------------------------------------------------------
-
-    def digest(self) -> int:
-        """A number that is equal if the present versions are."""
-        return self._sum.value(self._live.items)
+    # -- snapshots -------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[list[Any]]:
         """The store as plain data, in parts, which later changes do not alter."""
@@ -313,7 +310,7 @@ class Store:
                 self._old[key] = versions
         self._live = SortedDict(live)
         self._gone = SortedSet(self._old.keys() - live.keys())
-        self._sum.reset()
+        self.sum.reset()
         self.gaps = []
         self.drop_traces()
 

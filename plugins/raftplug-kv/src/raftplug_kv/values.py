@@ -6,16 +6,27 @@ from collections.abc import Iterator
 from heapq import nsmallest
 from typing import Any, Final
 
-from raftplug_kv.digests import ABSENT, ItemSum
+from raftplug.kit.ops import Field, Ops, anything, short
+from raftplug.kit.state import ItemSum, copied
 
 CHANGES: Final = ("append", "cas", "delete", "put")
-_FIELDS: Final = {
-    "put": {"op", "key", "value"},
-    "delete": {"op", "key"},
-    "append": {"op", "key", "value"},
-    "cas": {"op", "key", "expect", "value"},
-    "get": {"op", "key"},
-}
+
+
+def _string(value: Any, what: str) -> None:
+    if type(value) is not str:
+        raise ValueError(f"{what} must be a string, not {kind(value)}")
+
+
+_STRING: Final = Field(_string, str)
+_OPS: Final = Ops(
+    {
+        "put": {"key": _STRING, "value": anything},
+        "delete": {"key": _STRING},
+        "append": {"key": _STRING, "value": _STRING},
+        "cas": {"expect": anything, "key": _STRING, "value": anything},
+        "get": {"key": _STRING},
+    }
+)
 
 
 class Values:
@@ -27,7 +38,7 @@ class Values:
 
     def __init__(self) -> None:
         self._values: dict[str, Any] = {}
-        self._sum = ItemSum(lambda key: self._values.get(key, ABSENT))
+        self.sum = ItemSum(lambda key, default: self._values.get(key, default), lambda: self._values)
 
     def apply(self, transition: dict[str, Any]) -> Any:
         """Apply a put, delete, append or cas (see README.md).
@@ -35,14 +46,16 @@ class Values:
         Raises:
             ValueError: a field is wrong, or does not fit what is stored; nothing was changed.
         """
-        op, key = _check(transition)
+        op = transition["op"]
+        key = _OPS.fields(op, transition)["key"]
         if op == "put":
             self._store(key, copied(transition["value"]))
             return None
         if op == "delete":
             found = key in self._values
             if found:
-                self._sum.note(key, self._values.pop(key))
+                self.sum.note(key)
+                del self._values[key]
             return found
         if op == "append":
             return self._append(key, transition["value"])
@@ -57,17 +70,13 @@ class Values:
         Raises:
             ValueError: a field is wrong.
         """
-        _, key = _check(request)
+        key = _OPS.fields("get", request)["key"]
         return copied(self._values.get(key))
 
     def items(self, start: str, prefix: str, limit: int) -> Iterator[list[Any]]:
         """The first `limit` items from the key `start` on whose keys have a prefix, sorted."""
         keys = nsmallest(limit, (key for key in self._values if key >= start and key.startswith(prefix)))
         return ([key, copied(self._values[key])] for key in keys)
-
-    def digest(self) -> int:
-        """A number that is equal if the items are."""
-        return self._sum.value(self._values.items)
 
     def snapshot(self) -> dict[str, Any]:
         """The items, which later changes do not alter."""
@@ -76,11 +85,9 @@ class Values:
     def restore(self, items: Iterator[tuple[str, Any]]) -> None:
         """Replace all items."""
         self._values = dict(items)
-        self._sum.reset()
+        self.sum.reset()
 
-    def _append(self, key: str, addition: Any) -> str:
-        if type(addition) is not str:
-            raise ValueError(f"append: value must be a string, not {kind(addition)}")
+    def _append(self, key: str, addition: str) -> str:
         value = self._values.get(key)
         if value is None:
             value = ""
@@ -90,7 +97,7 @@ class Values:
         return value + addition
 
     def _store(self, key: str, value: Any) -> None:
-        self._sum.note(key, self._values.get(key, ABSENT))
+        self.sum.note(key)
         self._values[key] = value
 
 
@@ -108,36 +115,6 @@ def same(a: Any, b: Any) -> bool:
     return bool(a == b) or (a != a and b != b)
 
 
-def _check(request: dict[str, Any]) -> tuple[str, str]:
-    """The op and key of a transition or query, or a ValueError that says what is wrong with it."""
-    op = request["op"]
-    if request.keys() != _FIELDS[op]:
-        for field in sorted(_FIELDS[op]):
-            if field not in request:
-                raise ValueError(f"{op}: {field!r} is missing")
-        extra = next(field for field in request if field not in _FIELDS[op])
-        raise ValueError(f"{op}: unknown field {short(extra)}")
-    key = request["key"]
-    if type(key) is not str:
-        raise ValueError(f"{op}: key must be a string, not {kind(key)}")
-    return op, key
-
-
-def copied(value: Any) -> Any:
-    """A copy of plain data."""
-    if type(value) is list:
-        return [copied(item) for item in value]
-    if type(value) is dict:
-        return {key: copied(item) for key, item in value.items()}
-    return value
-
-
 def kind(value: Any) -> str:
     """The type of a value in an error."""
     return "null" if value is None else type(value).__name__
-
-
-def short(value: Any) -> str:
-    """A value in an error."""
-    text = repr(value)
-    return text if len(text) <= 60 else text[:57] + "..."

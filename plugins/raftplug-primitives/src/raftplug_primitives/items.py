@@ -90,12 +90,3 @@ class Maps:
             del self._owned[item.owner][place]
             if not self._owned[item.owner]:
                 del self._owned[item.owner]
-
-
-def copied(value: Any) -> Any:
-    """A copy of plain data."""
-    if type(value) is list:
-        return [copied(item) for item in value]
-    if type(value) is dict:
-        return {key: copied(item) for key, item in value.items()}
-    return value

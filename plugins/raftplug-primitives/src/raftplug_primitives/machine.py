@@ -10,15 +10,15 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Iterable
-from hashlib import blake2b
 from itertools import chain, islice
 from random import Random
 from typing import Any, Final
 
 from raftplug import ApplyContext, Snapshot, StateMachine, Wait
+from raftplug.kit.state import ItemSum, check_layout, copied, digest_of
 from raftplug.leases import Leases
-from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, check, lease_ticket, number, same_type
-from raftplug_primitives.items import Item, Key, Maps, Place, copied
+from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, lease_ticket, number, same_type
+from raftplug_primitives.items import Item, Key, Maps, Place
 
 _LIMITS: Final = {
     "lock": (0, 1),
@@ -31,7 +31,6 @@ _LIMITS: Final = {
 """The least and the highest limit; 0 is none: for readers, who share a lock."""
 
 _LAYOUT: Final = 2  # Layout 1 has the same fields, but no number.
-_MOST_CHANGED: Final = 4_096
 _Resource = tuple[str, str]  # Its kind and its name.
 _Changed = int | str | Place  # A ticket, a counter, or an item of a map.
 _Item = tuple[int, int, int, Any]  # Of a queue: priority, index of the entry that put it, place among those, value.
@@ -48,9 +47,10 @@ class _Ticket:
         token: `at.serial` of the entry that granted it; 0 while it waits.
         since: the wall clock at the grant, µs since 1970.
         item: of a queue: what was granted.
+        ttl: of its lease, for the digest: the lease ends before the ticket does.
     """
 
-    __slots__ = ("holder", "index", "item", "limit", "resource", "since", "token", "value")
+    __slots__ = ("holder", "index", "item", "limit", "resource", "since", "token", "ttl", "value")
 
     def __init__(
         self,
@@ -70,6 +70,7 @@ class _Ticket:
         self.token = token
         self.since = since
         self.item: _Item | None = None
+        self.ttl = 0.0
 
     def granted(self) -> dict[str, Any]:
         """The answer to the client that holds the ticket."""
@@ -130,9 +131,7 @@ class Primitives(StateMachine):
         self._counters: dict[str, int | float] = {}
         self._maps = Maps()
         self._groups: dict[str, None] = {}  # Those that were created: they stay without a member, until deleted.
-        self._hashes: dict[_Changed, int] = {}  # Of each of them, when the digest was last made.
-        self._sum = 0
-        self._changed: dict[_Changed, None] = {}
+        self._sum = ItemSum(self._item, self._keys, _hashed_bytes)
 
     # -- transitions -----------------------------------------------------------------------------------------------
 
@@ -142,9 +141,8 @@ class Primitives(StateMachine):
         Raises:
             ValueError: it is none of this machine's, or does not fit the state; nothing was changed.
         """
-        op = check(transition, TRANSITIONS)
-        fields = {name: value for name, value in transition.items() if name != "op"}
-        return getattr(self, f"_{op}")(at, **fields)
+        fields = TRANSITIONS.parse(transition)
+        return getattr(self, "_" + fields.pop("op"))(at, **fields)
 
     def _acquire(
         self,
@@ -167,10 +165,11 @@ class Primitives(StateMachine):
             return self._describe(queue)
         self._leases.grant(ticket, ttl, at)
         self._queues[resource] = queue
+        self._sum.note(ticket)
         made = self._tickets[ticket] = queue.waiting[ticket] = _Ticket(
             resource, limit, holder, copied(value), at.serial
         )
-        self._note(ticket)
+        made.ttl = self._leases.ttl(ticket)
         self._grant(resource, at)
         return made.granted() if made.token else self._describe(queue)
 
@@ -196,13 +195,14 @@ class Primitives(StateMachine):
         """Let a lease begin again with another TTL.  Returns whether the ticket is there."""
         if ticket not in self._tickets:
             return False
+        self._sum.note(ticket)
         self._leases.renew(ticket, at, ttl)
         found = self._tickets[ticket]
+        found.ttl = self._leases.ttl(ticket)
         if 0 < found.token < at.epoch and ticket == lease_ticket(found.resource[1], found.holder):
             # A restored `Lease`, which its holder could extend forever: higher tokens may have followed the backup.
             found.token = at.serial
             at.touch(_topic(found.resource))
-        self._note(ticket)
         return True
 
     def _break(self, at: ApplyContext, kind: str, name: str) -> list[int]:
@@ -247,6 +247,7 @@ class Primitives(StateMachine):
         found = self._tickets.get(ticket)
         if found is None or found.item is None:
             return False
+        self._sum.note(ticket)
         found.item = None
         return self._release(at, ticket)
 
@@ -272,11 +273,11 @@ class Primitives(StateMachine):
         if any(([items[key].value] if key in items else []) != value for key, *value in expect):
             return [False, before]
         for key in removed:
+            self._sum.note((name, key))
             self._maps.remove((name, key), at.serial)
         for key, value in put:
+            self._sum.note((name, key))
             self._maps.set((name, key), Item(copied(value), owner), at.serial)
-        for key in (*removed, *keys):
-            self._note((name, key))
         at.touch(_map_topic(name))
         return [True, before]
 
@@ -285,7 +286,7 @@ class Primitives(StateMachine):
         if name in self._groups:
             return False
         self._groups[name] = None
-        self._sum += _hash(["group", name])
+        self._sum.add(["group", name])
         return True
 
     def _group_delete(self, at: ApplyContext, name: str) -> int | None:
@@ -295,7 +296,7 @@ class Primitives(StateMachine):
         members = len(self._queue("group", name).holders)
         if not members:
             del self._groups[name]
-            self._sum -= _hash(["group", name])
+            self._sum.remove(["group", name])
         return members
 
     def _join(self, at: ApplyContext, name: str, ticket: int, ttl: float, holder: str, value: Any) -> Any:
@@ -316,8 +317,8 @@ class Primitives(StateMachine):
         found = self._tickets.get(ticket)
         if found is None:
             return False
+        self._sum.note(ticket)
         found.value = copied(value)
-        self._note(ticket)
         return True
 
     def upgraded(self, at: ApplyContext) -> None:
@@ -337,9 +338,8 @@ class Primitives(StateMachine):
         Raises:
             ValueError: it is none of this machine's.
         """
-        op = check(request, QUERIES)
-        fields = {name: value for name, value in request.items() if name != "op"}
-        return getattr(self, f"_ask_{op}")(**fields)
+        fields = QUERIES.parse(request)
+        return getattr(self, "_ask_" + fields.pop("op"))(**fields)
 
     def _ask_ticket(self, ticket: int) -> Any:
         """Wait until a ticket is granted, or has ended: then None."""
@@ -431,29 +431,24 @@ class Primitives(StateMachine):
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
         data = snapshot.data
-        layout = data.get("layout", 1)
-        if layout not in (1, _LAYOUT):
-            raise ValueError(
-                f"primitives snapshot layout {layout!r} is not supported (this release reads up to {_LAYOUT}): "
-                "upgrade raftplug-primitives"
-            )
-        self._layout = layout
-        self._tickets, self._queues, self._hashes, self._sum = {}, {}, {}, 0
+        self._layout = check_layout(data.get("layout", 1), "primitives", _LAYOUT)
+        self._tickets, self._queues = {}, {}
+        self._sum.reset()
         self._leases.restore(data["leases"])
         self._counters = dict(data["counters"])
         self._maps.restore(data["maps"])
         self._groups = dict.fromkeys(data["groups"])
-        self._sum += sum(_hash(["group", name]) for name in self._groups)
+        for name in self._groups:
+            self._sum.add(["group", name])
         for name, items in data["items"]:
             queue = self._queues["queue", name] = _Queue("queue")
             for item in items:
                 self._add_item(queue, tuple(item))
         for id, (resource, *others, item) in data["tickets"]:
             ticket = self._tickets[id] = _Ticket(tuple(resource), *others)
-            ticket.item = item and tuple(item)
+            ticket.item, ticket.ttl = item and tuple(item), self._leases.ttl(id)
             queue = self._queues.setdefault(ticket.resource, _Queue(resource[0]))
             (queue.holders if ticket.token else queue.waiting)[id] = ticket
-        self._changed = dict.fromkeys([*self._tickets, *self._counters, *self._maps])
 
     def digest(self) -> bytes:
         """Return 16 bytes that are equal if the states are: the sum of the hashes of all tickets, items and counters.
@@ -461,29 +456,23 @@ class Primitives(StateMachine):
         The times at which leases end are left out, since each renewal changes many: a difference there soon becomes one
         of the tickets.
         """
-        for key in self._changed:
-            self._sum -= self._hashes.pop(key, 0)
-            item = self._item(key)
-            if item is not None:
-                self._hashes[key] = _hash([key, item])
-                self._sum += self._hashes[key]
-        self._changed.clear()
-        return (self._sum % (1 << 128)).to_bytes(16, "little")
+        return digest_of(self._sum.value())
 
-    def _item(self, key: _Changed) -> Any:
+    def size(self) -> int:
+        """The encoded bytes of all tickets, items and counters."""
+        return self._sum.size()
+
+    def _keys(self) -> Iterable[_Changed]:
+        return chain(self._tickets, self._counters, self._maps)
+
+    def _item(self, key: _Changed, default: Any) -> Any:
         if isinstance(key, tuple):
             item = self._maps.get(key)
-            return item and list(item)
+            return list(item) if item else default
         if isinstance(key, str):
-            return self._counters.get(key)
+            return self._counters.get(key, default)
         ticket = self._tickets.get(key)
-        return ticket and [ticket.data(), self._leases.ttl(key)]
-
-    def _note(self, key: _Changed) -> None:
-        """A ticket, a counter or an item has changed."""
-        self._changed[key] = None
-        if len(self._changed) >= _MOST_CHANGED:
-            self.digest()
+        return [ticket.data(), ticket.ttl] if ticket else default
 
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
@@ -555,6 +544,7 @@ class Primitives(StateMachine):
         """Remove tickets whose leases have ended, then grant what has become free."""
         changed: dict[_Resource, None] = {}
         for id in tickets:
+            self._sum.note(id)
             ticket = self._tickets.pop(id)
             queue = self._queues[ticket.resource]
             del (queue.holders if ticket.token else queue.waiting)[id]
@@ -562,10 +552,9 @@ class Primitives(StateMachine):
                 self._add_item(queue, ticket.item)
             changed[ticket.resource] = None
             for place in self._maps.owned(id):
+                self._sum.note(place)
                 self._maps.remove(place, at.serial)
-                self._note(place)
                 at.touch(_map_topic(place[0]))
-            self._note(id)
             at.touch(_topic(id))
             if ticket.token:
                 at.touch(_topic(ticket.resource))
@@ -578,12 +567,12 @@ class Primitives(StateMachine):
         while count := queue.ready():
             for _ in range(count):
                 id, ticket = queue.waiting.popitem(last=False)
+                self._sum.note(id)
                 queue.holders[id] = ticket
                 ticket.token, ticket.since = at.serial, at.wall_us
                 if queue.items is not None:
                     ticket.item = heapq.heappop(queue.items)
-                    self._sum -= _hash(ticket.item)
-                self._note(id)
+                    self._sum.remove(ticket.item)
                 at.touch(_topic(id), _topic(resource))
         if not (queue.holders or queue.waiting or queue.items):
             del self._queues[resource]
@@ -595,18 +584,19 @@ class Primitives(StateMachine):
     def _add_item(self, queue: _Queue, item: Any) -> None:
         assert queue.items is not None
         heapq.heappush(queue.items, item)
-        self._sum += _hash(item)
+        self._sum.add(item)
 
     def _counter_value(self, name: str, default: int | float) -> int | float:
         return self._counters.get(name, default)
 
     def _set_counter(self, name: str, value: int | float) -> None:
+        self._sum.note(name)
         self._counters[name] = value
-        self._note(name)
 
 
-def _hash(data: Any) -> int:
-    return int.from_bytes(blake2b(ascii(data).encode(), digest_size=16).digest(), "little")
+def _hashed_bytes(item: Any) -> bytes:
+    """Replicas of different releases compare digests, so this encoding is fixed."""
+    return ascii(item).encode()
 
 
 def _topic(of: int | _Resource) -> str:

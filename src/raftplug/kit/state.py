@@ -1,0 +1,224 @@
+"""For state machines with a large state: an incremental digest and size, and snapshot streams in bounded pieces."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from hashlib import blake2b
+from itertools import chain
+from typing import Any, Final
+
+import msgpack
+
+from raftplug.kit.ops import short
+
+__all__ = [
+    "PIECE_BYTES",
+    "ItemSum",
+    "check_layout",
+    "copied",
+    "digest_of",
+    "hashed",
+    "packed",
+    "read_stream",
+    "unpacked",
+    "write_stream",
+]
+
+PIECE_BYTES: Final = 64 << 10
+"""The maximum size of a piece of a snapshot stream."""
+_MOST_CHANGED: Final = 256
+_HEADER_BYTES: Final = 9  # The most that msgpack needs for a number or a length.
+
+
+def copied(value: Any) -> Any:
+    """A deep copy of plain data."""
+    if type(value) is list:
+        return [copied(item) for item in value]
+    if type(value) is dict:
+        return {key: copied(item) for key, item in value.items()}
+    return value
+
+
+# -- digest and size ---------------------------------------------------------------------------------------------------
+
+
+class ItemSum:
+    """The sum of the hashes, and of the sizes, of a machine's items.  It costs what changed, and no memory per item.
+
+    Both depend only on the present items, so they are equal on all replicas and may decide results, such as a quota.
+
+    Args:
+        get: `get(key, default)` returns an item's value, as `dict.get` does.  Later changes must not alter that value.
+        keys: returns all keys; called once after `reset`.
+        encode: returns the bytes of an item that are hashed; by default msgpack.
+    """
+
+    def __init__(
+        self,
+        get: Callable[[Any, Any], Any],
+        keys: Callable[[], Iterable[Any]],
+        encode: Callable[[Any], bytes] | None = None,
+    ) -> None:
+        self._get = get
+        self._keys = keys
+        self._encode = encode
+        self._sum = self._size = 0
+        self._changed: dict[Any, Any] | None = {}  # The values that the sums include; None after a reset.
+
+    def note(self, key: Any) -> None:
+        """Call it before each change of an item, and make the change before you note another one."""
+        changed = self._changed
+        if changed is not None and key not in changed:
+            if len(changed) >= _MOST_CHANGED:
+                self._update()
+            changed[key] = self._get(key, ...)
+
+    def add(self, item: Any) -> None:
+        """Include an immutable item that has no key, such as an element of a heap."""
+        self._count(item, 1)
+
+    def remove(self, item: Any) -> None:
+        """Undo `add`."""
+        self._count(item, -1)
+
+    def reset(self) -> None:
+        """The state is replaced.  Keyed items are summed again on demand; `add` the others again."""
+        self._sum, self._size, self._changed = 0, 0, None
+
+    def value(self) -> int:
+        """The sum of the hashes, for `digest_of`."""
+        self._update()
+        return self._sum
+
+    def size(self) -> int:
+        """The bytes of all keys and values as msgpack; Python's memory overhead is not included."""
+        self._update()
+        return self._size
+
+    def _update(self) -> None:
+        if self._changed is None:
+            for key in self._keys():
+                self._count([key, self._get(key, ...)], 1)
+            self._changed = {}
+        for key, before in self._changed.items():
+            if before is not ...:  # The Ellipsis is no plain data, so it stands for an absent item.
+                self._count([key, before], -1)
+            if (now := self._get(key, ...)) is not ...:
+                self._count([key, now], 1)
+        self._changed.clear()
+
+    def _count(self, item: Any, sign: int) -> None:
+        data = msgpack.packb(item)
+        self._size += sign * len(data)
+        self._sum += sign * _hash(data if self._encode is None else self._encode(item))
+
+
+def hashed(key: Any, value: Any) -> int:
+    """What one item adds to `ItemSum.value`."""
+    return _hash(msgpack.packb([key, value]))
+
+
+def digest_of(*sums: int) -> bytes:
+    """The result of `StateMachine.digest` for sums of hashes and counters: 16 bytes."""
+    return (sum(sums) % (1 << 128)).to_bytes(16, "little")
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(blake2b(data, digest_size=16).digest(), "little")
+
+
+# -- snapshot streams --------------------------------------------------------------------------------------------------
+
+
+def write_stream(layout: int, records: Iterable[Any]) -> Iterator[bytes]:
+    """The result of `stream_snapshot`: the header `{"layout": layout}`, then the records, as `packed` writes them."""
+    return packed(chain([{"layout": layout}], records))
+
+
+def read_stream(pieces: Iterable[bytes], machine: str, newest: int) -> tuple[int, Iterator[Any]]:
+    """The layout and the records that `write_stream` was given.  Raises ValueError as `check_layout` and `unpacked`."""
+    records = unpacked(pieces)
+    header = next(records, None)
+    if type(header) is not dict:
+        raise ValueError(f"this is no snapshot of a {machine} machine")
+    return check_layout(header.get("layout"), machine, newest), records
+
+
+def check_layout(layout: Any, machine: str, newest: int) -> int:
+    """Return a layout number from 1 to `newest`; for any other, raise a ValueError that names it and the machine."""
+    if type(layout) is not int or not 1 <= layout <= newest:
+        raise ValueError(
+            f"{machine} snapshot layout {short(layout)} is not supported: "
+            f"this release reads layouts 1 to {newest}; upgrade the {machine} plugin"
+        )
+    return layout
+
+
+def packed(records: Iterable[Any]) -> Iterator[bytes]:
+    """Plain data as consecutive msgpack values, in pieces of at most `PIECE_BYTES`.  Tuples become lists.
+
+    Records are encoded as the pieces are taken, large lists and dicts element by element at any depth; only a single
+    str or bytes is encoded at once.  The records must not change meanwhile.
+    """
+    packer = msgpack.Packer(autoreset=False)
+    stack, pending = [iter(records)], 0
+    while stack:
+        for value in stack[-1]:
+            size = _estimate((value,), PIECE_BYTES)
+            if size > PIECE_BYTES and isinstance(value, dict):
+                packer.pack_map_header(len(value))
+                stack.append(chain.from_iterable(value.items()))
+                break
+            if size > PIECE_BYTES and isinstance(value, list | tuple):
+                packer.pack_array_header(len(value))
+                stack.append(iter(value))
+                break
+            packer.pack(value)
+            pending += size
+            if pending >= PIECE_BYTES:
+                yield from _drained(packer)
+                pending = 0
+        else:
+            stack.pop()
+    yield from _drained(packer)
+
+
+def unpacked(pieces: Iterable[bytes]) -> Iterator[Any]:
+    """The records of `packed`, however the pieces were cut.  Raises ValueError if one is invalid or incomplete."""
+    unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=0)
+    fed = used = 0
+    for piece in pieces:
+        unpacker.feed(piece)
+        fed += len(piece)
+        try:
+            for value in unpacker:
+                used = unpacker.tell()
+                yield value
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"the snapshot has an invalid record at byte {used}") from error
+    if used != fed:
+        raise ValueError("the snapshot is truncated")
+
+
+def _estimate(values: Any, limit: int) -> int:
+    """The approximate encoded size of a collection's elements.  It stops counting once that exceeds `limit`."""
+    size = _HEADER_BYTES * len(values)
+    for value in values:
+        kind = type(value)
+        if size > limit:
+            break
+        if kind is int:
+            continue
+        if kind is bytes or kind is str:
+            size += len(value)
+        elif kind is list or isinstance(value, tuple):
+            size += _estimate(value, limit - size)
+        elif isinstance(value, dict):
+            size += _estimate(value, limit - size) + _estimate(value.values(), limit - size)
+    return size
+
+
+def _drained(packer: msgpack.Packer) -> Iterator[bytes]:
+    data = packer.bytes()
+    packer.reset()
+    return (data[start : start + PIECE_BYTES] for start in range(0, len(data), PIECE_BYTES))
