@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import socket
 from types import SimpleNamespace
 
 import hypothesis
@@ -38,3 +39,10 @@ def core(request: pytest.FixtureRequest) -> SimpleNamespace:
 def both_cores() -> tuple[SimpleNamespace, SimpleNamespace]:
     """The Python core and the compiled one, for tests that compare them."""
     return load_core("python"), load_core("cython")
+
+
+@pytest.fixture
+def offline(monkeypatch):
+    """Fail instead of resolving a name or connecting: for tests of URLs that must be refused."""
+    for owner, name in (socket, "getaddrinfo"), (socket.socket, "connect"):
+        monkeypatch.setattr(owner, name, lambda *_, **__: pytest.fail("the network was used"))

@@ -39,6 +39,7 @@ from raftplug.transport.memory import MemoryCluster, MemoryHub
 from support import fake_node
 from support.fake_node import GROUP, UUID, FakeNode, Serving, connect
 from support.fake_node import hub as hub
+from support.ports import REFUSED_URL
 
 node = fake_node.node
 
@@ -619,23 +620,23 @@ def test_only_our_own_errors_come_out(hub: MemoryHub, node: FakeNode) -> None:
     "arguments",
     [
         {},
-        {"redis": "redis://localhost", "cluster": Cluster(), "id": "~x"},
-        {"redis": "redis://localhost", "id": "~x"},
+        {"redis": REFUSED_URL, "cluster": Cluster(), "id": "~x"},
+        {"redis": REFUSED_URL, "id": "~x"},
         {"cluster": Cluster()},
         {"cluster": Cluster(), "id": "n1"},
         {"cluster": Cluster(), "id": "~"},
         {"redis": 5},
         {"redis": "nowhere"},
         {"redis": "nosuch://x"},
-        {"redis": "redis://localhost", "group": ""},
-        {"redis": "redis://localhost", "group": 5},
-        {"redis": "redis://localhost", "group": "a b"},
-        {"redis": "redis://localhost", "prefix": 5},
-        {"redis": "redis://localhost", "prefix": "{}"},
-        {"redis": "redis://localhost", "settings": 5},
-        {"redis": "redis://localhost", "settings": Settings(max_pending=0)},
-        {"redis": "redis://localhost", "session": 5},
-        {"redis": "redis://localhost", "session": "x" * 300},
+        {"redis": REFUSED_URL, "group": ""},
+        {"redis": REFUSED_URL, "group": 5},
+        {"redis": REFUSED_URL, "group": "a b"},
+        {"redis": REFUSED_URL, "prefix": 5},
+        {"redis": REFUSED_URL, "prefix": "{}"},
+        {"redis": REFUSED_URL, "settings": 5},
+        {"redis": REFUSED_URL, "settings": Settings(max_pending=0)},
+        {"redis": REFUSED_URL, "session": 5},
+        {"redis": REFUSED_URL, "session": "x" * 300},
     ],
 )
 def test_arguments_that_cannot_be_are_refused_before_anything_starts(arguments: dict[str, Any]) -> None:

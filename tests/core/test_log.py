@@ -24,7 +24,7 @@ term_steps = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 255), payloads
 
 
 def encode(index: int, term: int, kind: int, payload: bytes, check: int) -> bytes:
-    """An entry as DESIGN has it, written a second time and independently."""
+    """An entry in the documented format, written a second time and independently."""
     head = struct.pack("<QQBI", index, term, kind, len(payload))
     return head + struct.pack("<I", zlib.crc32(head + payload, check)) + payload
 

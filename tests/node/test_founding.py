@@ -1,4 +1,4 @@
-"""A cluster has an id that is unique per founding, and nothing that was recorded is obeyed again (DESIGN 7)."""
+"""A cluster has an id that is unique per founding, and nothing that was recorded is obeyed again."""
 
 from __future__ import annotations
 

@@ -21,6 +21,7 @@ from raftplug.settings import Settings
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import processes
 from support.groups import Adder, World
+from support.ports import REFUSED_URL
 from support.processes import PEERS, Cluster, refused
 from support.processes import server as server
 from support.servers import inside
@@ -423,7 +424,7 @@ def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_
 )
 def test_groups_that_cannot_be_are_refused_at_once(tmp_path: Path, options: dict[str, Any], text: str) -> None:
     with pytest.raises(InvalidArgument, match=text):
-        raftplug.Node("n1", peers=["n1"], redis="redis://localhost", data_dir=tmp_path / "n1", **options)
+        raftplug.Node("n1", peers=["n1"], redis=REFUSED_URL, data_dir=tmp_path / "n1", **options)
     assert not (tmp_path / "n1").exists()
 
 
@@ -438,7 +439,7 @@ def test_groups_that_cannot_be_are_refused_at_once(tmp_path: Path, options: dict
     ],
 )
 def test_the_command_refuses_groups_that_cannot_be(tmp_path: Path, options: tuple[str, ...], words: Any) -> None:
-    more = ("--id", "n1", "--peers", "n1", "--redis", "redis://localhost", "--data-dir", str(tmp_path / "n1"))
+    more = ("--id", "n1", "--peers", "n1", "--redis", REFUSED_URL, "--data-dir", str(tmp_path / "n1"))
     done = processes.raftplug("node", *more, *options, "--bootstrap")
     assert done.returncode != 0
     assert all(word in done.stderr for word in words), done.stderr

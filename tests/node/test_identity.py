@@ -1,4 +1,4 @@
-"""Of one data directory only the latest life is believed, also by who has restarted since it was heard (DESIGN 7)."""
+"""Of one data directory only the latest life is believed, also by who has restarted since it was heard."""
 
 from __future__ import annotations
 

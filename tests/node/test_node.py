@@ -17,6 +17,7 @@ import raftplug
 from raftplug import errors
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
+from support.ports import REFUSED_URL
 from support.servers import inside
 from support.waiting import wait_until
 
@@ -169,7 +170,7 @@ def test_arguments_that_cannot_be_are_named(tmp_path: Path, arguments: dict[str,
     given: dict[str, Any] = {
         "id": "n1",
         "peers": ["n1"],
-        "redis": "redis://127.0.0.1:1",
+        "redis": REFUSED_URL,
         "data_dir": tmp_path / "n1",
         "state_machine": Counter(),
         "bootstrap": True,

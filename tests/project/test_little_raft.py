@@ -1,4 +1,4 @@
-"""The seed's two scenarios and its transition states, on its own API: three threads, a calculator machine."""
+"""little_raft's two scenarios and its transition states, on its own API: three threads, a calculator machine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NOOP = {"delta": 0, "id": 0}
 
 
 class Calculator(StateMachine):
-    """The seed's machine: adds deltas, remembers which ids were in which state."""
+    """little_raft's machine: adds deltas, remembers which ids were in which state."""
 
     def __init__(self) -> None:
         self.value = 0

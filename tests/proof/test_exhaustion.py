@@ -17,6 +17,7 @@ from raftplug.core.raft import Raft
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.slow
 def test_no_interleaving_breaks_safety_to_a_small_bound() -> None:
     """Checked to bound 20,000 distinct states: the first ones that follow any point of an eventful run."""
     search = Exhaustion()

@@ -1,7 +1,7 @@
 """The rules, property by property, and a storm over them.
 
-Bugs that shipped elsewhere are in test_known_bugs.py.  Here stand the defects of the seed (L2 … L13, by the list of
-them) that none of those covers, and what raft.py promises in its own docstrings.
+Bugs that shipped elsewhere are in test_known_bugs.py.  Here stand the defects of little_raft
+that none of those covers, and what raft.py promises in its own docstrings.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def test_a_single_node_elects_itself_and_commits_alone(core: Any) -> None:
 
 @pytest.mark.parametrize(("size", "needed"), [(2, 2), (3, 2), (4, 3), (5, 3), (6, 4)])
 def test_fewer_than_a_majority_neither_elect_nor_commit(core: Any, size: int, needed: int) -> None:
-    """L2: the seed elects with 2 votes of 4 and 3 of 6."""
+    """little_raft elects with 2 votes of 4 and 3 of 6."""
     net = Net(core, size)
     net.cut = set(range(needed, size + 1))  # One fewer than needed is left.
     net.campaign(1)
@@ -92,7 +92,7 @@ def test_fewer_than_a_majority_neither_elect_nor_commit(core: Any, size: int, ne
 
 
 def test_half_of_the_votes_of_an_election_proper_elect_nobody(core: Any) -> None:
-    """L2, after a pre-vote that a majority granted."""
+    """The same, after a pre-vote that a majority granted."""
     net = Net(core, 4)
     net.campaign(1)
     net.deliver(_kinds(PRE_VOTE, PRE_VOTE_RESPONSE))
@@ -107,7 +107,7 @@ def test_half_of_the_votes_of_an_election_proper_elect_nobody(core: Any) -> None
 
 
 def test_entries_of_a_newer_term_are_safe_from_a_stale_leader(core: Any) -> None:
-    """L4: the seed's follower stays in its old term, so that the old leader can still truncate."""
+    """little_raft's follower stays in its old term, so that the old leader can still truncate."""
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1, 1])
     net.append(1, source=3, term=2, previous=(1, 1), terms=[2, 2], commit=3)
@@ -119,7 +119,7 @@ def test_entries_of_a_newer_term_are_safe_from_a_stale_leader(core: Any) -> None
 
 @pytest.mark.parametrize("kind", [APPEND, SNAPSHOT, APPEND_RESPONSE, VOTE_RESPONSE])
 def test_a_leader_that_meets_a_higher_term_steps_down(core: Any, kind: int) -> None:
-    """L5: the seed's leader drops every request, whatever its term."""
+    """little_raft's leader drops every request, whatever its term."""
     net = Net(core, 3)
     leader = net.elect(1)
     net.step(1, 2, net.message(kind, leader.term + 1, index=leader.log.last_index, log_term=leader.term))
@@ -127,7 +127,7 @@ def test_a_leader_that_meets_a_higher_term_steps_down(core: Any, kind: int) -> N
 
 
 def test_a_stale_vote_request_is_refused_once_and_spends_no_vote(core: Any) -> None:
-    """L12: the seed refuses it, and goes on to grant it."""
+    """little_raft refuses it, and goes on to grant it."""
     net = Net(core, 3, {1: Disk(core, term=5)})
     answers = net.step(1, 2, net.message(VOTE, 4, index=9, log_term=4))
     assert [(answer.flag, answer.term) for answer in answers] == [(False, 5)]
@@ -269,7 +269,7 @@ def test_two_completions_of_one_write_are_refused(core: Any) -> None:
 
 
 def test_a_conflict_behind_a_compacted_log_is_truncated_where_it_is(core: Any) -> None:
-    """L8: the seed truncates its vector at the global index, keeps the conflicting tail, and reports success."""
+    """little_raft truncates its vector at the global index, keeps the conflicting tail, and reports success."""
     net = Net(core, 3)
     net.append(1, source=2, term=1, previous=(0, 0), terms=[1] * 8, commit=5)
     net.rafts[1].snapshot_stored(5, 0)
@@ -379,7 +379,7 @@ def test_nodes_whose_terms_are_far_apart_reach_the_highest_in_steps(core: Any) -
 
 
 def test_a_restart_from_a_compacted_log_begins_at_its_base(core: Any) -> None:
-    """L13: the seed begins at 0 and underflows when it first applies."""
+    """little_raft begins at 0 and underflows when it first applies."""
     net = Net(core, 1, {1: Disk(core, [1, 1, 2])})
     net.disks[1].log.compact(2)
     raft = net.boot(1)
@@ -401,7 +401,7 @@ def test_what_would_replace_a_committed_entry_stops_the_replica(core: Any) -> No
 
 
 def test_an_installed_snapshot_never_takes_a_term_or_vote_back(core: Any) -> None:
-    """L10: the seed sets its term to that of the snapshot, and votes again in terms it has voted in."""
+    """little_raft sets its term to that of the snapshot, and votes again in terms it has voted in."""
     net = Net(core, 3, {1: Disk(core, [1], term=7, vote=2)})
     net.step(1, 2, net.message(SNAPSHOT, 7, index=5, log_term=3, hint=77, data=b"state"))
     assert (net.rafts[1].term, net.rafts[1].vote) == (net.disks[1].term, net.disks[1].vote) == (7, 2)

@@ -576,6 +576,7 @@ def test_a_story_sends_and_writes_the_same_bytes_on_both_cores(
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 def test_every_branch_of_the_rules_is_in_a_story(tmp_path: Path) -> None:
     """Of the stories, the known bugs and the last lines of defence; what Hypothesis finds by chance does not count."""
     here = Path(__file__).parent

@@ -34,6 +34,7 @@ from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
 from support.backups import written
 from support.directories import CLUSTER, GROUP, founded, term_of
+from support.ports import REFUSED_URL
 
 pytestmark = pytest.mark.process
 
@@ -486,7 +487,7 @@ REFUSALS: dict[str, tuple[dict[str, Any], type[Exception]]] = {
     "another_group": ({"groups": {"other": Sum()}}, errors.InvalidArgument),
     "another_group_too": ({"groups": {"default": Sum(), "other": Sum()}}, errors.InvalidArgument),
     "founded_again": (FOUNDS, errors.WrongDirectory),
-    "no_redis": ({"redis": "redis://127.0.0.1:1"}, errors.RaftplugError),
+    "no_redis": ({"redis": REFUSED_URL}, errors.RaftplugError),
     "no_such_transport": ({"redis": "carrier-pigeon://here"}, errors.RaftplugError),
     "no_such_machine": ({"groups": {"default": "no-such-machine"}}, errors.UnknownMachine),
     "a_machine_that_raises": ({"groups": {"default": Unreadable()}}, Exception),
@@ -494,7 +495,7 @@ REFUSALS: dict[str, tuple[dict[str, Any], type[Exception]]] = {
 }
 NEW_REFUSALS: dict[str, tuple[dict[str, Any], type[Exception]]] = {
     "not_founded": ({}, errors.WrongDirectory),
-    "no_redis": (FOUNDS | {"redis": "redis://127.0.0.1:1"}, errors.RaftplugError),
+    "no_redis": (FOUNDS | {"redis": REFUSED_URL}, errors.RaftplugError),
     "a_machine_that_raises": (FOUNDS | {"groups": {"default": Unreadable()}}, Exception),
     "peers_without_itself": ({"peers": ["n2"], "bootstrap": True}, errors.InvalidArgument),
     "nobody_to_join": ({"join": True}, errors.Unavailable),

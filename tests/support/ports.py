@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import socket
+
+_held = socket.socket()
+_held.bind(("127.0.0.1", 0))
+atexit.register(_held.close)
+
+REFUSED = f"127.0.0.1:{_held.getsockname()[1]}"
+"""An address that refuses connections: this process holds the port and never listens.  Keep it out of test ids."""
+REFUSED_URL = f"redis://{REFUSED}"
 
 
 def free_ports(count: int) -> list[int]:

@@ -23,10 +23,19 @@ PATIENCE_S = 60.0
 PEERS = ("n1", "n2", "n3")
 
 
-def raftplug(*arguments: str, stdin: str = "", **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run `raftplug` to its end."""
+_OFFLINE = """
+import os, runpy, socket
+socket.getaddrinfo = socket.gethostbyname = socket.socket.connect = lambda *_, **__: os._exit(99)
+runpy.run_module("raftplug", run_name="__main__", alter_sys=True)
+"""
+
+
+def raftplug(
+    *arguments: str, stdin: str = "", offline: bool = False, **environment: str
+) -> subprocess.CompletedProcess[str]:
+    """Run `raftplug` to its end.  If `offline`, it exits with code 99 instead of resolving a name or connecting."""
     return subprocess.run(
-        [sys.executable, "-m", "raftplug", *arguments],
+        [sys.executable, *(("-c", _OFFLINE) if offline else ("-m", "raftplug")), *arguments],
         input=stdin,
         capture_output=True,
         text=True,

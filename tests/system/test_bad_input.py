@@ -14,13 +14,13 @@ import redis
 
 from raftplug.ids import names_digest
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.ports import REFUSED, REFUSED_URL
 from support.processes import Cluster, Running, raftplug, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
 
 pytestmark = pytest.mark.process
 
-NOWHERE = "redis://127.0.0.1:1"
 CLIENTS = [
     ("propose", '{"op":"delete","key":"k"}', "--timeout", "2"),
     ("read", '{"op":"get","key":"k"}', "--timeout", "2"),
@@ -117,7 +117,7 @@ def test_a_data_directory_that_is_a_file_is_refused(server: EmbeddedServer, tmp_
 
 @pytest.mark.parametrize("missing", ["--id", "--redis", "--machine", "--data-dir"])
 def test_a_missing_option_is_named(missing: str, tmp_path: Path) -> None:
-    given = {"--id": "n1", "--redis": NOWHERE, "--machine": "kv", "--data-dir": str(tmp_path / "n1")}
+    given = {"--id": "n1", "--redis": REFUSED_URL, "--machine": "kv", "--data-dir": str(tmp_path / "n1")}
     del given[missing]
     refused(raftplug("node", *[word for pair in given.items() for word in pair]), 2, missing)
     assert list(tmp_path.iterdir()) == []
@@ -164,9 +164,9 @@ def test_a_damaged_file_is_named_and_left_alone(server: EmbeddedServer, used: Pa
 
 def test_a_node_does_not_begin_without_its_redis_and_waits_for_it(tmp_path: Path) -> None:
     options = ("--id", "n1", "--peers", "n1", "--bootstrap", "--machine", "kv", "--data-dir", str(tmp_path / "n1"))
-    waiting = Running(tmp_path / "log", "node", *options, "--redis", NOWHERE)
+    waiting = Running(tmp_path / "log", "node", *options, "--redis", REFUSED_URL)
     try:
-        waiting.wait_for_line("^n1: waits for its Redis: redis 127.0.0.1:1: ")
+        waiting.wait_for_line(f"^n1: waits for its Redis: redis {REFUSED}: ")
     finally:
         assert waiting.end(15) == 0
     assert [path.name for path in tmp_path.iterdir()] == ["log"]
@@ -196,7 +196,11 @@ def test_a_key_of_another_type_is_named_and_left_alone(server: EmbeddedServer, t
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("url", ["localhost", "nats://localhost", "redis://localhost:port", "redis://[::1"])
+@pytest.mark.parametrize(
+    "url",
+    [REFUSED, f"nats://{REFUSED}", "redis://localhost:port", "redis://[::1"],
+    ids=["bare", "scheme", "port", "host"],
+)
 @pytest.mark.parametrize("command", ["node", "read"])
 def test_an_address_that_cannot_be_is_refused(tmp_path: Path, url: str, command: str) -> None:
     if command == "node":
@@ -209,7 +213,7 @@ def test_an_address_that_cannot_be_is_refused(tmp_path: Path, url: str, command:
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
 def test_a_client_says_that_its_redis_is_unreachable(arguments: tuple[str, ...]) -> None:
     command, *more = arguments
-    refused(raftplug(command, "--redis", NOWHERE, *more), 1, "127.0.0.1:1")
+    refused(raftplug(command, "--redis", REFUSED_URL, *more), 1, REFUSED)
 
 
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
@@ -260,7 +264,7 @@ def test_a_client_says_that_nobody_carries_the_group(arguments: tuple[str, ...],
     ids=["cut", "quotes", "comma", "empty", "nan", "deep", "long"],
 )
 def test_malformed_json_is_refused_with_its_position(command: str, text: str, words: tuple[str, ...]) -> None:
-    refused(raftplug(command, "--redis", NOWHERE, "--", text), 2, *words)
+    refused(raftplug(command, "--redis", REFUSED_URL, "--", text), 2, *words)
 
 
 @pytest.mark.parametrize(
@@ -276,22 +280,22 @@ def test_malformed_json_is_refused_with_its_position(command: str, text: str, wo
 def test_a_transition_that_cannot_be_encoded_or_is_over_the_limit_is_refused(
     text: str, words: tuple[str, ...], tmp_path: Path
 ) -> None:
-    done = raftplug("propose", "--redis", NOWHERE, "--json", "-", stdin=f"{text}\n")
+    done = raftplug("propose", "--redis", REFUSED_URL, "--json", "-", stdin=f"{text}\n")
     line = refused(done, 1, "line 1: ", *words)
     assert json.loads(done.stdout)["acknowledged"] == 0
     assert "--session load-" in line
     if len(text) < 1000:
-        refused(raftplug("propose", "--redis", NOWHERE, text), 1, *words)
+        refused(raftplug("propose", "--redis", REFUSED_URL, text), 1, *words)
 
 
 @pytest.mark.parametrize("value", ["0", "-1", "nan", "inf", "soon"])
 def test_a_time_that_cannot_be_is_refused(value: str) -> None:
-    refused(raftplug("read", "--redis", NOWHERE, "--timeout", value, "{}"), 2, "--timeout", value)
+    refused(raftplug("read", "--redis", REFUSED_URL, "--timeout", value, "{}"), 2, "--timeout", value)
 
 
 def test_a_session_name_that_cannot_be_is_refused() -> None:
-    refused(raftplug("propose", "--redis", NOWHERE, "--session", "", "{}"), 2, "session")
-    refused(raftplug("propose", "--redis", NOWHERE, "--session", "x" * 300, "{}"), 2, "session")
+    refused(raftplug("propose", "--redis", REFUSED_URL, "--session", "", "{}"), 2, "session")
+    refused(raftplug("propose", "--redis", REFUSED_URL, "--session", "x" * 300, "{}"), 2, "session")
 
 
 def test_an_unknown_core_in_the_environment_is_refused(server: EmbeddedServer, tmp_path: Path) -> None:

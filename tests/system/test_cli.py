@@ -24,6 +24,7 @@ from raftplug.cli.log import _shown
 from raftplug.constants import SESSION_CLOSE, TICK
 from raftplug.protocol import Protocol
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.ports import REFUSED, REFUSED_URL
 from support.processes import LOG_LINE, PEERS, Cluster, Running, raftplug, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
@@ -257,7 +258,7 @@ def test_a_load_from_a_file_with_a_bad_line_proposes_nothing(tmp_path: Path, bad
     path.write_text(f"{put('k', 1)}\n{bad}\n")
     with path.open() as file:
         done = subprocess.run(  # The address leads nowhere: it must not even be asked.
-            [sys.executable, "-m", "raftplug", "propose", "--redis", "redis://127.0.0.1:1", "-"],
+            [sys.executable, "-m", "raftplug", "propose", "--redis", REFUSED_URL, "-"],
             stdin=file,
             capture_output=True,
             text=True,
@@ -373,7 +374,7 @@ def test_an_interrupted_load_says_how_far_it_came_and_how_to_go_on(cluster: Clus
 
 
 def test_a_load_without_standard_input_is_refused() -> None:
-    command = f"{shlex.quote(sys.executable)} -m raftplug propose --redis redis://127.0.0.1:1 - <&-"
+    command = f"{shlex.quote(sys.executable)} -m raftplug propose --redis redis://{REFUSED} - <&-"
     done = subprocess.run(command, shell=True, capture_output=True, text=True, timeout=60, check=False)
     refused(done, 2, "standard input")
 
@@ -434,7 +435,7 @@ def test_status_of_a_group_that_nobody_carries_is_an_error(server: EmbeddedServe
 
 
 def test_status_of_an_unreachable_redis_is_an_error_in_time() -> None:
-    refused(raftplug("status", "--redis", "redis://127.0.0.1:1"), 1, "127.0.0.1:1")
+    refused(raftplug("status", "--redis", REFUSED_URL), 1, REFUSED)
 
 
 @pytest.mark.parametrize("timeout", ["0.5", "1"])
@@ -509,7 +510,7 @@ def test_the_exit_codes_of_a_command_are_in_its_help(name: str) -> None:
 
 def test_doctor_fails_where_a_node_would(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    code, checks = doctor("--redis", "redis://127.0.0.1:1", "--data-dir", str(tmp_path / "file"))
+    code, checks = doctor("--redis", REFUSED_URL, "--data-dir", str(tmp_path / "file"))
     assert code == 1
     assert checks["redis"]["result"] == checks["data directory"]["result"] == "FAIL"
 

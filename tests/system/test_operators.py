@@ -30,6 +30,7 @@ from raftplug.errors import InvalidArgument, TransportError, Unavailable
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis_streams import RedisStreams
 from support import servers
+from support.ports import REFUSED_URL
 from support.processes import LOG_LINE, Running, installed
 from support.processes import raftplug as run_raftplug
 from support.waiting import wait_until
@@ -360,7 +361,7 @@ def test_a_node_waits_for_its_redis_at_the_start_and_says_so(valkey_server: Embe
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_that_waits_for_its_redis_can_be_stopped(tmp_path: Path, number: signal.Signals) -> None:
-    node = one_node("redis://127.0.0.1:1", tmp_path)
+    node = one_node(REFUSED_URL, tmp_path)
     try:
         node.wait_for_line("waits for its Redis")
     finally:
@@ -387,7 +388,7 @@ def test_a_node_does_not_wait_for_what_only_a_human_can_mend(
 
 def test_the_start_of_a_node_in_a_program_raises_at_once_and_says_whether_to_wait(tmp_path: Path) -> None:
     options: Any = {"data_dir": tmp_path / "n1", "state_machine": Sum(), "bootstrap": True}
-    node = raftplug.Node("n1", peers=["n1"], redis="redis://127.0.0.1:1", **options)
+    node = raftplug.Node("n1", peers=["n1"], redis=REFUSED_URL, **options)
     for _ in range(2):  # It may be tried again.
         with pytest.raises(TransportError, match="connection refused") as caught:
             node.start()
@@ -445,7 +446,7 @@ def test_an_error_of_a_command_names_its_options(
     more = () if "--redis" in arguments else ("--redis", valkey_server.url)
     if arguments[0] == "node":
         more += ("--machine", "kv", "--data-dir", str(tmp_path / "n1"))
-    done = run_raftplug(*arguments, *more)
+    done = run_raftplug(*arguments, *more, offline="--redis" in arguments)
     assert done.returncode in (1, 2)
     (line,) = [line for line in done.stderr.splitlines() if line.startswith("Error: ")]
     assert option in line

@@ -24,6 +24,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.frames import Sender, decode_frame
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from support import servers
+from support.ports import REFUSED_URL
 from support.processes import raftplug as run
 from support.processes import refused, succeeded
 from support.servers import Sum
@@ -186,7 +187,7 @@ def test_two_keys_with_a_wrong_separator_are_refused_at_once_wherever_they_stand
     with pytest.raises(errors.InvalidArgument, match="must not contain"):
         connect(both)
     (tmp_path / "key").write_text(both)
-    options = ("--redis", "redis://127.0.0.1:1")
+    options = ("--redis", REFUSED_URL)
     for more, environment in ((("--key-file", str(tmp_path / "key")), {}), ((), {VARIABLE: both})):
         text = refused(run("status", *options, *more, **environment), 2, "must not contain", "comma")
         assert OLD not in text and other not in text
@@ -205,12 +206,12 @@ def test_two_keys_with_a_wrong_separator_are_refused_at_once_wherever_they_stand
 def test_a_file_without_a_key_is_named(tmp_path: Path, content: bytes | None, why: str) -> None:
     if content is not None:
         (tmp_path / "key").write_bytes(content)
-    options = ("--redis", "redis://127.0.0.1:1", "--key-file", str(tmp_path / "key"))
+    options = ("--redis", REFUSED_URL, "--key-file", str(tmp_path / "key"))
     refused(run("read", *options, "{}"), 2, str(tmp_path / "key"), why)
 
 
 def test_an_empty_variable_is_refused_rather_than_taken_for_no_key() -> None:
-    refused(run("read", "--redis", "redis://127.0.0.1:1", "{}", RAFTPLUG_CLUSTER_KEY=""), 2, VARIABLE, "token_hex")
+    refused(run("read", "--redis", REFUSED_URL, "{}", RAFTPLUG_CLUSTER_KEY=""), 2, VARIABLE, "token_hex")
 
 
 # -- when there must be one ------------------------------------------------------------------------------------------
@@ -267,8 +268,8 @@ def test_without_a_key_any_other_redis_is_refused_before_it_is_connected_to(
 def test_a_command_without_a_key_is_refused_in_one_line(tmp_path: Path) -> None:
     options = ("--redis", "redis://192.0.2.1", "--group", "g")
     more = ("--id", "n1", "--peers", "n1", "--machine", "kv", "--data-dir", str(tmp_path / "n1"), "--bootstrap")
-    refused(run("node", *options, *more), 2, "needs a cluster key", VARIABLE, "--key-file", "token_hex")
-    refused(run("status", *options), 2, "needs a cluster key")
+    refused(run("node", *options, *more, offline=True), 2, "needs a cluster key", VARIABLE, "--key-file", "token_hex")
+    refused(run("status", *options, offline=True), 2, "needs a cluster key")
     assert list(tmp_path.iterdir()) == []
 
 
@@ -454,6 +455,6 @@ def test_the_commands_take_the_key_from_a_file(start: Start, valkey_server: Embe
 
 
 def test_doctor_says_that_a_key_is_missing() -> None:
-    done = run("doctor", "--redis", "redis://192.0.2.1")
+    done = run("doctor", "--redis", "redis://192.0.2.1", offline=True)
     assert done.returncode == 1
     assert "needs a cluster key" in done.stdout

@@ -28,6 +28,7 @@ from raftplug.transport.cluster_key import require_key
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis_streams import RedisStreams
 from support import servers
+from support.ports import REFUSED, REFUSED_URL
 from support.waiting import wait_until
 
 redis_server = servers.redis_server
@@ -167,7 +168,7 @@ def test_a_database_of_ones_own_works(valkey_server: EmbeddedServer, open_stream
     flow(first, second, "n2")
 
 
-def test_an_owner_that_never_waits_sends_and_receives_as_the_seeds_does(
+def test_an_owner_that_never_waits_sends_and_receives_as_little_rafts_does(
     valkey_server: EmbeddedServer, open_streams: Open
 ) -> None:
     first, second = open_streams(valkey_server.url, "n1"), open_streams(valkey_server.url, "n2")
@@ -717,8 +718,12 @@ def test_a_socket_that_is_not_there_is_named(open_streams: Open, tmp_path: Path)
     refused(open_streams(f"unix://{tmp_path}/none", "n1"), "no such socket")
 
 
-def test_a_host_that_is_not_known_is_named(open_streams: Open) -> None:
-    refused(open_streams("redis://nobody.invalid", "n1"), "cannot resolve")
+def test_a_host_that_is_not_known_is_named(open_streams: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    def unknown(*_, **__):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    refused(open_streams(REFUSED_URL, "n1"), "cannot resolve")
 
 
 def test_a_key_of_another_type_is_named_until_it_is_gone(
@@ -786,6 +791,7 @@ def test_an_eviction_policy_is_a_problem_unless_it_is_noeviction(
         "redis+cluster://",
     ],
 )
+@pytest.mark.usefixtures("offline")
 def test_a_url_that_cannot_be_is_refused_without_repeating_it(url: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         RedisStreams(url, own_id="n1", cluster=CLUSTER)
@@ -794,6 +800,7 @@ def test_a_url_that_cannot_be_is_refused_without_repeating_it(url: str) -> None:
 
 @pytest.mark.parametrize("scheme", ["redis", "rediss", "redis+sentinel", "redis+cluster", "unix"])
 @pytest.mark.parametrize("character", ["@", ":", "/", "?", "#", "%", " ", "[", "]", "/@", "#1?", "\n"])
+@pytest.mark.usefixtures("offline")
 def test_a_url_whose_password_is_not_percent_encoded_is_refused_and_no_part_of_it_told(
     scheme: str, character: str, tmp_path: Path
 ) -> None:
@@ -836,19 +843,21 @@ def test_a_url_that_is_encoded_as_it_should_be_is_taken(url: str) -> None:
 
 
 def test_without_a_key_a_sentinel_or_a_redis_cluster_leads_to_no_other_machine(
-    open_streams: Open, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch, open_streams: Open
 ) -> None:
     sentinel = servers.TcpServer(b"*2\r\n$9\r\n192.0.2.1\r\n$4\r\n6379\r\n")
     moved = b"%1\r\n+proto\r\n:3\r\n" + b"-MOVED 1 192.0.2.1:6379\r\n" * 9
     cluster = servers.TcpServer(moved)
     hosts = []
-    create_connection = socket.create_connection
+    getaddrinfo = socket.getaddrinfo
 
-    def connect(address: Any, *arguments: Any, **more: Any) -> Any:
-        hosts.append(address[0])
-        return create_connection(address, *arguments, **more)
+    def resolve(host: str, *arguments: Any, **more: Any) -> Any:
+        hosts.append(host)
+        if host != "127.0.0.1":
+            raise socket.gaierror
+        return getaddrinfo(host, *arguments, **more)
 
-    monkeypatch.setattr(socket, "create_connection", connect)
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
     try:
         url = f"redis+sentinel://127.0.0.1:{sentinel.port}/service?protocol=2"
         refused(open_streams(url, "n1", signed=False), "names 192.0.2.1, which other machines can reach")
@@ -860,12 +869,12 @@ def test_without_a_key_a_sentinel_or_a_redis_cluster_leads_to_no_other_machine(
     finally:
         sentinel.close()
         cluster.close()
-    assert "192.0.2.1" not in hosts
+    assert set(hosts) == {"127.0.0.1"}
 
 
 def test_a_prefix_that_would_break_the_hash_tags_is_refused() -> None:
     with pytest.raises(InvalidArgument, match="prefix"):
-        RedisStreams("redis://localhost", own_id="n1", cluster=CLUSTER, prefix="{x}")
+        RedisStreams(REFUSED_URL, own_id="n1", cluster=CLUSTER, prefix="{x}")
 
 
 # ------------------------------------------------------ other ways to a server
@@ -949,7 +958,7 @@ def test_a_sentinel_says_where_the_primary_is(valkey_server: EmbeddedServer, ope
     sentinel = servers.TcpServer(b"*2\r\n$9\r\n127.0.0.1\r\n$%d\r\n%s\r\n" % (len(port), port))
     ignorant = servers.TcpServer(b"*-1\r\n")
     try:
-        hosts = f"127.0.0.1:1,127.0.0.1:{ignorant.port},127.0.0.1:{sentinel.port}"
+        hosts = f"{REFUSED},127.0.0.1:{ignorant.port},127.0.0.1:{sentinel.port}"
         url = f"redis+sentinel://{hosts}/service/2?protocol=2"
         first, second = open_streams(url, "n1"), open_streams(url, "n2")
         assert first.check()["server"] == valkey_server.version

@@ -14,6 +14,8 @@ import etcd_oracle
 import pytest
 from served import Served, ask, served, wait_until_ready
 
+from support.ports import REFUSED
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
@@ -152,7 +154,7 @@ def test_a_node_joins_by_a_request(tmp_path: Path) -> None:
         first, new = cluster.urls["n1"], f"http://127.0.0.1:{port}"
         cluster.urls["n2"] = new
         cluster.start("n2", join=True)
-        assert ask(f"{first}/join", {"id": "n2", "addr": "127.0.0.1:1"}) == (200, None)
+        assert ask(f"{first}/join", {"id": "n2", "addr": REFUSED}) == (200, None)
         wait_until_ready(new)
         ask(f"{new}/key", {"joined": "yes"})
         assert ask(f"{first}/key/joined") == (200, {"joined": "yes"})

@@ -177,5 +177,5 @@ def test_a_missing_module_is_an_error_before_a_node_starts(tmp_path: Path, monke
     monkeypatch.setitem(sys.modules, "httptools", None)
     options = {"peers": ["n1"], "machine": "kv", "url": "memory://missing", "data_dir": tmp_path / "n1"}
     with pytest.raises(InvalidArgument, match=r"service 'http'.*raftplug-http: .*ModuleNotFoundError: .*httptools"):
-        Node("n1", bootstrap=True, serve=["http://127.0.0.1"], plugins=Plugins().load(), **options)
+        Node("n1", bootstrap=True, serve=["http://127.0.0.1:0"], plugins=Plugins().load(), **options)
     assert not (tmp_path / "n1").exists()

@@ -31,6 +31,7 @@ def run(test: unittest.TestCase) -> unittest.TestResult:
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_tooz_passes_its_own_tests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most of them sleep most of their time, so they run at the same time; those that fork run before."""
     monkeypatch.setenv("TOOZ_TEST_URL", url)

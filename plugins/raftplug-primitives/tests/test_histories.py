@@ -25,6 +25,7 @@ def test_all_primitives_keep_their_promises_under_faults(seed: int) -> None:
 
 @pytest.mark.server
 @pytest.mark.process
+@pytest.mark.slow
 def test_a_resource_refuses_no_process_that_holds_its_lock() -> None:
     outcome = real_processes.run(seconds=5)
     assert not outcome.violations and outcome.refused, outcome

@@ -46,6 +46,7 @@ def load(name: str) -> unittest.TestSuite:
 
 @pytest.mark.process
 @pytest.mark.parametrize("name", [f"{case}.{test._testMethodName}" for case in CASES for test in load(case)])
+@pytest.mark.slow
 def test_tooz_passes_its_own_test(name: str, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOOZ_TEST_URL", url)
     result = unittest.TestResult()
