@@ -1232,6 +1232,7 @@ make_slot(Ready, "truncated", TRUNCATED)
 
 
 include "core/frames.pxi"
+include "transport/channel.pxi"
 include "core/journal.pxi"
 include "core/plain.pxi"
 include "core/configuration.py"
@@ -1243,6 +1244,8 @@ include "core/pipeline.py"
 include "core/notices.py"
 include "core/outbox.py"
 include "core/durations.py"
+include "transport/redis_fast_path.py"
+include "node/admission.py"
 include "core/turn.pxi"
 
 guard_attributes()

@@ -78,7 +78,8 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
     why: str
     channel: Any  # Classes of `_core.pyx` that take the place of Python's methods in the usual case; None elsewhere.
     tail: Any
-    receiver: Any
+    admission: Any
+    redis_fast_path: Any
     short_turn: Any
 
 _NAMES = (
@@ -92,7 +93,7 @@ _NAMES = (
 )
 
 
-_COMPILED = ("channel", "tail", "receiver", "short_turn")
+_COMPILED = ("channel", "tail", "admission", "redis_fast_path", "short_turn")
 
 
 class _Unusable(Exception):
@@ -113,7 +114,8 @@ def _compiled() -> SimpleNamespace:
         module,
         channel=module.Channel,
         tail=module.Tail,
-        receiver=module.Receiver,
+        admission=module.Admission,
+        redis_fast_path=module.RedisFastPath,
         short_turn=module.ShortTurn,
     )
 

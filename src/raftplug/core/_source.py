@@ -23,6 +23,9 @@ SOURCES = (
     "core/requester.py",
     "core/sessions.py",
     "core/turn.pxi",
+    "node/admission.py",
+    "transport/channel.pxi",
+    "transport/redis_fast_path.py",
 )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Any, Final
 
-from raftplug.constants import LIMIT
+from raftplug.constants import LIMIT, NO_MAC
 from raftplug.core import error_texts as refusals
 from raftplug.errors import MalformedMessage
 
@@ -19,6 +19,7 @@ _ITEM: Final = Struct("<QBI")
 MAGIC: Final = b"RP"
 VERSION: Final = 1
 _UUID_BYTES: Final = 16
+_SEQUENCE_AT: Final = HEADER.size - 8
 
 
 def join_frame(
@@ -92,6 +93,11 @@ def split_frame(
     if at > end:
         raise MalformedMessage("a frame that ends within an id")
     source, target = read_id(data[HEADER.size + 1 : middle]), read_id(data[middle + 1 : at])
+    items = [item(each) for each in _read_items(data, at, end)]
+    return cluster_id, directory_id, boot, nonce, sequence, source, target, items
+
+
+def _read_items(data: bytes, at: int, end: int) -> list[tuple[int, int, bytes]]:
     items = []
     while at < end:
         start = at + _ITEM.size
@@ -101,5 +107,34 @@ def split_frame(
         at = start + length
         if at > end or group >= LIMIT:
             raise MalformedMessage("a frame whose item is out of bounds")
-        items.append(item((group, kind, data[start:at])))
-    return cluster_id, directory_id, boot, nonce, sequence, source, target, items
+        items.append((group, kind, data[start:at]))
+    return items
+
+
+def frame_origin(data: bytes) -> bytes:
+    """The part of the header that is the same in all frames of a process: everything before the sequence number."""
+    return data[:_SEQUENCE_AT]
+
+
+def frame_ids(data: bytes) -> bytes:
+    """The encoded ids of sender and receiver in a valid frame."""
+    middle = HEADER.size + 1 + data[HEADER.size]
+    return data[HEADER.size : middle + 1 + data[middle]]
+
+
+def has_ids(data: bytes, ids: bytes) -> bool:
+    """Whether a frame has these encoded ids, and room for a MAC after them."""
+    return data.startswith(ids, HEADER.size, -len(NO_MAC))
+
+
+def frame_sequence(data: bytes) -> int:
+    """The sequence number of a frame.  Raises MalformedMessage."""
+    sequence = int.from_bytes(data[_SEQUENCE_AT : HEADER.size], "little")
+    if sequence >= LIMIT:
+        raise MalformedMessage("a frame with a number out of range")
+    return sequence
+
+
+def frame_items(data: bytes, ids: int) -> list[tuple[int, int, bytes]]:
+    """Group, kind and body of each item in a frame whose ids take `ids` bytes.  Raises MalformedMessage."""
+    return _read_items(data, HEADER.size + ids, len(data) - len(NO_MAC))

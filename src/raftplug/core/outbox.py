@@ -119,10 +119,12 @@ class Outbox:
     Attributes:
         items: (group number, kind, body) of each item, in order, by target.
         traffic: frames and bytes that were sent to each target that the owner has put in.
+        tap: for the simulator; called with a target and its items, it returns the items to send.
     """
 
     items: dict[Any, Any] = cython.declare(dict, visibility="readonly")
     traffic: dict[Any, Any] = cython.declare(dict, visibility="readonly")
+    tap: Any = cython.declare(object, visibility="public")
     _cluster: Any
     _sender: Sender
     _frame_bytes: cython.longlong
@@ -130,6 +132,7 @@ class Outbox:
     def __init__(self, cluster: Any, sender: Sender, frame_bytes: cython.longlong) -> None:
         self.items = {}
         self.traffic = {}
+        self.tap = None
         self._cluster = cluster
         self._sender = sender
         self._frame_bytes = frame_bytes
@@ -158,7 +161,10 @@ class Outbox:
         size: cython.longlong
         waiting: dict[Any, Any] = self.items
         self.items = {}
-        for target, items in waiting.items():
+        for target, queued in waiting.items():
+            items = queued if self.tap is None else self.tap(target, queued)
+            if not items:
+                continue
             cluster_id = None if cluster_id_for is None else cluster_id_for(target)
             if len(items) == 1:  # The usual case.
                 self._send(target, items, cluster_id)
@@ -176,9 +182,7 @@ class Outbox:
     @cython.cfunc
     def _send(self, target: object, items: list[Any], cluster_id: bytes | None) -> None:
         frame: bytes = self._sender.encode(target, items, cluster_id)
-        channel: Any = self._cluster.channel
-        if channel is None or not channel.send(target, frame):
-            self._cluster.send_message(target, frame)
+        self._cluster.send_message(target, frame)
         traffic: Any = self.traffic.get(target)
         if traffic is not None:
             traffic[0] += 1

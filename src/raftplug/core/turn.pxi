@@ -4,12 +4,14 @@
 Python core leaves all of it to them, so the simulator compares the two.
 """
 
+from time import sleep as nap
+
 from raftplug.threads import here, release_waiting
 
 cdef long long SLOW_US, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US, FAST_US
-cdef double NEXT_CALL_S, TEND_S
+cdef double NEXT_CALL_S
 cdef object new_tuple = tuple.__new__  # Quicker than to call a subclass.
-from raftplug.constants import FAST_US, JOB_ENTRIES, NEXT_CALL_S, PUT_OFF_ENTRIES, PUT_OFF_US, SLOW_US, TEND_S
+from raftplug.constants import FAST_US, JOB_ENTRIES, NEXT_CALL_S, PUT_OFF_ENTRIES, PUT_OFF_US, SLOW_US
 
 
 @cython.final
@@ -23,7 +25,7 @@ cdef class ShortTurn:
         loop: the `NodeLoop`.
         driver: of the group.
         number: of the group, as frames have it.
-        receiver: knows the senders of usual frames.
+        admission: knows the senders of usual frames.
         ready: the drivers that the loop visits next.
         to_self: the items that they have sent to this node itself.
         clock: monotonic time, µs.
@@ -56,7 +58,7 @@ cdef class ShortTurn:
     cdef bint has_time  # Whether it has a time of its own …
     cdef long long time_due  # … and something is due by it; 0: that is not known.
     cdef Raft raft
-    cdef Receiver receiver
+    cdef Admission admission
     cdef Calls calls
     cdef u64 number
     cdef long long now
@@ -73,13 +75,13 @@ cdef class ShortTurn:
     cdef list entries, outcomes
 
     def __cinit__(
-        self, *, loop, driver, number, Receiver receiver not None, dict ready not None, list to_self not None, clock,
+        self, *, loop, driver, number, Admission admission not None, dict ready not None, list to_self not None, clock,
         cluster, storage, Outbox outbox not None, agenda, commit, measurements, set introduced not None, states, write,
         executor,
     ):
         self.loop, self.driver, self.name, self.number = loop, driver, driver.group, number
         self.to_self = to_self
-        self.receiver, self.ready, self.clock, self.cluster, self.storage = receiver, ready, clock, cluster, storage
+        self.admission, self.ready, self.clock, self.cluster, self.storage = admission, ready, clock, cluster, storage
         self.outbox, self.agenda, self.commit, self.introduced = outbox, agenda, commit, introduced
         self.turns, self.latency = measurements.turns, measurements.commits[driver.group]
         self.idle, self.collecting, self.committing = states
@@ -107,17 +109,16 @@ cdef class ShortTurn:
         cluster = self.loop.cluster
         self.storing = False
         self.wanted = -1
-        if cluster.channel is not None and cluster.waited:
-            frames = cluster.messages  # As `receive_messages`.
-            cluster.waited, cluster.messages = False, []
-        else:
-            frames = list(cluster.receive_messages())
+        frames = list(cluster.receive_messages())
         self.loop.arrived = len(self.calls)
         self.loop.now = self.now = now = self.clock()
         for data in frames:
-            if not self.take(data):
+            sender = self.admission.admit(data, now)
+            if not self.admission.was_routine:
                 self.leave()
-                self.loop.receive(data)
+            if sender is not None and not self.take(sender, self.admission.items):
+                self.leave()
+                self.loop.deliver(sender, self.admission.items)
         if self.loop.arrived and not self.append():
             self.leave()
             return False
@@ -136,13 +137,9 @@ cdef class ShortTurn:
 
     def sleep(self):
         """Wait for what comes next; return False if the loop must."""
-        cdef Channel channel = self.cluster.channel
         cdef long long now
-        cdef int found = 0
-        if channel is None or not self.until or self.ready or self.to_self or self.cluster.messages:
+        if not self.until or self.ready or self.to_self:
             return False
-        if <double>channel.clock() >= channel.until:
-            return False  # The transport has something else to do.
         now = self.clock()
         self.turns.add(now - self.now)
         self.calls.sleeping = True  # Before the look at the queue: a call that is added after it ends the wait.
@@ -151,19 +148,14 @@ cdef class ShortTurn:
                 release_waiting()
             if self.answered:
                 self.answered = False
-                found = channel.wait_for_wake(0 if len(self.calls) else NEXT_CALL_S)
-                if found == 2:  # Late answers join the next proposals: else they would take a turn, and a round trip.
-                    found |= channel.receive(self.cluster.messages)
-            if not found and not len(self.calls):
-                found = channel.wait(min(1e-6 * (self.until - now), TEND_S), self.cluster.messages)
-            if found & 2 and len(self.calls) < self.released:
-                channel.nap()  # Callers that were answered together call together, if this thread lets them.
+                self.cluster.wait_for_wake(0 if len(self.calls) else NEXT_CALL_S)
+            if not len(self.calls):
+                self.cluster.wait(1e-6 * (self.until - now))
+            if 0 < len(self.calls) < self.released:
+                nap(20e-6)  # Callers that were answered together call together, if this thread lets them.
             self.released = 0
         finally:
             self.calls.sleeping = False
-        self.cluster.waited = True
-        if found & 4:
-            self.cluster.take_over()
         return True
 
     cdef int leave(self) except -1:
@@ -185,36 +177,26 @@ cdef class ShortTurn:
 
     # Input.
 
-    cdef bint take(self, bytes data) except -1:
+    cdef bint take(self, Process sender, list items) except -1:
         """Take a frame with an append for this group, or an answer to one; return False for all others."""
         cdef Raft raft = self.raft
-        cdef const u8 *p = <const u8 *>PyBytes_AS_STRING(data)
-        cdef KnownSender sender = self.receiver.find(data)
         cdef Message message
-        cdef Py_ssize_t at
         cdef int kind
-        if sender is None:
+        cdef u64 number
+        cdef bytes body
+        number, kind, body = items[0]
+        if len(items) > 1 or not APPEND <= kind <= APPEND_RESPONSE or number != self.number:
             return False
-        at = FRAME_BYTES + PyBytes_GET_SIZE(sender.ids)
-        kind = p[at + 8]
-        if kind == NODE_HEARTBEAT:
-            self.receiver.count(sender, data, self.now)
-            return True
-        if not APPEND <= kind <= APPEND_RESPONSE or load64(p + at) != self.number:
-            return False
-        if PyBytes_GET_SIZE(data) < at + ITEM_BYTES + MESSAGE_BYTES + 16:
+        if len(body) < MESSAGE_BYTES or not self.admission.was_routine:
             return False
         if kind == APPEND_RESPONSE and (
-            not p[at + ITEM_BYTES + 1] or raft.configuration.directory_ids.get(sender.source) != sender.directory_id
+            not body[1] or raft.configuration.directory_ids.get(sender.source) != sender.directory_id
         ):
             return False  # It rejects an append, or is of a data directory that the group does not know.
         if not self.may_go_on():
             return False
-        self.receiver.count(sender, data, self.now)
         self.heard = True
         raft.set_time(self.now)
-        at += ITEM_BYTES
-        body = PyBytes_FromStringAndSize(<const char *>p + at, PyBytes_GET_SIZE(data) - 16 - at)
         try:
             if self.driver.is_tapped:
                 self.driver.receive(sender.source, sender.nonce, kind, body, sender.directory_id)
@@ -371,9 +353,7 @@ cdef class ShortTurn:
 
     cdef int flush_cluster(self) except -1:
         """Have the transport send its frames, before something that may take long."""
-        cdef Channel channel = self.cluster.channel
-        if channel is None or (len(channel.out) and not channel.ask()):
-            self.cluster.flush()
+        self.cluster.flush()
         return 0
 
     # The disk.

@@ -11,16 +11,15 @@ Clients have no directory and count no boots.  When a node forgets the client th
 floor: from then on it accepts an unknown client only with a boot number above those of all forgotten clients, and sends
 it the number to use.  So a recorded frame of a forgotten client is refused.
 
-Within an incarnation a frame is accepted only if its sequence number is above the last one.  After a forged frame with
-a number far ahead all true frames are refused; so a node whose frames are far behind receives the last number, and
-continues from there.
+Within an incarnation, `admission` drops the frames that were delivered before.
 """
 
 from __future__ import annotations
 
 import struct
-from collections import OrderedDict
-from collections.abc import Iterable
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
 from raftplug.constants import DISPLACED, GREETING, INCARNATIONS, INCARNATIONS_WANTED, LIMIT, RENEW
@@ -28,13 +27,12 @@ from raftplug.errors import MalformedMessage
 from raftplug.ids import Id, incarnation
 from raftplug.storage.interface import Identity, PeerIncarnation
 from raftplug.transport.frames import Frame
-from raftplug.transport.renewal import BOOTS_AHEAD, FRAMES_AHEAD, RENEWAL
+from raftplug.transport.renewal import BOOTS_AHEAD, RENEWAL
 
 _CLIENTS_REMEMBERED = 10_000
 _NODES_REMEMBERED = 1_000  # Also on the disk.
 _LISTED = 100  # The most predecessors in the first frame to a node.
 _BOOT = struct.Struct("<Q")
-_FRAMES_BEHIND = 1_000  # A frame that is late or sent twice is less far behind.
 
 ABOUT_INCARNATIONS = frozenset({DISPLACED, INCARNATIONS_WANTED, INCARNATIONS, GREETING, RENEW})
 """Item kinds accepted from any incarnation: their content cannot become false, or the request has no effect."""
@@ -70,71 +68,58 @@ class Incarnations:
         """The highest boot number of a forgotten client; that of an unknown client must be above it."""
         self.unkept = False
         """Whether an incarnation was heard that the disk does not have yet."""
-        # By id and directory: boot, nonce and sequence of the last frame.  Clients are not stored.
-        self._nodes: OrderedDict[tuple[Id, bytes], tuple[int, int, int]] = OrderedDict()
-        self._clients: OrderedDict[tuple[Id, bytes], tuple[int, int, int]] = OrderedDict()
+        # By id and directory: boot and nonce, least recently heard first.  Clients are not stored.
+        self._nodes: OrderedDict[tuple[Id, bytes], tuple[int, int]] = OrderedDict()
+        self._clients: OrderedDict[tuple[Id, bytes], tuple[int, int]] = OrderedDict()
         for node, directory_id, boot, nonce in heard:
-            self._nodes[node, directory_id] = (boot, nonce, 0)
-        self.forgotten: Id | None = None
-        """The id that was forgotten for the last accepted frame: the one that was silent longest."""
+            self._nodes[node, directory_id] = (boot, nonce)
+        self._predecessors: deque[tuple[bytes, int, int]] = deque(maxlen=_LISTED)
+        self.forgotten: tuple[Id, bytes] | None = None
+        """The id and directory that were evicted for the last accepted frame: those that were silent longest."""
 
-    def set_sequence(self, sender: tuple[Id, bytes], sequence: int) -> None:
-        """Frames of the node's present incarnation were accepted elsewhere, up to this number."""
-        boot, nonce, _ = self._nodes[sender]
-        self._nodes[sender] = boot, nonce, sequence
+    def refresher(self, sender: tuple[Id, bytes]) -> Callable[[], None]:
+        """A function that marks this id and directory as heard just now; valid until they are `forgotten`."""
+        return partial((self._clients if sender in self._clients else self._nodes).move_to_end, sender)
+
+    def is_of_predecessor(self, frame: Frame) -> bool:
+        """Whether the frame is of an incarnation that was accepted and then succeeded, as after any restart."""
+        return (frame.directory_id, frame.boot, frame.nonce) in self._predecessors
 
     def judge(self, frame: Frame, is_client: bool) -> Verdict:
-        """Accept a frame, and remember it, or refuse it.
+        """Accept the incarnation that sent a frame, and remember it, or refuse it.
 
         Raises:
             MalformedMessage: its list of predecessors is damaged.
         """
         known, sender = self._clients if is_client else self._nodes, (frame.source, frame.directory_id)
         last = known.get(sender)
-        if (
-            last is not None
-            and last[0] == frame.boot
-            and last[1] == frame.nonce
-            and last[2] < frame.sequence <= last[2] + FRAMES_AHEAD
-        ):
-            known[sender] = (frame.boot, frame.nonce, frame.sequence)
-            known.move_to_end(sender)
-            self.forgotten = None
-            return _BELIEVED
-        boot, nonce, sequence = last or (0, frame.nonce, 0)
+        boot, nonce = last or (0, frame.nonce)
         verdict = _BELIEVED
         if is_client and last is None and not self._floor < frame.boot <= self._floor + BOOTS_AHEAD:
             return Verdict(False, None, RENEW, RENEWAL.pack(frame.nonce, min(self._floor + 1, LIMIT - 1)))
         if is_client and frame.boot < boot:
-            return Verdict(False, "a frame of an earlier process of a client")
+            return Verdict(False)  # Sent before a RENEW.
         if not is_client and (frame.boot, frame.nonce) != (boot, nonce):
             if sender in known:
                 verdict = self._judge_incarnation(frame, boot, nonce)
-            self.unkept = self.unkept or verdict.believed
-        elif frame.boot == boot and frame.nonce == nonce and frame.sequence <= sequence:
-            verdict = Verdict(False, "a frame that was delivered before")
-            if not is_client and frame.sequence < sequence - _FRAMES_BEHIND:
-                verdict = verdict._replace(kind=RENEW, body=RENEWAL.pack(frame.nonce, sequence))
+            if verdict.believed:
+                self.unkept = True
+                self._predecessors.append((frame.directory_id, boot, nonce))
         if verdict.believed:
-            furthest = FRAMES_AHEAD + (sequence if (frame.boot, frame.nonce) == (boot, nonce) else 0)
-            known[sender] = (frame.boot, frame.nonce, min(frame.sequence, furthest))
-            if frame.sequence > furthest:  # After a RENEW the next frames are within reach.
-                verdict = verdict._replace(believed=False, reason="a frame whose sequence is far ahead")
+            known[sender] = (frame.boot, frame.nonce)
             known.move_to_end(sender)
             self.forgotten = None
             if len(known) > (_CLIENTS_REMEMBERED if is_client else _NODES_REMEMBERED):
-                forgotten, (boot, _, _) = known.popitem(last=False)
-                self.forgotten = forgotten[0]
+                self.forgotten, (boot, _) = known.popitem(last=False)
                 if is_client:
                     self._floor = max(self._floor, boot)
-        elif all(item.kind in ABOUT_INCARNATIONS and item.kind != INCARNATIONS for item in frame.items):
-            # No answer, else two nodes that refuse each other's frames never stop.  INCARNATIONS gets one.
+        elif not may_answer(frame.items):
             return verdict._replace(kind=0)
         return verdict
 
     def incarnations(self) -> list[PeerIncarnation]:
         """The nodes' latest incarnations, for the disk."""
-        return [PeerIncarnation(*sender, boot, nonce) for sender, (boot, nonce, _) in self._nodes.items()]
+        return [PeerIncarnation(*sender, boot, nonce) for sender, (boot, nonce) in self._nodes.items()]
 
     @staticmethod
     def _judge_incarnation(frame: Frame, boot: int, nonce: int) -> Verdict:
@@ -150,6 +135,11 @@ class Incarnations:
         # The sender learns that it was displaced.  If this is an old frame, the present process ignores the item.
         reason = f"a frame of an older or copied data directory of {frame.source!r}"
         return Verdict(False, reason, DISPLACED, incarnation(frame.directory_id, frame.nonce))
+
+
+def may_answer(items: Iterable[tuple[int, int, bytes]]) -> bool:
+    """Whether to answer a refused frame: not if it only answers, else two nodes that refuse each other never stop."""
+    return any(kind not in ABOUT_INCARNATIONS or kind == INCARNATIONS for _, kind, _ in items)
 
 
 def _nonce_told(frame: Frame, boot: int) -> int | None:

@@ -17,16 +17,13 @@ from typing import Any, Final, NamedTuple
 from raftplug import codec, threads
 from raftplug import core as chosen_core
 from raftplug.constants import (
-    DISPLACED,
     GREETING,
     INCARNATIONS,
-    INCARNATIONS_WANTED,
     LEADER,
     NEVER,
     NEXT_CALL_S,
     NO_GROUP,
     NODE_HEARTBEAT,
-    RENEW,
     REPLY,
 )
 from raftplug.core import Future
@@ -37,20 +34,22 @@ from raftplug.errors import (
     RaftplugError,
     Removed,
     StorageFailed,
-    WrongDirectory,
 )
 from raftplug.foreign import described, type_name
-from raftplug.ids import NO_CLUSTER, Id, group_number, incarnation, is_client
+from raftplug.ids import NO_CLUSTER, Id, group_number, is_client
+from raftplug.node.admission import Admission, Process
 from raftplug.node.announcements import Announcements
 from raftplug.node.campaigns import Campaigns
 from raftplug.node.deadlines import Agenda
 from raftplug.node.group_commit import COLLECTING, COMMITTING, IDLE, WAITING_FOR_SPACE, GroupCommit
-from raftplug.node.incarnations import ABOUT_INCARNATIONS, Incarnations, boot_wanted, incarnations_item
+from raftplug.node.handshake import Handshake
+from raftplug.node.incarnations import Incarnations, incarnations_item
 from raftplug.node.measurements import Measurements
 from raftplug.node.peers import Peers
+from raftplug.node.refusals import Refusals
 from raftplug.node.releases import Releases
 from raftplug.replica import results
-from raftplug.replica.cluster_identity import BELIEVED, FOREIGN, ClusterIdentity, greeting
+from raftplug.replica.cluster_identity import ClusterIdentity, greeting
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Environment, NodeView, ignore
 from raftplug.replica.pace import Used
@@ -59,15 +58,14 @@ from raftplug.storage.interface import NO_OTHERS, Storage, Write
 from raftplug.threads import Done, Executor, Job, run_here
 from raftplug.transport.cluster import Cluster, room_in_messages
 from raftplug.transport.cluster_key import Key
-from raftplug.transport.frames import Frame, decode_frame, has_mac
-from raftplug.transport.renewal import FRAMES_AHEAD, sequence_to_use
+from raftplug.transport.frames import has_mac
+from raftplug.transport.renewal import FRAMES_AHEAD
 from raftplug.version import VERSION
 
 _logger = logging.getLogger("raftplug")
 _FRAME_BYTES: Final = 512 << 10
 _REPLY_BYTES: Final = 64  # The most that a reply has besides the result in it.
 _VERIFY_US: Final = 500_000  # The time between two checks that the data directory's files are still there.
-_MOST_REASONS: Final = 100  # Different texts about refused frames that are remembered.
 _DISK_FULL: Final = "disk full: this node acknowledges nothing until there is space"
 
 
@@ -138,9 +136,9 @@ class NodeLoop:
     __slots__ = (  # As in `Driver`: they are too many for a dict.
         *("calls", "cluster", "core", "drivers", "id", "now", "refused", "services", "_agenda", "_announcements"),
         *("_by_number", "_campaigns", "_clock", "_closed", "_cluster_identity", "_commit", "_executors"),
-        *("_has_answered", "_identity", "_incarnations", "_introduced", "_keys", "_leaders", "_measurements"),
-        *("_members_changed", "_nonces", "_on_event", "_outbox", "_peers", "_ready", "_received_from"),
-        *("_receiver", "_room", "_sender", "_short", "_storage", "_timer_at", "_to_self", "_verify_at"),
+        *("_has_answered", "_identity", "_incarnations", "_introduced", "_leaders", "_measurements"),
+        *("_members_changed", "_nonces", "_on_event", "_outbox", "_peers", "_ready", "_refusals"),
+        *("_admission", "_room", "_sender", "_short", "_storage", "_timer_at", "_to_self", "_verify_at"),
         *("arrived", "machine_names", "releases"),
     )
 
@@ -166,7 +164,8 @@ class NodeLoop:
         self.core = core or chosen_core
         self.calls = self.core.Calls(clock, cluster.wake, self._run_all_calls)
         """The calls that other threads add."""
-        self.refused: dict[str, int] = {}
+        self._refusals = Refusals(self.id, lambda: self.now)
+        self.refused = self._refusals.counts
         """How often frames were refused, by reason."""
         self.services: Callable[[str], list[dict[str, Any]]] = lambda group: []
         """The rows of a group's services, for `status`."""
@@ -179,7 +178,6 @@ class NodeLoop:
         self._leaders: dict[str, Id | None] = dict.fromkeys(machines)
         self._storage, self._executors = storage, executors
         self._clock = clock
-        self._keys = keys
         self._on_event = on_event or ignore
         self._room = room_in_messages(cluster, settings)  # For one item.
         self._ready: dict[str, Driver] = {}
@@ -206,8 +204,19 @@ class NodeLoop:
         self._peers = Peers(1000 * settings.heartbeat_ms, timeout_us, self._report_peer, self._wake)
         self.releases = Releases(self.id, self._nonce_of, self._send_release)
         is_signed = (lambda data: has_mac(data, keys)) if keys else None
-        self._receiver = self.core.receiver and self.core.receiver(self._peers, FRAMES_AHEAD, is_signed)
-        self._received_from: dict[Id, tuple[Id, bytes]] = {}  # The senders whose frames `_receiver` accepts.
+        handshake = Handshake(
+            identity=identity,
+            cluster_identity=self._cluster_identity,
+            incarnations=self._incarnations,
+            releases=self.releases,
+            refusals=self._refusals,
+            sender=self._sender,
+            outbox=self._outbox,
+            keys=keys,
+        )
+        self._admission: Admission = (self.core.admission or Admission)(
+            handshake, self._peers, self._measurements.received, self._nonces, is_signed, FRAMES_AHEAD
+        )
         self._campaigns = Campaigns(timeout_us, len(machines))
         self._agenda = Agenda()
         self._commit = GroupCommit(
@@ -297,6 +306,10 @@ class NodeLoop:
     def writing(self) -> tuple[Write, ...]:
         """The writes of the commit that is under way, or waits for space."""
         return tuple(write for _, write in self._commit.writes)
+
+    def tap(self, sent: Callable[[Id, list[Any]], list[Any]], admitted: Callable[[Id, int, bytes], None]) -> None:
+        """Let the simulator change the items that are sent, and observe the senders of those that are admitted."""
+        self._outbox.tap, self._admission.tap = sent, admitted
 
     def inspect(self) -> LoopView:
         """The state that no other call shows, for the simulator and the tests."""
@@ -501,12 +514,12 @@ class NodeLoop:
 
     def _find_short(self, driver: Driver) -> Any:
         """The object for a group's short turns; None if the core has no such class, or the cluster has no id yet."""
-        if driver.short_turn is None and self._receiver is not None and self._sender.cluster_id != NO_CLUSTER:
+        if driver.short_turn is None and self.core.short_turn and self._sender.cluster_id != NO_CLUSTER:
             driver.short_turn = self.core.short_turn(
                 loop=self,
                 driver=driver,
                 number=group_number(driver.group),
-                receiver=self._receiver,
+                admission=self._admission,
                 ready=self._ready,
                 to_self=self._to_self,
                 clock=self._clock,
@@ -727,83 +740,17 @@ class NodeLoop:
 
     def receive(self, data: bytes) -> None:
         """Judge a frame and hand over its items.  A damaged or foreign one is counted, and changes nothing."""
+        sender = self._admission.admit(data, self.now)
+        if sender is not None:
+            self.deliver(sender, self._admission.items)
+
+    def deliver(self, sender: Process, items: Sequence[tuple[int, int, bytes]]) -> None:
+        """Hand admitted items to the drivers of their groups."""
         try:
-            if self._receiver is not None:
-                found = self._receiver.accept(data, self.now)
-                if found is not None:
-                    if found[3] != NODE_HEARTBEAT:
-                        self._deliver(*found)
-                    return
-            frame = decode_frame(data, self._keys)
-            cluster_id, directory_id, _, nonce, _, source, target, items = frame
-            if self._receiver is not None and (sequence := self._receiver.remove(source)) is not None:
-                self._incarnations.set_sequence(self._received_from[source], sequence)
-            verdict = self._judge(frame)
-            if verdict == FOREIGN:
-                return
-            if verdict == BELIEVED:
-                accepted = self._accept_sender(frame)
-                if (traffic := self._measurements.received.get(source)) is not None:
-                    traffic[0] += 1
-                    traffic[1] += len(data)
-                    if accepted and self._receiver is not None and cluster_id == self._cluster_identity.id:
-                        self._received_from[source] = source, directory_id
-                        self._receiver.add(
-                            data, len(self.core.ids_bytes(source, target)), (source, nonce, directory_id), traffic
-                        )
-            else:
-                accepted = False
-                self._greet(frame)
-                if cluster_id == self._cluster_identity.names:
-                    self.releases.not_believed(source, nonce, self.now)
             for group, kind, body in items:
-                if kind in ABOUT_INCARNATIONS:
-                    self._learn_incarnations(source, kind, body)
-                elif accepted and kind != NODE_HEARTBEAT:
-                    self._deliver(source, nonce, group, kind, body, directory_id)
-                elif accepted:
-                    self.releases.receive(source, nonce, body)
-                    if source not in self._peers.heard:
-                        self._peers.unwatched[source] = None
+                self._deliver(sender.source, sender.nonce, group, kind, body, sender.directory_id)
         except MalformedMessage as error:
             self.refuse(str(error))
-
-    def _judge(self, frame: Frame) -> int:
-        """`ClusterIdentity.judge`; also FOREIGN, for a frame that is not for this node.  A foreign one is counted."""
-        if frame.target != self.id:
-            refusal = f"a frame for {frame.target!r}"
-        elif frame.source == self.id and frame.nonce != self._sender.nonce:
-            refusal = "a frame of another process with this node's id: stop one of the two"
-        else:
-            verdict = self._cluster_identity.judge(frame)
-            if verdict != FOREIGN:
-                return verdict
-            refusal = f"a frame of another cluster, from {frame.source!r}: does it use our prefix and group by mistake?"
-        self.refuse(refusal)
-        return FOREIGN
-
-    def _greet(self, frame: Frame) -> None:
-        """Answer a node that may belong to this cluster, so that it knows that this one is there and hears it."""
-        if is_client(frame.source):
-            return  # It finds in the directory which id to use.
-        if not any(kind == GREETING for _, kind, _ in self._outbox.items.get(frame.source, ())):
-            self._outbox.add(frame.source, NO_GROUP, GREETING, greeting(frame.nonce))
-
-    def _accept_sender(self, frame: Frame) -> bool:
-        """Whether the frame is of the latest incarnation of its sender.  The drivers judge its data directory."""
-        source, nonce = frame.source, frame.nonce
-        verdict = self._incarnations.judge(frame, is_client(source))
-        if verdict.kind:
-            self._outbox.add(source, NO_GROUP, verdict.kind, verdict.body)
-        if not verdict.believed:
-            if verdict.reason is not None:
-                self.refuse(verdict.reason)
-            return False
-        self._peers.record_contact(source, self.now, self._nonces.get(source) != nonce)
-        self._nonces[source] = nonce
-        if self._incarnations.forgotten is not None:
-            self._nonces.pop(self._incarnations.forgotten, None)
-        return True
 
     def _nonce_of(self, id: Id) -> int:
         if id == self.id:
@@ -812,25 +759,7 @@ class NodeLoop:
 
     def refuse(self, reason: str) -> None:
         """Count a refused frame or item, and log the reason."""
-        if reason not in self.refused:
-            if len(self.refused) > _MOST_REASONS:
-                self.refused.clear()
-            _logger.warning("%s: refused %s", self.id, reason)
-        self.refused[reason] = count = self.refused.get(reason, 0) + 1
-        _logger.debug("%s: refused %s (%d times)", self.id, reason, count)
-
-    def _learn_incarnations(self, source: Id, kind: int, body: bytes) -> None:
-        """Handle an item about the incarnations of this directory; ignore one about another directory."""
-        if kind == DISPLACED and body == incarnation(self._sender.directory_id, self._sender.nonce):
-            raise WrongDirectory(
-                f"the others know {self.id} by another data directory; this one is new, or old, or a copy, and may "
-                f"lack what that one acknowledged. If that one is lost: raftplug members remove {self.id}, "
-                f"then start with join=True on a new directory, and raftplug members add {self.id}"
-            )
-        if kind == RENEW:
-            self._sender.sequence = sequence_to_use(body, self._sender)
-        if kind == INCARNATIONS_WANTED and (boot := boot_wanted(self._identity, body)) is not None:
-            self._outbox.add(source, NO_GROUP, INCARNATIONS, incarnations_item(self._identity, boot))
+        self._refusals.add(reason)
 
     def _deliver(self, source: Id, nonce: int, group: int, kind: int, body: bytes, storage: bytes) -> None:
         driver = self._by_number.get(group)
@@ -867,13 +796,14 @@ class NodeLoop:
 
     def _more_status(self, group: str) -> dict[str, Any]:
         """The fields of a group's `status` that describe the node."""
-        problems = [f"{reason} ({count} times)" for reason, count in self.refused.items() if count > 0]
         now, lost = self._clock(), self._peers.lost
+        problems = self._refusals.problems(now) + ([_DISK_FULL] if _DISK_FULL in self.refused else [])
         peers = [[id, max(0, now - heard) // 1000, id in lost] for id, heard in self._peers.heard.items()]
         metrics = {
             **self._measurements.plain(group),
             "disk": self._commit.durations.plain(),
             "refused": dict(self.refused),
+            "duplicates": self._admission.duplicates,
         }
         own = {"core": self.core.name, "version": VERSION, "peers": peers, "services": self.services(group)}
         driver = self.drivers.get(group)

@@ -31,6 +31,8 @@ class Cluster:
     Errors: a method must not raise because of the network or a server; report that in `problems`.  An exception stops a
     node, and ends the pending calls of a client.
 
+    Names: raftplug uses only the attributes that this class declares.  All other names are free for a subclass.
+
     Addresses: nodes have an id in their cluster.  Ids of clients begin with "~" and are unique without a cluster.
 
     Attributes:
@@ -54,15 +56,9 @@ class Cluster:
     def receive_messages(self) -> list[bytes]:
         """Return the messages that arrived since the last call, oldest first.  Called from the owner's loop, each turn.
 
-        It must not block, and must not return a message twice.
+        It must not block.  The owner drops duplicates, and accepts messages that were overtaken.
         """
         raise NotImplementedError(f"{type(self).__name__} must override receive_messages()")
-
-    channel: Any = None
-    """A `core.channel` that has the traffic while there is nothing unusual; None: only the methods send and receive.
-
-    A transport with one has the attributes of `RedisStreams` that the core uses: `messages`, `waited`, `take_over`.
-    """
 
     def halt(self) -> bool:
         """Return True to end `Replica.start`, which calls this once a turn.  Nodes and clients do not call it."""
@@ -93,7 +89,7 @@ class Cluster:
         Args:
             timeout_s: seconds; 0 or less returns at once.
         """
-        woken = self._woken()
+        woken = _woken(self)
         woken.wait(min(max(timeout_s, 0.0), _POLL_S))
         woken.clear()
 
@@ -112,7 +108,7 @@ class Cluster:
 
     def wake(self) -> None:
         """Make the current or the next `wait` return at once.  Called from any thread, at any time."""
-        self._woken().set()
+        _woken(self).set()
 
     def announce(self, record: dict[str, Any]) -> None:
         """Publish the record of this process in the directory.  It must not block.
@@ -152,15 +148,53 @@ class Cluster:
         """
         return []
 
+    def examine_server(self) -> dict[str, Any] | None:
+        """Examine the server behind this transport; None if there is nothing to examine.  It may block for seconds.
+
+        Called before a node's loop begins, and by `raftplug doctor`.
+
+        Returns: "problems" (one line each), "latency_ms", "server" (name and version, or None) and "maxmemory_policy"
+            (None unless it is a Redis).
+
+        Raises:
+            TransportError: the server is unusable; the node does not start.
+        """
+        return None
+
     def close(self) -> None:
         """Withdraw the record of this process and release all resources.  Called once, last; half a second at most."""
 
-    def _woken(self) -> threading.Event:
-        # A subclass need not call __init__, so the first use creates the event; setdefault is atomic.
-        event: threading.Event | None = self.__dict__.get("_cluster_woken")
-        if event is None:
-            event = self.__dict__.setdefault("_cluster_woken", threading.Event())
-        return event
+
+def _woken(cluster: Cluster) -> threading.Event:
+    # A subclass need not call __init__, so the first use creates the event; setdefault is atomic.
+    event: threading.Event | None = vars(cluster).get("_raftplug_woken")
+    if event is None:
+        event = vars(cluster).setdefault("_raftplug_woken", threading.Event())
+    return event
+
+
+_METHODS: Final = tuple(name for name, value in vars(Cluster).items() if callable(value) and name[0] != "_")
+
+
+class _WithDefaults(Cluster):
+    """A transport's own methods, and the defaults for those that it lacks."""
+
+    def __init__(self, transport: Any) -> None:
+        self._transport = transport
+        self.largest_message = getattr(transport, "largest_message", LARGEST_MESSAGE)
+        for name in _METHODS:
+            if callable(method := getattr(transport, name, None)):
+                setattr(self, name, method)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_transport"), name)
+
+
+def with_defaults(transport: Any) -> Cluster:
+    """Return `transport` with every method of `Cluster`: it may be duck-typed, or keep data under an optional name."""
+    if isinstance(transport, Cluster) and all(callable(getattr(transport, name)) for name in _METHODS):
+        return transport
+    return _WithDefaults(transport)
 
 
 def transport_url(url: str | None, redis: str | None, cluster: Cluster | None) -> str | None:

@@ -1,6 +1,6 @@
 """The default transport: every process reads one stream on a Redis, its inbox, and appends frames to the others'.
 
-While only frames come and go over plain connections, `core.channel` does this in C, with the same system calls.
+While only frames come and go over plain connections, a compiled channel does this: see `redis_fast_path`.
 
 No thread works here.  The owner's loop calls `send_message`, `receive_messages` and `wait`, and `wait` polls three
 sockets: a reader's (one XREAD BLOCK under way), a writer's (all other commands, pipelined) and a wake-up's.  redis-py
@@ -35,7 +35,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import hiredis
 
@@ -61,6 +61,11 @@ from raftplug.transport.redis_link import (
     Target,
 )
 from raftplug.transport.stream_ids import START, FarFuture, entries_of
+
+if TYPE_CHECKING or core.redis_fast_path is None:
+    from raftplug.transport.redis_fast_path import RedisFastPath
+else:
+    RedisFastPath = core.redis_fast_path
 
 _logger = logging.getLogger("raftplug")
 
@@ -91,7 +96,7 @@ _HEALTHY: Final = frozenset((_SENT, Reply.CREATED, _READ, Reply.ANNOUNCED, _PLAC
 """Replies that show a working server: the next backoff is the shortest again."""
 
 
-class RedisStreams(Cluster):
+class RedisStreams(RedisFastPath, Cluster):
     """A transport over Redis streams.  See the module's documentation for keys, rights and URLs.
 
     Args:
@@ -169,7 +174,7 @@ class RedisStreams(Cluster):
 
     def forked(self) -> None:
         """In a child: close its copies of the sockets, so that the server notices the end of the parent."""
-        self._closed = True
+        self._closed, self.channel = True, None
         for link in [self._reader, *self._writers.values()]:
             for wire in (link.wire, *link.results):
                 if isinstance(wire, Wire):
@@ -184,10 +189,7 @@ class RedisStreams(Cluster):
         self._cluster = cluster
         self._targets.clear()
 
-    def send_message(self, to_id: Id, message: bytes) -> None:
-        """Queue a frame for `to_id`; the next `wait` sends it.  Over 8 MB, or with a full queue, it is dropped."""
-        if self.channel is not None and self.channel.send(to_id, message):
-            return
+    def _queue_message(self, to_id: Id, message: bytes) -> None:
         size = len(message) + COMMAND_BYTES
         target = self._targets.get(to_id) or self._new_target(to_id)
         if self._only is not None and not self._queue:
@@ -204,26 +206,10 @@ class RedisStreams(Cluster):
             self._queued += size
             self._look_by(0.0)  # Before it is sent, old replies are read.
 
-    def receive_messages(self) -> list[bytes]:
-        """Return the messages that arrived since the last call, oldest first."""
-        if not self.messages and not self.waited:
-            self.wait(0)  # For an owner that never calls `wait`, as in little-raft.
-        self.waited = False
-        messages, self.messages = self.messages, []
-        return messages
-
-    def wait(self, timeout_s: float) -> None:
-        """Send the queued frames; return when something arrived, `wake` was called, or `timeout_s` seconds passed.
-
-        It does not block on the server: a thread connects, and all sockets are non-blocking.
-        """
-        self.waited = True
+    def _tend_and_wait(self, timeout_s: float) -> None:
         if self._closed:
             return
         now = self._clock()
-        if self.channel is not None and now < self._look_at and not self.messages:
-            self._exchange(self.channel, min(timeout_s, TEND_S))
-            return
         deadline = now + timeout_s
         directory = self._directory
         while True:
@@ -239,17 +225,7 @@ class RedisStreams(Cluster):
                 return
             now = self._clock()
 
-    def wait_for_wake(self, timeout_s: float) -> None:
-        if self.channel is None or self._queue:
-            return
-        found = self.channel.wait_for_wake(timeout_s)
-        if found == 4:
-            self.take_over()
-        elif found:
-            self.waited = True  # So that the next turn handles the call, and does not look for messages.
-
-    def flush(self) -> None:
-        """Send the queued frames."""
+    def _flush_queued(self) -> None:
         if (self._queue or (self._only is not None and self._only[1].out)) and not self._closed:
             if self.channel is None or self._queue:
                 self._end_usual()
@@ -296,6 +272,10 @@ class RedisStreams(Cluster):
             texts.add(self._at(reader.address, "no answer yet: does the server run?"))
         return sorted(texts)
 
+    def examine_server(self) -> dict[str, Any]:
+        """Return the result of `check`."""
+        return self.check()
+
     def check(self) -> dict[str, Any]:
         """Examine the server over a connection of its own.  Blocks, for up to a second or so at each step.
 
@@ -330,7 +310,7 @@ class RedisStreams(Cluster):
             self._drain(deadline)
             if directory.delete_if_last(lister, now):
                 self._drain(deadline)
-        self._closed = True
+        self._closed, self.channel = True, None
         for link in [self._reader, *self._writers.values()]:
             link.close()
         self._wake_in.close()

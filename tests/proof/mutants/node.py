@@ -215,10 +215,10 @@ MUTANTS = (
     ),
     Mutant(
         "reasons of refusals pile up",
-        LOOP,
-        "NodeLoop.refuse",
-        "if len(self.refused) > _MOST_REASONS:",
-        "if False:",
+        "node/refusals.py",
+        "Refusals.add",
+        "len(self.counts) > _MOST_REASONS",
+        "False",
         tests=("tests/node/test_turns.py::test_what_a_node_remembers_of_frames_that_it_refused_is_bounded",),
     ),
     Mutant(
@@ -343,9 +343,9 @@ MUTANTS = (
     ),
     Mutant(
         "a node that waits to join says nothing to those that watch it",
-        "node/loop.py",
-        "NodeLoop.receive",
-        "self._peers.unwatched[source] = None",
+        "node/admission.py",
+        "Admission._take_node_items",
+        "self._peers.unwatched[process.source] = None",
         "pass",
         tests=("tests/node/test_fake_clock.py::test_a_quiesced_group_finds_a_node_that_waits_to_join[python]",),
     ),

@@ -1,0 +1,47 @@
+"""Refused frames: counted for the metrics, logged once for each reason, and shown in `status` while they arrive."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftplug.ids import Id
+
+_logger = logging.getLogger("raftplug")
+_MOST_REASONS: Final = 100
+_SHOWN_US: Final = 8_000_000
+
+
+class Refusals:
+    """Only the thread that has the loop uses it.
+
+    Args:
+        id: of this node.
+        now: the time of the current turn, µs.
+
+    Attributes:
+        counts: how often frames were refused, by reason.
+    """
+
+    def __init__(self, id: Id, now: Callable[[], int]) -> None:
+        self.counts: dict[str, int] = {}
+        self._id = id
+        self._now = now
+        self._shown_until: dict[str, int] = {}
+
+    def add(self, reason: str, is_problem: bool = True) -> None:
+        """Count a refused frame or item."""
+        if reason not in self.counts and len(self.counts) > _MOST_REASONS:
+            self.counts.clear()
+            self._shown_until.clear()
+        self.counts[reason] = count = self.counts.get(reason, 0) + 1
+        _logger.debug("%s: refused %s (%d times)", self._id, reason, count)
+        if is_problem:
+            if reason not in self._shown_until:
+                _logger.warning("%s: refused %s", self._id, reason)
+            self._shown_until[reason] = self._now() + _SHOWN_US
+
+    def problems(self, now: int) -> list[str]:
+        """One line for each reason of the last few seconds."""
+        return [f"{reason} ({self.counts[reason]} times)" for reason, until in self._shown_until.items() if now < until]
