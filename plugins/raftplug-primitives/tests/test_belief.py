@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftplug_primitives import Lock, Map, Primitives
+from raftplug_primitives import Barrier, Counter, DoubleBarrier, Lease, Lock, Map, Primitives, Queue
 from raftplug_primitives.observer import AsyncObserver
 
 from raftplug.core import Future
@@ -124,6 +124,54 @@ def test_an_acquire_outlasts_an_outage_and_an_observer_is_told_of_it():
     world.cut = set()
     two.first.running[Map(two.first, "m")._put("k", 1)] = None
     two.until(lambda: lock.is_held() and seen[-1] == {"k": 1})
+
+
+def wait_at_barrier(client):
+    barrier = Barrier(client, "b", timeout=1)
+    yield from barrier._create()
+    return (yield from barrier._wait(1))
+
+
+def leave_barrier(client):
+    barrier = DoubleBarrier(client, "b", 1)
+    yield from barrier._enter()
+    client.world.cut = {client.id}
+    return (yield from barrier._leave(1))
+
+
+@pytest.mark.parametrize(
+    ("call", "cut_after_s", "expected"),
+    [
+        (lambda client: Lock(client, "a")._acquire(1), 0, "error"),
+        (lambda client: Lock(client, "a")._acquire(1), 0.5, False),
+        (lambda client: Queue(client, "q")._get(1), 0.5, None),
+        (lambda client: Barrier(client, "b")._wait(1), 0, "error"),
+        (wait_at_barrier, 0.5, False),
+        (leave_barrier, 0.5, "error"),
+        (lambda client: AsyncObserver(client, {"op": "map", "name": "m"}, 1, dict)._advance(), 0, "error"),
+        (lambda client: Map(client, "m", timeout=1)._put("k", 1), 0, "error"),
+        (lambda client: Map(client, "m", timeout="1s")._popitem(), 0, "error"),
+        (lambda client: Counter(client, "c", timeout=1)._value(), 0, "error"),
+        (lambda client: Queue(client, "q", timeout=1)._put(1), 0, "error"),
+        (lambda client: Lease(client, "l", timeout=1)._obtain(), 0, "error"),
+    ],
+)
+def test_a_call_keeps_its_timeout_during_an_outage(call, cut_after_s, expected):
+    two, outcomes = Two(ttl=10), []
+    world, client, start = two.world, two.second, two.world.now
+
+    def run():
+        try:
+            outcomes.append((yield from call(client)))
+        except ClusterError:
+            outcomes.append("error")
+
+    client.running[run()] = None
+    while not outcomes and world.now < start + 1_700_000:
+        if world.now >= start + cut_after_s * 1e6:
+            world.cut = {client.id}
+        world.step()
+    assert outcomes == [expected] and world.now >= start + 900_000
 
 
 def test_a_dead_holder_is_replaced_within_its_ttl_and_a_second() -> None:

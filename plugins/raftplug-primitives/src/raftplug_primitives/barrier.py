@@ -11,7 +11,7 @@ from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import seconds_of
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.maps import Items
-from raftplug_primitives.requests import answered, end_of, left_until
+from raftplug_primitives.requests import answered, bounded, end_of, left_until, limit_of, waited
 
 
 class _Gate(Items):
@@ -20,6 +20,7 @@ class _Gate(Items):
     Args:
         client: of a group that runs the state machine "primitives".
         name: of the barrier.
+        timeout: of `create` and `remove`; None is no limit.
     """
 
     _kind = "barrier"
@@ -42,7 +43,7 @@ class _Gate(Items):
             False if the time is over.
         """
         until, query = end_of(seconds_of(timeout)), {"op": "map", "name": self._place}
-        return (yield from _wait_for(self._client, query, lambda items: not items, until))
+        return (yield from _wait_for(self._client, query, lambda items: not items, until, limit_of(until)))
 
 
 class Barrier(_Gate):
@@ -108,13 +109,14 @@ class _Meeting(Contender):
             NotHeld: this object has not entered.
         """
         until, token = end_of(seconds_of(timeout)), self.token
-        yield from self._give(self._hold)
+        limit = limit_of(until)
+        yield from self._give(self._hold, limit=limit)
         query = {"op": "holders", "kind": self._kind, "name": self.name}
 
         def have_left(holders: list[dict[str, Any]]) -> bool:
             return all(each["token"] != token for each in holders)
 
-        return (yield from _wait_for(self._client, query, have_left, until))
+        return (yield from _wait_for(self._client, query, have_left, until, limit))
 
 
 class DoubleBarrier(_Meeting):
@@ -139,13 +141,12 @@ class AsyncDoubleBarrier(_Meeting):
     leave = coroutine(_Meeting._leave)
 
 
-def _wait_for(client: Client, query: dict[str, Any], is_over: Callable[[Any], bool], until: float) -> Steps[bool]:
+def _wait_for(
+    client: Client, query: dict[str, Any], is_over: Callable[[Any], bool], until: float, limit: float
+) -> Steps[bool]:
     """Watch a part of the state until `is_over` holds for it.  Returns False if it does not before `until`."""
-    cursor = None
-    while True:
-        answer = yield from answered(client, client.wait_async({**query, "cursor": cursor}, left_until(until)))
-        if answer is None:
-            return False
-        cursor, found = answer
-        if is_over(found):
-            return True
+    asked = client.wait_async({**query, "cursor": None}, left_until(until))
+    answer = yield from answered(client, bounded(client, asked, limit))
+    while answer is not None and not is_over(answer[1]):
+        answer = yield from waited(client, {**query, "cursor": answer[0]}, until, limit, None)
+    return answer is not None

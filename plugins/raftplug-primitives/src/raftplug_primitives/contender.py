@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import threading
 from contextlib import suppress
@@ -25,14 +26,11 @@ from raftplug.facade import Steps
 from raftplug.kit.keepalive import clock, keepalive
 from raftplug_primitives.arguments import Duration, check_place, holder_of, leading_flag, seconds_of, ttl_of
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
-from raftplug_primitives.requests import answered, end_of, left_until, proposed, read
+from raftplug_primitives.requests import TRY_S, answered, bounded, end_of, left_until, limit_of, proposed, read, waited
 from raftplug_primitives.tickets import Owner, Ticket, renew_tickets
 
 _logger = logging.getLogger("raftplug.primitives")
 
-_LEAST_PATIENCE_S: Final = 2.0
-"""A request has this much time at least, also if the caller does not wait for the resource: a leader may have to be
-elected."""
 _ATTEMPT_S: Final = 10.0  # After this time without a reply, a warning is logged and the request is retried.
 _RETRY_S: Final = 0.2
 _TRANSIENT: Final = (NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable)
@@ -290,7 +288,7 @@ class Contender:
 
     def _contend(self, until: float) -> Steps[Ticket | dict[str, Any]]:
         """Take tickets until one is granted: a ticket may expire while it waits, and a request may fail."""
-        caller = self._caller()
+        caller, limit = self._caller(), limit_of(until)
         for old in self._granted.copy():
             is_replaced = self._is_single or old.owner is caller or old.is_orphan()
             is_counted = self._kind == "semaphore" and old in self._blocks  # Its block must still raise LockLost.
@@ -300,7 +298,7 @@ class Contender:
             hold = Ticket(self._ttl, caller)
             self._waiting.append(hold)
             try:
-                answer = yield from self._wait(hold, until)
+                answer = yield from self._wait(hold, until, limit)
             except _TRANSIENT as error:
                 if clock() >= until:
                     raise
@@ -316,11 +314,11 @@ class Contender:
                 return answer
         return {"holder": None, "since": 0}
 
-    def _wait(self, hold: Ticket, until: float) -> Steps[dict[str, Any] | None]:
+    def _wait(self, hold: Ticket, until: float, limit: float) -> Steps[dict[str, Any] | None]:
         """Take a ticket, and wait until it is granted.  Returns the last answer about it, or None if it has ended."""
         asked, waits, sent = None, clock() < until, clock()
         try:
-            asked = self._client.propose_async(self._request(hold, waits), self._patience(until))
+            asked = self._client.propose_async(self._request(hold, waits), self._patience(limit))
             answer: dict[str, Any] | None = yield from answered(self._client, asked)
             if answer is None or (answer["token"] is None and not waits):
                 return answer
@@ -328,19 +326,20 @@ class Contender:
             has_waited = answer["token"] is None
             # `cancel` finds the ticket once it is added, so a look after that misses no call.
             while answer is not None and answer["token"] is None and clock() < until and not self._is_cancelled:
-                answer = yield self._client.wait_async({"op": "ticket", "ticket": hold.id}, left_until(until))
+                answer = yield from waited(self._client, {"op": "ticket", "ticket": hold.id}, until, limit, answer)
             if answer is not None and answer["token"] is not None:
                 if clock() >= hold.deadline or (has_waited and not self._renew):
                     sent = clock()
-                    if not (yield from renew_tickets(self._client, [hold.id], self._patience(until))):
+                    if not (yield from renew_tickets(self._client, [hold.id], self._patience(limit))):
                         self._keepalive.add(hold, sent)
                 hold.item = answer.get("item")
                 if not self._is_cancelled and self._keepalive.grant(hold, answer["token"], self._renew):
                     return answer
                 answer = None
             self._keepalive.remove(hold)
-            with suppress(ClusterError):  # The ticket ends with its lease.
-                yield self._client.propose_async({"op": "release", "ticket": hold.id}, _LEAST_PATIENCE_S)
+            released = self._client.propose_async({"op": "release", "ticket": hold.id}, hold.ttl)
+            with suppress(ClusterError):  # The ticket ends with its lease at the latest.
+                yield bounded(self._client, released, min(limit, clock() + TRY_S))
             return answer
         except TransitionFailed as error:  # There is no ticket.
             raise InvalidArgument(error.message) from None
@@ -348,10 +347,12 @@ class Contender:
             self._withdraw(hold, asked)
             if isinstance(error, KeyboardInterrupt | SystemExit):  # The process may exit before that is sent.
                 with suppress(RaftplugError):
-                    yield self._client.propose_async({"op": "release", "ticket": hold.id}, _LEAST_PATIENCE_S)
+                    yield self._client.propose_async({"op": "release", "ticket": hold.id}, TRY_S)
             raise
 
-    def _give(self, hold: Ticket | None, op: str = "release", until: float = 0.0) -> Steps[bool]:
+    def _give(
+        self, hold: Ticket | None, op: str = "release", until: float = 0.0, limit: float = math.inf
+    ) -> Steps[bool]:
         """Release or consume a ticket, trying for its TTL or up to `until`.  Returns whether it was still held."""
         if hold is None or hold.pid != os.getpid() or not self._forget(hold):
             return False
@@ -359,7 +360,8 @@ class Contender:
             self._withdraw(hold, None)
             return False
         timeout = max(hold.ttl, left_until(until))
-        return bool((yield self._client.propose_async({"op": op, "ticket": hold.id}, timeout)))
+        asked = self._client.propose_async({"op": op, "ticket": hold.id}, timeout)
+        return bool((yield bounded(self._client, asked, limit)))
 
     def _withdraw(self, hold: Ticket, asked: Future | None) -> None:
         """End a ticket, and do not wait for it.
@@ -389,9 +391,9 @@ class Contender:
             "wait": waits,
         }
 
-    def _patience(self, until: float) -> float:
+    def _patience(self, limit: float) -> float:
         """How long to wait until a ticket is made: seconds."""
-        return max(_LEAST_PATIENCE_S, min(until - clock(), _ATTEMPT_S))
+        return min(left_until(limit), _ATTEMPT_S)
 
 
 class Reentrant(Contender):
@@ -412,11 +414,13 @@ class Reentrant(Contender):
             raise NotHeld(self.name)
         return hold
 
-    def _give(self, hold: Ticket | None, op: str = "release", until: float = 0.0) -> Steps[bool]:
+    def _give(
+        self, hold: Ticket | None, op: str = "release", until: float = 0.0, limit: float = math.inf
+    ) -> Steps[bool]:
         if hold is not None and hold.depth > 1:
             hold.depth -= 1
             return hold.is_held()
-        return (yield from super()._give(hold, op, until))
+        return (yield from super()._give(hold, op, until, limit))
 
 
 def holders_of(found: list[dict[str, Any]]) -> list[Holder]:

@@ -6,8 +6,8 @@ from typing import Any
 
 from raftplug import Client
 from raftplug.facade import Steps, coroutine, sync
-from raftplug_primitives.arguments import check_place
-from raftplug_primitives.requests import proposed, read
+from raftplug_primitives.arguments import Duration, check_place, seconds_of
+from raftplug_primitives.requests import REQUEST_S, proposed, read
 
 
 class _Calls:
@@ -18,12 +18,16 @@ class _Calls:
         name: of the counter.
         default: its value before the first change.  An int makes a counter of ints, from -2^63 to 2^64 - 1, and a float
             one of floats.
+        timeout: of each request; None is no limit.
     """
 
-    def __init__(self, client: Client, name: str, default: int | float = 0) -> None:
+    def __init__(
+        self, client: Client, name: str, default: int | float = 0, *, timeout: Duration | None = REQUEST_S
+    ) -> None:
         check_place(client, name)
         self.name = name
         self._client = client
+        self._request_s = seconds_of(timeout)
         self._default = default
 
     def _add(self, amount: int | float = 1) -> Steps[int | float]:
@@ -39,7 +43,7 @@ class _Calls:
 
     def _value(self) -> Steps[int | float]:
         """The value, with every change that was acknowledged before the call."""
-        value = yield from read(self._client, {"op": "counter", "name": self.name})
+        value = yield from read(self._client, {"op": "counter", "name": self.name}, self._request_s)
         return self._default if value is None else value
 
     def _compare_and_set(self, expect: int | float, value: int | float) -> Steps[bool]:
@@ -48,7 +52,7 @@ class _Calls:
 
     def _propose(self, op: str, **fields: Any) -> Steps[Any]:
         transition = {"op": op, "name": self.name, "default": self._default, **fields}
-        return (yield from proposed(self._client, transition))
+        return (yield from proposed(self._client, transition, self._request_s))
 
 
 class Counter(_Calls):

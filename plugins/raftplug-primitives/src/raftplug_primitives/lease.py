@@ -9,10 +9,10 @@ from raftplug import Client
 from raftplug.errors import TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import BELIEF, clock
-from raftplug_primitives.arguments import Duration, check_place, holder_of, ttl_of
+from raftplug_primitives.arguments import Duration, check_place, holder_of, seconds_of, ttl_of
 from raftplug_primitives.errors import NotHeld
 from raftplug_primitives.fields import lease_ticket
-from raftplug_primitives.requests import proposed, read
+from raftplug_primitives.requests import REQUEST_S, proposed, read
 
 
 class _Lease:
@@ -23,15 +23,25 @@ class _Lease:
         name: of the lease.
         ttl: seconds, 1 to 86,400, that it lasts after each `obtain`.
         holder: who asks: objects and processes with the same text share the lease.  None is host and process id.
+        timeout: of each request; None is no limit.
 
     Raises:
         InvalidArgument: an argument is invalid.
     """
 
-    def __init__(self, client: Client, name: str, ttl: Duration = 10.0, holder: str | None = None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        ttl: Duration = 10.0,
+        holder: str | None = None,
+        *,
+        timeout: Duration | None = REQUEST_S,
+    ) -> None:
         check_place(client, name)
         self.name = name
         self._client = client
+        self._request_s = seconds_of(timeout)
         self._ttl = ttl_of(ttl)
         self._holder = holder_of(holder)
         self._ticket = lease_ticket(name, self._holder)
@@ -74,11 +84,15 @@ class _Lease:
         answer: dict[str, Any] | None = None
         while answer is None:
             sent = clock()
-            if (yield from proposed(self._client, {"op": "extend", "ticket": self._ticket, "ttl": self._ttl})):
-                answer = yield from read(self._client, {"op": "ticket", "ticket": self._ticket})
+            if (
+                yield from proposed(
+                    self._client, {"op": "extend", "ticket": self._ticket, "ttl": self._ttl}, self._request_s
+                )
+            ):
+                answer = yield from read(self._client, {"op": "ticket", "ticket": self._ticket}, self._request_s)
             else:
                 try:
-                    answer = yield self._client.propose_async(acquire)
+                    answer = yield self._client.propose_async(acquire, self._request_s)
                 except TransitionFailed:  # Another process of the same holder was first.
                     continue
         self._token = answer["token"] or 0
@@ -92,7 +106,7 @@ class _Lease:
             ClusterError: the group cannot be reached; the lease ends when the TTL is over.
         """
         self._token = 0
-        return (yield from proposed(self._client, {"op": "release", "ticket": self._ticket}))  # type: ignore[no-any-return]
+        return (yield from proposed(self._client, {"op": "release", "ticket": self._ticket}, self._request_s))  # type: ignore[no-any-return]
 
 
 class Lease(_Lease):

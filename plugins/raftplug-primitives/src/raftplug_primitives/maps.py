@@ -8,12 +8,12 @@ from typing import Any, Final
 from raftplug import Client
 from raftplug.errors import QueryFailed
 from raftplug.facade import Steps, coroutine, sync
-from raftplug_primitives.arguments import check_place
+from raftplug_primitives.arguments import Duration, check_place, seconds_of
 from raftplug_primitives.contender import Contender
 from raftplug_primitives.errors import LockLost
 from raftplug_primitives.items import Key
 from raftplug_primitives.observer import AsyncObserver, Observer
-from raftplug_primitives.requests import proposed, read
+from raftplug_primitives.requests import REQUEST_S, proposed, read
 
 _ABSENT: Final[Any] = object()
 
@@ -23,10 +23,11 @@ class Items:
 
     _kind = "map"
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Client, name: str, *, timeout: Duration | None = REQUEST_S) -> None:
         check_place(client, name)
         self.name = name
         self._client = client
+        self._request_s = seconds_of(timeout)
         self._place = f"{self._kind}/{name}"
 
     def _store(
@@ -52,7 +53,7 @@ class Items:
             "remove": remove or [],
             "owner": None if owner is None else owner._held().id,
         }
-        answer = yield from proposed(self._client, transition)
+        answer = yield from proposed(self._client, transition, self._request_s)
         if answer is None:
             assert owner is not None
             raise LockLost(owner.name, owner.token)
@@ -62,11 +63,11 @@ class Items:
     def _clear(self) -> Steps[None]:
         """Remove all items.  Raises as `put`."""
         fields: dict[str, Any] = {"expect": [], "put": [], "remove": None, "owner": None}
-        yield from proposed(self._client, {"op": "store", "name": self._place, **fields})
+        yield from proposed(self._client, {"op": "store", "name": self._place, **fields}, self._request_s)
 
     def _size(self) -> Steps[int]:
         """How many items there are."""
-        return (yield from read(self._client, {"op": "map_size", "name": self._place}))  # type: ignore[no-any-return]
+        return (yield from read(self._client, {"op": "map_size", "name": self._place}, self._request_s))  # type: ignore[no-any-return]
 
     def _has(self, key: Key) -> Steps[bool]:
         """Whether there is such a key, or member."""
@@ -74,17 +75,17 @@ class Items:
 
     def _item(self, key: Key) -> Steps[list[Any]]:
         """A list with the value, or an empty one."""
-        return (yield from read(self._client, {"op": "item", "name": self._place, "key": key}))  # type: ignore[no-any-return]
+        return (yield from read(self._client, {"op": "item", "name": self._place, "key": key}, self._request_s))  # type: ignore[no-any-return]
 
     def _all(self) -> Steps[dict[Key, Any]]:
-        _, items = yield from read(self._client, {"op": "map", "name": self._place, "cursor": None})
+        _, items = yield from read(self._client, {"op": "map", "name": self._place, "cursor": None}, self._request_s)
         return dict(items)
 
     def _popitem(self) -> Steps[tuple[Key, Any]]:
         """Remove and return the newest item; no two callers get the same one.  Raises KeyError if there is none."""
         while True:
             try:
-                keys = yield self._client.read_async({"op": "last_key", "name": self._place})
+                keys = yield self._client.read_async({"op": "last_key", "name": self._place}, self._request_s)
             except QueryFailed:  # A node of release 0.1 lacks this query.
                 keys = list((yield from self._all()))[-1:]
             if not keys:
@@ -121,6 +122,7 @@ class _Map(Items):
     Args:
         client: of a group that runs the state machine "primitives".
         name: of the map.
+        timeout: of each request; None is no limit.
     """
 
     def _get(self, key: Key, default: Any = None) -> Steps[Any]:
@@ -259,6 +261,7 @@ class _Set(Items):
     Args:
         client: of a group that runs the state machine "primitives".
         name: of the set.
+        timeout: of each request; None is no limit.
     """
 
     _kind = "set"
@@ -339,6 +342,7 @@ class _Value(Items):
     Args:
         client: of a group that runs the state machine "primitives".
         name: of the value.
+        timeout: of each request; None is no limit.
     """
 
     _kind = "value"

@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 from raftplug import Client, Future
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import seconds_of
-from raftplug_primitives.requests import answered, end_of, left_until
+from raftplug_primitives.requests import answered, bounded, end_of, left_until, limit_of
 
 T = TypeVar("T")
 
@@ -33,7 +33,8 @@ class _Observer(Generic[T]):
         self._asked: Future | None = self._ask(end_of(self._timeout))
 
     def _ask(self, until: float) -> Future:
-        return self._client.wait_async(self._query, min(_CONTACT_S, left_until(until)))
+        asked = self._client.wait_async(self._query, min(_CONTACT_S, left_until(until)))
+        return bounded(self._client, asked, limit_of(until))
 
     def _advance(self) -> Steps[list[T]]:
         """A list with the next state; empty after the timeout."""

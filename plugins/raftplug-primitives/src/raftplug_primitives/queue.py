@@ -12,7 +12,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import Duration, check_place, leading_flag, seconds_of
 from raftplug_primitives.contender import Contender
-from raftplug_primitives.requests import end_of, proposed, read
+from raftplug_primitives.requests import REQUEST_S, end_of, proposed, read
 from raftplug_primitives.tickets import Ticket
 
 
@@ -22,14 +22,17 @@ class _Calls:
     Args:
         client: of a group that runs the state machine "primitives".
         name: of the queue.
+        timeout: of every call except `get`; None is no limit.
     """
 
     _empty_error: type[Exception] = Empty
+    _request_s: float | None = REQUEST_S
 
-    def __init__(self, client: Client, name: str) -> None:
+    def __init__(self, client: Client, name: str, *, timeout: Duration | None = REQUEST_S) -> None:
         check_place(client, name)
         self.name = name
         self._client = client
+        self._request_s = seconds_of(timeout)
 
     def _put(self, value: Any, priority: int = 100) -> Steps[None]:
         """Put an item into the queue.
@@ -48,11 +51,11 @@ class _Calls:
     def _put_all(self, values: Iterable[Any], priority: int = 100) -> Steps[None]:
         """Put items into the queue, all or none.  Otherwise as `put`."""
         transition = {"op": "put", "name": self.name, "values": list(values), "priority": priority}
-        yield from proposed(self._client, transition)
+        yield from proposed(self._client, transition, self._request_s)
 
     def _size(self) -> Steps[int]:
         """How many items the queue has, with those that clients hold."""
-        return (yield from read(self._client, {"op": "size", "name": self.name}))  # type: ignore[no-any-return]
+        return (yield from read(self._client, {"op": "size", "name": self.name}, self._request_s))  # type: ignore[no-any-return]
 
     def _empty(self) -> Steps[bool]:
         """Whether `size` is 0."""

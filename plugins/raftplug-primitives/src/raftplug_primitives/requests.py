@@ -1,15 +1,23 @@
-"""Sends requests to the state machine, and explains a refusal."""
+"""Sends requests to the state machine, limits their duration, and explains a refusal."""
 
 from __future__ import annotations
 
 import math
+import threading
+import weakref
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed, Unavailable
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import clock
 
+REQUEST_S: Final = 10.0
+"""The default timeout of a request."""
+TRY_S: Final = 2.0
+"""The timeout of a call that only tries: long enough for an election."""
+_GRACE_S: Final = 0.5  # For the reply that a node sends at the caller's timeout.
+_TIMER_S: Final = 2.0  # A timer cannot be cancelled, so long ones would accumulate.
 _INFO_S: Final = 2.0
 
 
@@ -29,7 +37,7 @@ def answered(client: Client, request: Future) -> Steps[Any]:
         ) from error
 
 
-def proposed(client: Client, transition: dict[str, Any], timeout: float | None = 10.0) -> Steps[Any]:
+def proposed(client: Client, transition: dict[str, Any], timeout: float | None = REQUEST_S) -> Steps[Any]:
     """The result of a transition.  A refusal by the state machine is raised as InvalidArgument."""
     try:
         return (yield from answered(client, client.propose_async(transition, timeout)))
@@ -37,7 +45,7 @@ def proposed(client: Client, transition: dict[str, Any], timeout: float | None =
         raise InvalidArgument(error.message) from None
 
 
-def read(client: Client, query: dict[str, Any], timeout: float = 10.0) -> Steps[Any]:
+def read(client: Client, query: dict[str, Any], timeout: float | None = REQUEST_S) -> Steps[Any]:
     """The answer to a query."""
     return (yield from answered(client, client.read_async(query, timeout)))
 
@@ -50,3 +58,45 @@ def end_of(timeout: float | None) -> float:
 def left_until(end: float) -> float:
     """Seconds until a `clock` reading; never negative."""
     return max(0.0, end - clock())
+
+
+def limit_of(until: float) -> float:
+    """The `clock` reading at which a call that starts now, and waits up to `until`, stops waiting for replies."""
+    return until + _GRACE_S if clock() < until else clock() + TRY_S
+
+
+def bounded(client: Client, request: Future, limit: float) -> Future:
+    """The outcome of a request, or Unavailable at the `clock` reading `limit`.  The request itself continues."""
+    if limit == math.inf:
+        return request
+    outcome, first, weak_client = Future(), threading.Lock(), weakref.ref(client)
+
+    def finish(error: BaseException | None) -> None:
+        if first.acquire(blocking=False):
+            if error is None:
+                outcome.set_result(request.result(0))
+            else:
+                outcome.set_exception(error)
+
+    def wake(timer: Future | None) -> None:
+        client = weak_client()
+        if first.locked() or client is None or (timer is not None and timer.exception(0)):
+            return  # A closed client fails the request too.
+        if left := left_until(limit):
+            client.sleep_async(min(left, _TIMER_S)).when_done(wake)
+        else:
+            finish(Unavailable("the group did not reply within the timeout"))
+
+    request.when_done(lambda _: finish(request.exception(0)))
+    wake(None)
+    return outcome
+
+
+def waited(client: Client, query: dict[str, Any], until: float, limit: float, last: Any) -> Steps[Any]:
+    """Wait for a query up to `until`.  Returns `last`, the caller's latest answer, if no reply has come by `limit`."""
+    try:
+        return (yield bounded(client, client.wait_async(query, left_until(until)), limit))
+    except Unavailable:
+        if clock() < limit:
+            raise
+        return last
