@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from random import Random
 from typing import Any
 
 import pytest
@@ -186,6 +188,31 @@ def test_the_snapshot_layout_is_numbered_after_the_upgrade_and_a_newer_one_is_re
     with pytest.raises(ValueError, match="layout 3 is not supported"):
         copy.set_snapshot(new)
     assert copy.digest() == log.machine.digest()
+
+
+def test_a_stream_has_the_state_digest_and_size_at_its_capture():
+    log, copy, random = Log(), Primitives(), Random(1)
+    log.machine.upgraded(log.at)
+    for _ in range(30):
+        stream = log.machine.stream_snapshot(1, 1)
+        expected = log.machine.create_snapshot(1, 1), log.machine.digest(), log.machine.size()
+        for _ in range(30):
+            with suppress(ValueError):
+                log.apply(**log.machine.example_transition(random))
+            log.sleep(0.05)
+        copy.load_snapshot(1, 1, stream)
+        assert (copy.create_snapshot(1, 1), copy.digest(), copy.size()) == expected
+    assert copy.size()
+
+
+def test_snapshots_stay_plain_before_the_upgrade_and_in_a_subclass_that_extends_them():
+    class Extended(Primitives):
+        def create_snapshot(self, index, term):
+            return super().create_snapshot(index, term)
+
+    extended = Extended()
+    extended.upgraded(ApplyContext())
+    assert Primitives().stream_snapshot(1, 1) is extended.stream_snapshot(1, 1) is None
 
 
 def test_tokens_and_cursors_jump_after_a_restore_and_held_locks_stay():

@@ -12,7 +12,8 @@ A refusal is a replicated result, so the error texts and the order of the checks
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 __all__ = [
     "Check",
@@ -34,7 +35,8 @@ Check = Callable[[Any, str], object]
 _REQUIRED: Final[Any] = object()
 
 
-class Field(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Field:
     """A check with more information for `Ops`; `of_type` and `optional` return one.
 
     Attributes:
@@ -135,7 +137,7 @@ def short(value: Any) -> str:
 
 def optional(check: Check, default: Any) -> Field:
     """A field that may be omitted."""
-    return _field(check)._replace(default=default)
+    return replace(_field(check), default=default)
 
 
 def of_type(kind: type, name: str | None = None) -> Field:

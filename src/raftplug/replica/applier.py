@@ -453,8 +453,8 @@ class Applier:
         Raises:
             Exception: whatever the machine raises.
         """
-        if self.abilities.streams:
-            return STREAM, iter(self.machine.stream_snapshot(index, term))
+        if self.abilities.streams and (stream := self.machine.stream_snapshot(index, term)) is not None:
+            return STREAM, iter(stream)
         snapshot = self.machine.create_snapshot(index, term)
         if (snapshot.last_included_index, snapshot.last_included_term) != (index, term):
             raise ValueError("create_snapshot must keep the index and the term that it was given")

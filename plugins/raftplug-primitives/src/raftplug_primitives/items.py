@@ -71,18 +71,15 @@ class Maps:
         return list(self._owned.get(owner, ()))
 
     def snapshot(self) -> list[Any]:
-        """The maps as plain data, whose values are those of the maps."""
-        return [
-            [name, self._changed_at[name], [[key, *item] for key, item in items.items()]]
-            for name, items in self._maps.items()
-        ]
+        """`[name, index, items]` of each map.  Values are replaced, never modified, so they need no copy."""
+        return [[name, self._changed_at[name], dict(items)] for name, items in self._maps.items()]
 
     def restore(self, snapshot: Iterable[Any]) -> None:
         """Replace all maps by those that `snapshot` returned."""
         self._maps, self._changed_at, self._owned = {}, {}, {}
         for name, index, items in snapshot:
-            for key, value, owner in items:
-                self.set((name, key), Item(value, owner), index)
+            for key, item in items.items():
+                self.set((name, key), Item(*item), index)
 
     def _disown(self, place: Place) -> None:
         item = self.get(place)

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from random import Random
 from typing import Any, Final
 
 from raftplug import ApplyContext, Snapshot, StateMachine, Wait
-from raftplug.kit.state import ItemSum, check_layout, copied, digest_of
+from raftplug.kit.state import ItemSum, check_layout, copied, digest_of, read_stream, write_stream
 from raftplug.leases import Leases
 from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, lease_ticket, number, same_type
 from raftplug_primitives.items import Item, Key, Maps, Place
@@ -121,7 +121,7 @@ class _Queue:
 class Primitives(StateMachine):
     """Locks, elections, queues, maps and more; docs/primitives.md lists the transitions and queries."""
 
-    version = 2  # Version 2 numbers its snapshot layout.
+    version = 2  # Version 2 numbers its snapshot layout, and streams it.
 
     def __init__(self) -> None:
         self._layout = 1
@@ -414,24 +414,48 @@ class Primitives(StateMachine):
     # -- snapshots and digests -------------------------------------------------------------------------------------
 
     def create_snapshot(self, last_included_index: int, last_included_term: int) -> Snapshot:
-        data = {
-            **({"layout": self._layout} if self._layout > 1 else {}),
-            "leases": self._leases.snapshot(),
-            "tickets": [[id, ticket.data()] for id, ticket in self._tickets.items()],
-            "counters": dict(self._counters),
-            "maps": copied(self._maps.snapshot()),
-            "groups": list(self._groups),
-            "items": [
-                [name, [list(item) for item in queue.items]]
-                for (_, name), queue in sorted(self._queues.items(), key=lambda each: each[0])
-                if queue.items
-            ],
-        }
+        data: dict[str, Any] = {"layout": self._layout} if self._layout > 1 else {}
+        data |= self._capture()
+        data["maps"] = [
+            [name, index, [[key, copied(item.value), item.owner] for key, item in items.items()]]
+            for name, index, items in data["maps"]
+        ]
+        data["items"] = [[name, [list(item) for item in items]] for name, items in data["items"]]
         return Snapshot(last_included_index, last_included_term, data)
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
         data = snapshot.data
-        self._layout = check_layout(data.get("layout", 1), "primitives", _LAYOUT)
+        layout = check_layout(data.get("layout", 1), "primitives", _LAYOUT)
+        maps = ([name, index, {key: item for key, *item in items}] for name, index, items in data["maps"])
+        self._adopt(layout, {**data, "maps": maps})
+
+    def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes] | None:
+        # Version 1 loads no streams, and a subclass may keep state of its own in the plain snapshot.
+        own = type(self).create_snapshot, type(self).set_snapshot
+        if self._layout < _LAYOUT or own != (Primitives.create_snapshot, Primitives.set_snapshot):
+            return None
+        return write_stream(_LAYOUT, [self._capture()])
+
+    def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterator[bytes]) -> None:
+        layout, (data,) = read_stream(pieces, "primitives", _LAYOUT)
+        self._adopt(layout, data)
+
+    def _capture(self) -> dict[str, Any]:
+        return {
+            "leases": self._leases.snapshot(),
+            "tickets": [[id, ticket.data()] for id, ticket in self._tickets.items()],
+            "counters": dict(self._counters),
+            "maps": self._maps.snapshot(),
+            "groups": list(self._groups),
+            "items": [
+                [name, list(queue.items)]
+                for (_, name), queue in sorted(self._queues.items(), key=lambda each: each[0])
+                if queue.items
+            ],
+        }
+
+    def _adopt(self, layout: int, data: dict[str, Any]) -> None:
+        self._layout = layout
         self._tickets, self._queues = {}, {}
         self._sum.reset()
         self._leases.restore(data["leases"])
