@@ -2,14 +2,16 @@
 
 import random
 import re
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 
 import pytest
 from raftplug_http import application
-from raftplug_http.routes import Right
-from raftplug_http.server import check, read_tokens
+from raftplug_http.server import check
 from served import ask, served
 
 from raftplug.errors import InvalidArgument
+from raftplug.kit.listener import Right, read_tokens, reload_all
 
 READER, WRITER, ADMIN = "r" * 16, "w" * 16, "a" * 16
 # The requests that each right adds, stated independently of the routes' own declarations.
@@ -106,3 +108,35 @@ def test_a_wrong_setting_stops_the_node_before_it_writes_anything(tmp_path):
     with pytest.raises(InvalidArgument, match="token file"), served(tmp_path, more=f"?tokens={tmp_path}/missing"):
         pass
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("has_fast_path", [True, False])
+def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path, monkeypatch, caplog, has_fast_path):
+    if not has_fast_path:
+        monkeypatch.setattr("uvicorn.__version__", "0.999.0")
+    file = tmp_path / "tokens"
+    file.write_text(WRITER)
+    with served(tmp_path, more=f"?tokens={file}&requests=4&streams=1") as cluster, ExitStack() as stack:
+
+        def connect():
+            address = cluster.urls["n1"].removeprefix("http://")
+            return stack.enter_context(closing(HTTPConnection(address, timeout=60)))
+
+        def put(connection, token):
+            connection.request("POST", "/v3/kv/put", b'{"key": "YQ=="}', {"Authorization": token})
+            answer = connection.getresponse()
+            answer.read()
+            return answer.status
+
+        watcher = connect()
+        watcher.request("POST", "/v3/watch", b'{"create_request": {"key": "YQ=="}}', {"Authorization": WRITER})
+        events = watcher.getresponse()
+        assert b"created" in events.readline()
+        for _ in range(20):
+            assert put(client := connect(), WRITER) == 200
+            assert b"events" in events.readline()
+        assert {put(connect(), "") for _ in range(20)} == {401}
+        file.write_text(ADMIN)
+        assert reload_all() == []
+        assert (put(client, WRITER), put(client, ADMIN)) == (401, 200)
+    assert has_fast_path or "slower with uvicorn 0.999.0" in caplog.text

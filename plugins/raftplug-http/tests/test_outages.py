@@ -3,11 +3,11 @@
 import json
 from urllib.request import urlopen
 
-from raftplug_http.waits import Waits
 from served import ask, served
 
 from raftplug import Client
 from raftplug.client.restore import restore
+from raftplug.kit.batching import Waits
 
 WATCH = b'{"create_request": {"key": "YQ=="}}'
 

@@ -86,22 +86,51 @@ def raftplug_state_machines():
     return {"PART": CLASS}
 '''
 
-_SERVICE: Final = '''
+_BATCH: Final = """\
+            case {"batch": list(transitions)}:
+                return batching.apply_each(self.apply_transition, transitions)
+"""
+
+_SERVICE: Final = '''\
+from raftplug import hookimpl
+from raftplug.errors import RaftplugError
+from raftplug.kit import batching
+from raftplug.kit.listener import Listener, Right
+
 
 async def serve(node, group, url):
-    """Add each line, a number, and answer with the sum."""
+    """A line protocol: `auth TOKEN`, a number to add, or `get`.  The URL's options turn on TLS and tokens."""
+    listener = Listener(url)
+    reads = batching.reads(node, group)
+    writes = batching.writes(node, group, lambda transitions: {"batch": transitions})
 
-    async def talk(reader, writer):
+    async def execute(line):
         try:
-            while line := await reader.readline():
-                value = await node.propose({"add": int(line)}, group=group)
-                writer.write(f"{value}\\n".encode())
-        finally:
-            writer.close()
+            return await (reads.ask(None) if line == b"get" else writes.ask({"add": int(line)}))
+        except ValueError:
+            return "error: expected a number, get or auth TOKEN"
+        except RaftplugError as error:
+            return f"error: {type(error).__name__}"
 
-    address = urls.parse(url, options=("group", "advertise"))
-    async with await asyncio.start_server(talk, address.host, address.port) as server:
-        await server.serve_forever()
+    async def talk(reader, writer, connection):
+        token = b""
+        while True:
+            line = (await reader.readuntil()).strip()
+            if line.startswith(b"auth "):
+                token = line.removeprefix(b"auth ")
+                answer = "ok" if listener.tokens.right(token) else "error: invalid token"
+            elif listener.tokens.right(token) < (Right.READ if line == b"get" else Right.WRITE):
+                answer = "error: permission denied"
+            else:
+                with connection.busy():  # An idle connection may be dropped to make room for a new one.
+                    answer = await execute(line)
+            writer.write(f"{answer}\\n".encode())
+            await writer.drain()
+
+    await listener.serve(talk)
+
+
+serve.check = Listener  # An invalid URL, token file or certificate stops the node before it starts.
 
 
 @hookimpl
@@ -219,12 +248,16 @@ _KINDS: Final = {
         _NODE.replace("redis://localhost:6379", "PART:///tmp/PART").replace("machine PART", "machine NAME"),
     ),
     "service": (
-        "import asyncio\n\n" + _IMPORTS.replace("hookimpl", "hookimpl, urls") + _MACHINE + _SERVICE,
+        _IMPORTS.rstrip()
+        + "\nfrom raftplug.kit import batching\n\n"
+        + "from MODULE_service import raftplug_services, serve  # noqa: F401\n\n\n"
+        + _MACHINE.replace("        raise", _BATCH + "        raise"),
         _TEST.replace("NAMES", "CLASS, serve")
         .replace("KIT", "service")
         .replace("ARGUMENTS", 'serve, CLASS, "PART://127.0.0.1:0"'),
         "",
-        f"{_NODE} --serve PART://127.0.0.1:7000",
+        f"{_NODE} --serve PART://127.0.0.1:7000\n"
+        "# With TLS and tokens: --serve 'PART://127.0.0.1:7000?certificate=n1.pem&key=n1.key&tokens=tokens'",
     ),
 }
 KINDS: Final = tuple(_KINDS)
@@ -261,6 +294,9 @@ def write(directory: Path, kind: str) -> None:
         f"{module}.py": source,
         f"test_{module}.py": test,
     }
+    if kind == "service":
+        files[f"{module}_service.py"] = _SERVICE
+        files["pyproject.toml"] = _PROJECT.replace('["MODULE"]', '["MODULE", "MODULE_service"]')
     try:
         directory.mkdir()
     except FileExistsError:

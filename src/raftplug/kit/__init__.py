@@ -1,4 +1,6 @@
 """Public building blocks for plugins.
 
+listener/       a service's URL options, socket, TLS, tokens and connection budget
+batching/       batches of concurrent requests; shared waiting queries
 keepalive.py    renews a client's leases and tells their owners when one is lost
 """

@@ -12,8 +12,6 @@ cluster.py      /status: the figures of all nodes
 remedies.py     what to do about the problems in it
 metrics.py      /metrics, /healthz, /readyz
 answers.py      bodies and errors
-results.py      batches of reads and writes
-waits.py        the waiting queries of watches
 page/           the page at /
 """
 

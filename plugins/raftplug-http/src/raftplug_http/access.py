@@ -7,14 +7,14 @@ point here in `Host`.
 
 from __future__ import annotations
 
-import hmac
 from collections.abc import Mapping
 from functools import lru_cache
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+from raftplug.kit.listener import Connection, Listener, Right, token_of
 from raftplug_http.answers import Channel, Scope, refusal
-from raftplug_http.routes import Endpoint, Right, Routes
+from raftplug_http.routes import Endpoint, Routes
 
 
 class Access:
@@ -22,28 +22,16 @@ class Access:
 
     Args:
         application: gets the requests that are allowed.
-        tokens: the right of each token; none: no request needs one.
-        is_local: whether only this machine reaches the service.
-        most_requests: at the same time.
-        most_streams: likewise, of watches and the like.
+        listener: has the tokens, the connections, and the options `requests` and `streams`.
         not_kv: the error for routes of the store, if the group has another state machine.
     """
 
-    def __init__(
-        self,
-        application: Routes,
-        tokens: Mapping[str, Right],
-        *,
-        is_local: bool,
-        most_requests: int,
-        most_streams: int,
-        not_kv: str = "",
-    ) -> None:
-        self._is_local = is_local
+    def __init__(self, application: Routes, listener: Listener, *, not_kv: str = "") -> None:
+        self.listener = listener
         self._not_kv = not_kv
         self._application = application
-        self._tokens = {token.encode(): right for token, right in tokens.items()}
-        self._most = {False: most_requests, True: most_streams}
+        self._tokens = listener.tokens
+        self._most = {False: listener.options["requests"], True: listener.options["streams"]}
         self._under_way = {False: 0, True: 0}
 
     async def __call__(self, scope: Scope, receive: Channel, send: Channel) -> None:
@@ -57,24 +45,30 @@ class Access:
             await refusal(*refused)(scope, receive, send)
             return
         is_stream = (endpoint is not None and endpoint.is_stream) or b"text/event-stream" in headers.get(b"accept", b"")
-        if not self.enter(is_stream):
+        # A request without a token does not protect its connection from being dropped.
+        connection = self.listener.connection(scope["server"], scope["client"]) if self._granted(headers) else None
+        if not self.enter(connection, is_stream):
             await refusal("etcdserver: too many requests", 8)(scope, receive, send)
             return
         try:
             await self._application(scope, receive, send)
         finally:
-            self.leave(is_stream)
+            self.leave(connection, is_stream)
 
-    def enter(self, is_stream: bool = False) -> bool:
+    def enter(self, connection: Connection | None, is_stream: bool = False) -> bool:
         """Count a request that begins; False if it is one too many."""
         if self._under_way[is_stream] >= self._most[is_stream]:
             return False
         self._under_way[is_stream] += 1
+        if connection is not None:
+            connection.begin()
         return True
 
-    def leave(self, is_stream: bool = False) -> None:
+    def leave(self, connection: Connection | None, is_stream: bool = False) -> None:
         """The request has ended."""
         self._under_way[is_stream] -= 1
+        if connection is not None:
+            connection.end()
 
     def refusal(self, endpoint: Endpoint | None, headers: Mapping[bytes, bytes]) -> tuple[str, int] | None:
         """Why a request is refused, and the code.  Without an endpoint, a valid token is needed to get the 404."""
@@ -86,22 +80,17 @@ class Access:
             is_address = _is_address(host)
         except ValueError:
             return "invalid Host header", 3
-        if not self._tokens and self._is_local and not is_address:
+        if not self._tokens and self.listener.is_local and not is_address:
             return f"the Host header must be localhost or an IP address, not {host!r}", 7
-        granted = self._granted(headers.get(b"authorization", b"")) if self._tokens else Right.ADMIN
+        granted = self._granted(headers)
         if granted < (Right.READ if endpoint is None else endpoint.right):
             return ("etcdserver: permission denied", 7) if granted else ("etcdserver: invalid auth token", 16)
         if self._not_kv and endpoint is not None and endpoint.needs_kv:
             return self._not_kv, 3
         return None
 
-    def _granted(self, authorization: bytes) -> Right:
-        """The right of `Bearer TOKEN`, or of a bare token as etcd's clients send it."""
-        *scheme, token = authorization.split() or [b""]
-        if b" ".join(scheme).lower() not in (b"", b"bearer"):
-            return Right.NONE
-        rights = [right for each, right in self._tokens.items() if hmac.compare_digest(each, token)]
-        return rights[0] if rights else Right.NONE
+    def _granted(self, headers: Mapping[bytes, bytes]) -> Right:
+        return self._tokens.right(token_of(headers.get(b"authorization", b"")))
 
 
 @lru_cache(100)

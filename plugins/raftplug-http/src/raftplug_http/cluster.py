@@ -15,9 +15,10 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from raftplug import Client, Node
 from raftplug.errors import RaftplugError
+from raftplug.kit.listener import Right
 from raftplug_http.keys import STREAM, event
 from raftplug_http.remedies import remedy
-from raftplug_http.routes import Endpoint, Right
+from raftplug_http.routes import Endpoint
 
 Json = dict[str, Any]
 _EVERY_S: Final = 1.0

@@ -16,11 +16,14 @@ from zlib import crc32
 
 from raftplug_kv.errors import OutOfRange
 from raftplug_kv.machine import QUERIES
+from raftplug_kv.together import outcome, several
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 
 from raftplug import Node
 from raftplug.errors import ClusterError, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.kit.batching import Batcher, Ended, Waits, nothing, reads
+from raftplug.kit.listener import Right
 from raftplug_http import etcd_json
 from raftplug_http.answers import (
     Answered,
@@ -35,9 +38,7 @@ from raftplug_http.answers import (
 )
 from raftplug_http.cluster import Cluster
 from raftplug_http.etcd_json import Json
-from raftplug_http.results import MOST_BYTES, Ended, Outcomes, has_small_answer, nothing, together
-from raftplug_http.routes import DirectEndpoint, Endpoint, Right
-from raftplug_http.waits import Waits
+from raftplug_http.routes import DirectEndpoint, Endpoint
 
 VERSION: Final = "3.4.0"
 """Of etcd: clients choose by it what they ask."""
@@ -76,8 +77,8 @@ class Gateway:
         self._tokens = tokens
         self._node = node
         self._group = group
-        self._outcomes = Outcomes()
-        self._reads, self._changes = together(node, group, self._outcomes)
+        self._reads = reads(node, group)
+        self._changes = Batcher(partial(node.propose, group=group), several, partial(outcome, TransitionFailed))
         self._waits = Waits(node, group)
         self._status: Json = {}
         self._own: Json = {}  # What each answer has beside its revision.
@@ -129,8 +130,6 @@ class Gateway:
         try:
             if isinstance(found, BaseException):
                 raise found
-            if type(found) is list:  # The error of one of several transitions.
-                raise TransitionFailed(*found)
             answer = 200, encoded(etcd_json.write(op, found, self._own))
         except Exception as error:
             answer = encoded_failure(error)
@@ -139,13 +138,13 @@ class Gateway:
     def _ask_for(self, op: str, request: Json, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
         """Call `ended` with the answer of the state machine, or with an error."""
         if op in QUERIES and not is_stale:
-            self._reads.ask(request, ended)
+            self._reads.submit(request, ended, size)
         elif op in QUERIES:
-            self._outcomes.follow(self._node.read_async(request, group=self._group, consistency="stale"), ended)
-        elif size <= MOST_BYTES and has_small_answer(request):
-            self._changes.ask(request, ended, size)
+            self._reads.follow(self._node.read_async(request, group=self._group, consistency="stale"), ended)
+        elif _has_small_answer(request):
+            self._changes.submit(request, ended, size)
         else:
-            self._outcomes.follow(self._node.propose(request, group=self._group), ended)
+            self._changes.follow(self._node.propose(request, group=self._group), ended)
 
     async def _ask(self, op: str, request: Json) -> Json:
         answered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -308,3 +307,11 @@ class Gateway:
 def _number(name: Any) -> int:
     """An id as etcd has it: a number of 63 bits."""
     return int.from_bytes(blake2b(str(name).encode(), digest_size=8).digest()) & _NUMBER
+
+
+def _has_small_answer(transition: Json) -> bool:
+    """Whether a transition can be one of several."""
+    changes = [transition]
+    if transition["op"] == "txn":
+        changes = [*transition.get("success", ()), *transition.get("failure", ())]
+    return all(each["op"] in ("put", "delete_range") and not each.get("prev_kv") for each in changes)

@@ -42,9 +42,10 @@ class Heads:
 
     def find(self, head: bytes) -> Head | None:
         """What a head asks for; None if that needs the server: it may be wrong, refused, or unusual."""
-        return self._find(head) if len(head) <= _MOST_HEAD_BYTES else None
+        return self._find(head, self.access.listener.generation) if len(head) <= _MOST_HEAD_BYTES else None
 
-    def _read(self, head: bytes) -> Head | None:
+    def _read(self, head: bytes, generation: int) -> Head | None:
+        """`generation` is part of the cache key, so that a revoked token is not remembered as valid."""
         read = _Read()
         parser = httptools.HttpRequestParser(read)
         try:

@@ -19,9 +19,10 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from raftplug import Client, Node
 from raftplug.errors import QueryFailed, RaftplugError
+from raftplug.kit.batching import Waits
+from raftplug.kit.listener import Right
 from raftplug_http.answers import body_of, code_of, failure, refusal
-from raftplug_http.routes import Endpoint, Right
-from raftplug_http.waits import Waits
+from raftplug_http.routes import Endpoint
 
 Json = dict[str, Any]
 _LISTED: Final = 100

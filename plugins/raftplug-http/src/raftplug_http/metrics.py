@@ -22,8 +22,9 @@ from starlette.responses import PlainTextResponse, Response
 
 from raftplug import Node
 from raftplug.errors import ClusterError, RaftplugError
-from raftplug_http.results import nothing
-from raftplug_http.routes import Endpoint, Right
+from raftplug.kit.batching import nothing
+from raftplug.kit.listener import Right
+from raftplug_http.routes import Endpoint
 
 _LABELS: Final = ["group", "node"]
 _GAUGES: Final = {

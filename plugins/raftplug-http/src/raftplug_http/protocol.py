@@ -1,6 +1,7 @@
 """`Protocol`: uvicorn's, which answers small requests by itself, and has bounds for clients that send no complete one.
 
 Without the bounds such clients could take all memory, or all files that the process may open, which its node needs.
+Only this module uses uvicorn's internals; server.py imports it only for the versions that it was tested with.
 """
 
 from __future__ import annotations
@@ -39,17 +40,15 @@ class Protocol(HttpToolsProtocol):
         self._used_at = 0.0
 
     def connection_made(self, transport: Any) -> None:
-        """Refuse a connection beyond the limit."""
+        """Start the timeout of the first request."""
         super().connection_made(transport)
         transport.max_size = _READ_BYTES
         self._header_bytes = 0  # Of a header that is not complete.
         self._is_in_header = True
         self._has_ended = False
         self._patience: asyncio.TimerHandle | None = None
-        if self.limit_concurrency is not None and len(self.connections) > self.limit_concurrency:
-            transport.abort()
-        else:
-            self._limit()
+        self._connection = self._heads.access.listener.connection(self.server, self.client)
+        self._limit()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """The client is gone."""
@@ -87,7 +86,9 @@ class Protocol(HttpToolsProtocol):
             if self._patience is None:
                 self._limit()
             return True
-        if head is None or len(body) != head.length or self.flow.write_paused or not self._heads.access.enter():
+        if head is None or len(body) != head.length or self.flow.write_paused:
+            return False
+        if not self._heads.access.enter(self._connection):
             return False
         self._relax()
         self._is_answering = True
@@ -96,7 +97,7 @@ class Protocol(HttpToolsProtocol):
 
     def _answer(self, status: int, body: bytes) -> None:
         """Send an answer, and go on with what has arrived."""
-        self._heads.access.leave()
+        self._heads.access.leave(self._connection)
         self._is_answering = False
         if self.transport.is_closing():
             return

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Sequence
-from enum import IntEnum
 from functools import partial
 
 from starlette.applications import Starlette
@@ -13,16 +12,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from raftplug.kit.listener import Right
 from raftplug_http.answers import Answer, Begin, Channel, Scope, data_of, guarded, refusal, settle
-
-
-class Right(IntEnum):
-    """What a route requires, or a token grants.  Each right includes the lower ones."""
-
-    NONE = 0
-    READ = 1
-    WRITE = 2
-    ADMIN = 3
 
 
 class Endpoint(Route):

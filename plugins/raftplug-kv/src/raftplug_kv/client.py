@@ -19,7 +19,7 @@ from raftplug_kv.replies import checked
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL
 from raftplug_kv.store import prefix_end as prefix_end
-from raftplug_kv.together import Together
+from raftplug_kv.together import batched
 from raftplug_kv.watching import Watching, returns_async_generator, starting
 
 _NO_CLIENT: Any = object()
@@ -113,8 +113,8 @@ class _Calls:
         self._starting = starting(client)
         self._read = partial(client.read_async, timeout=timeout)
         self._propose = partial(client.propose_async, timeout=timeout)
-        self._reads = Together(client, self._read, QueryFailed)
-        self._changes = Together(client, self._propose, TransitionFailed)
+        self._reads = batched(client, self._read, QueryFailed)
+        self._changes = batched(client, self._propose, TransitionFailed)
 
     def _get(self, key: bytes, revision: int = 0) -> Steps[bytes | None]:
         """The value of a key; None if there is none.
@@ -231,14 +231,14 @@ class _Calls:
 
     def _ask(self, query: Request) -> Steps[Any]:
         """Send one of the machine's queries for byte keys, and return its answer.  Raises as `get`."""
-        ask = self._reads.ask if query["op"] == "range" else self._read
+        ask = self._reads if query["op"] == "range" else self._read
         return (yield from checked(self._client, ask(query), query["op"] == "several"))
 
     def _change(self, transition: Request) -> Steps[Any]:
         """Send one of the machine's transitions for byte keys, and return its result.  Raises as `put`."""
         if self._starting:
             yield from self._let_watches_start()
-        propose = self._changes.ask if transition["op"] in IN_SEVERAL else self._propose
+        propose = self._changes if transition["op"] in IN_SEVERAL else self._propose
         return (yield from checked(self._client, propose(transition), transition["op"] == "several"))
 
     def _let_watches_start(self) -> Steps[None]:

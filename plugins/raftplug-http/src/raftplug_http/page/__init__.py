@@ -8,8 +8,9 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raftplug.kit.listener import Right
 from raftplug_http.answers import Answer
-from raftplug_http.routes import Endpoint, Right
+from raftplug_http.routes import Endpoint
 
 _FILES: Final = {
     "/": ("index.html", "text/html"),

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from raftplug import Node
 from raftplug.errors import ClusterError, Overloaded, RaftplugError, Unavailable
-from raftplug_http.answers import Json
-from raftplug_http.results import nothing
+
+if TYPE_CHECKING:
+    from raftplug import Node
 
 _BEAT_S: Final = 15.0  # A client that is gone is noticed by the next write.
 _RETRY_S: Final = 1.0
@@ -36,11 +36,11 @@ class Waits:
         self._limits: set[asyncio.Timeout] = set()
         self._probing: asyncio.Task[None] | None = None
 
-    async def first(self, query: Json) -> Any:
+    async def first(self, query: Any) -> Any:
         """The first answer to a watch, which does not wait for a change.  Errors are those of `Node.read`."""
         return await self._node.read_async(query, group=self._group, timeout=self.probe_timeout_s)
 
-    async def ask(self, query: Json) -> Any:
+    async def ask(self, query: Any) -> Any:
         """The answer of `Node.wait_async`; None if there is none yet, after at most 15 s.
 
         Raises:
@@ -54,7 +54,7 @@ class Waits:
             shared.add_done_callback(lambda task: self._forget(key, task))
         return await asyncio.shield(shared)
 
-    async def _wait_while_current(self, query: Json) -> Any:
+    async def _wait_while_current(self, query: Any) -> Any:
         if self._probing is None or self._probing.done():
             self._probing = asyncio.create_task(self._probe())
         limit = asyncio.timeout(None)
@@ -67,7 +67,7 @@ class Waits:
         finally:
             self._limits.discard(limit)
 
-    async def _wait(self, query: Json) -> Any:
+    async def _wait(self, query: Any) -> Any:
         try:
             return await self._node.wait_async(query, group=self._group, timeout=_BEAT_S)
         except ClusterError:
@@ -89,3 +89,7 @@ class Waits:
         del self._shared[key]
         if not task.cancelled():
             task.exception()  # All that have waited for it may be gone.
+
+
+def nothing(machine: Any) -> None:
+    """A read that any state machine can answer."""

@@ -1,0 +1,195 @@
+"""`Batcher`: concurrent requests become one.
+
+A request costs the leader and every replica many times what the state machine needs for it.  So the requests that
+arrive while a batch is in flight form the next batch.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raftplug.codec import encode
+from raftplug.core import Future
+from raftplug.errors import TooLarge
+from raftplug.kit.batching.schedulers import InAsyncio, InClient
+
+if TYPE_CHECKING:
+    from asyncio import Handle
+
+    from raftplug import Client
+
+T = TypeVar("T")
+Ended = Callable[[Any], object]
+"""Called with a result, or with an exception.  It must not block."""
+RETRY: Final = object()
+"""The outcome of a request that its batch did not execute; it is sent again, alone."""
+_Queue = list[tuple[Any, Ended, int]]
+_MAX_DELAY_S: Final = 0.1  # The longest wait for the batch in flight.
+_logger = logging.getLogger("raftplug")
+
+
+class Batcher:
+    """Sends concurrent requests as one, and gives each its own outcome.  A lone request is sent as it is.
+
+    Args:
+        send: sends a request, as `Node.propose` does; it may raise only if nothing was sent.
+        join: makes one request of a list.  Its result is a list with an item for each; any other result goes to all.
+        outcome: turns such an item into a result, an exception or RETRY.
+        client: with it any thread may use the batcher; without it, one asyncio event loop.
+        max_requests, max_bytes: of a batch.  A larger request is sent alone.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[Any], Future],
+        join: Callable[[list[Any]], Any],
+        outcome: Callable[[Any], Any] | None = None,
+        *,
+        client: Client | None = None,
+        max_requests: int = 64,
+        max_bytes: int = 64 << 10,
+    ) -> None:
+        self._send = send
+        self._join = join
+        self._outcome = outcome
+        self._max_requests = max_requests
+        self._max_bytes = max_bytes
+        # With a client, deferring a request costs a thread switch: lone requests neither wait nor hold up others.
+        self._is_eager = client is not None
+        self._scheduler = InAsyncio() if client is None else InClient(client)
+        self._lock = threading.Lock()
+        self._queue: _Queue = []
+        self._bytes = 0
+        self._in_flight = 0
+        self._ahead: _Queue | None = None  # What the queue waits for.
+        self._timer: Handle | None = None
+
+    def ask(self, request: Any, size: int | None = None) -> Future:
+        """Return a future of a request's result.  `size` estimates its bytes; by default it is encoded to find out."""
+        future = Future()
+        self.submit(request, partial(_settle, future), len(encode(request)) if size is None else size)
+        return future
+
+    def submit(self, request: Any, ended: Ended, size: int) -> None:
+        """As `ask`, with a callback in place of the future."""
+        if not self._is_eager and self._bytes + size > self._max_bytes:
+            self._flush(self._queue)
+        with self._lock:
+            queue = self._queue
+            queue.append((request, ended, size))
+            self._bytes += size
+            fills = self._bytes > self._max_bytes >= self._bytes - size
+            if len(queue) > 1 and not fills:
+                return
+            is_due = self._is_eager and not self._in_flight and len(queue) == 1
+            delay_s = 0.0 if fills or self._ahead is None else _MAX_DELAY_S
+        if is_due:
+            self._flush(queue)
+        else:
+            self._timer = self._scheduler.later(delay_s, partial(self._flush, queue))
+
+    def follow(self, future: Future, ended: Ended) -> None:
+        """Deliver the outcome of a request that bypassed the batcher, as `submit` would."""
+        self._scheduler.follow(future, partial(_call, ended))
+
+    def _flush(self, queue: _Queue) -> None:
+        """Send a queue, unless it was sent already."""
+        with self._lock:
+            if queue is not self._queue or not queue:
+                return
+            fits = len(queue) <= self._max_requests and self._bytes <= self._max_bytes
+            self._queue, self._bytes = [], 0
+            self._in_flight += 1
+            if len(queue) > 1 or not self._is_eager:
+                self._ahead = queue
+        if self._timer is not None:
+            self._timer.cancel()
+        parts = [queue] if fits else list(batches(queue, itemgetter(2), self._max_requests, self._max_bytes))
+        left, began = len(parts), time.monotonic()
+
+        def done() -> None:
+            nonlocal left
+            with self._lock:
+                left -= 1
+                if left:
+                    return
+                self._in_flight -= 1
+                if self._ahead is not queue:
+                    return
+                if not self._queue and (self._is_eager or len(queue) == 1):
+                    self._ahead = None
+                    return
+            # Remote clients that just got their answers often ask again: it is cheaper to take them along.
+            linger_s = 0.0 if self._is_eager else min((time.monotonic() - began) / 8, _MAX_DELAY_S)
+            self._scheduler.later(linger_s, partial(self._advance, queue))
+
+        for part in parts:
+            self._send_part(part, done)
+
+    def _advance(self, ended: _Queue) -> None:
+        with self._lock:
+            if self._ahead is not ended:
+                return
+            self._ahead = None
+        self._flush(self._queue)
+
+    def _send_part(self, part: _Queue, done: Callable[[], None]) -> None:
+        try:
+            sent = self._send(part[0][0] if len(part) == 1 else self._join([each[0] for each in part]))
+        except Exception as error:  # One invalid request must not fail the others.
+            self._answer(part, done, error if len(part) == 1 else RETRY)
+        else:
+            self._scheduler.follow(sent, partial(self._answer, part, done))
+
+    def _answer(self, part: _Queue, done: Callable[[], None], answer: Any) -> None:
+        if len(part) == 1:
+            _call(part[0][1], answer)
+        else:
+            for each, outcome in zip(part, self._split(answer, len(part)), strict=True):
+                if outcome is RETRY:
+                    self._send_part([each], lambda: None)
+                else:
+                    _call(each[1], outcome)
+        done()
+
+    def _split(self, answer: Any, count: int) -> list[Any]:
+        if type(answer) is not list or len(answer) != count:
+            return [RETRY if isinstance(answer, TooLarge) and not answer.executed else answer] * count
+        try:
+            return answer if self._outcome is None else list(map(self._outcome, answer))
+        except Exception as error:
+            return [error] * count
+
+
+def _call(ended: Ended, outcome: Any) -> None:
+    try:
+        ended(outcome)
+    except Exception:
+        _logger.exception("the callback of a batched request raised")
+
+
+def _settle(future: Future, outcome: Any) -> None:
+    if isinstance(outcome, BaseException):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
+
+
+def batches(items: Iterable[T], size: Callable[[T], int], most: int, most_bytes: int) -> Iterator[list[T]]:
+    """Lists of at most so many items, which have at most so many bytes together; a larger item is alone."""
+    batch: list[T] = []
+    left = most_bytes
+    for item in items:
+        left -= size(item)
+        if batch and (len(batch) == most or left < 0):
+            yield batch
+            batch, left = [], most_bytes - size(item)
+        batch.append(item)
+    if batch:
+        yield batch

@@ -1,0 +1,7 @@
+"""What every service needs: URL options, a socket, TLS, tokens, the loopback rule, and the node's connection budget."""
+
+from raftplug.kit.listener.connections import Connection
+from raftplug.kit.listener.credentials import Right, Tokens, read_tokens, token_of
+from raftplug.kit.listener.server import Listener, reload_all
+
+__all__ = ["Connection", "Listener", "Right", "Tokens", "read_tokens", "reload_all", "token_of"]

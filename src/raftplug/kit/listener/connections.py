@@ -1,0 +1,134 @@
+"""The connection budget that the services of a node share.
+
+It is enforced in the socket's `accept`, so it works under any asyncio server and also counts unfinished TLS handshakes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+BACKLOG: Final = 2048
+_KEEPALIVE_S: Final = 60
+_budgets: WeakKeyDictionary[asyncio.AbstractEventLoop, _Budget] = WeakKeyDictionary()  # One event loop per node.
+
+
+class _Budget:
+    """The connections of a node, longest idle first.  Those in `new` have never been busy."""
+
+    def __init__(self) -> None:
+        self.wanted = 0
+        self.open: set[Connection] = set()
+        self.new: OrderedDict[Connection, None] = OrderedDict()
+        self.idle: OrderedDict[Connection, None] = OrderedDict()
+
+    def is_full(self) -> bool:
+        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return len(self.open) >= (self.wanted if files == resource.RLIM_INFINITY else min(self.wanted, files // 2))
+
+    def make_room(self) -> bool:
+        """Drop one connection; False if all are busy.
+
+        New connections get a quarter of the budget: enough to send a first request, too little to displace all others.
+        """
+        candidates = self.new if not self.idle or len(self.new) > len(self.open) // 4 else self.idle
+        if not candidates:
+            return False
+        next(iter(candidates)).drop()
+        return True
+
+
+class Connection(socket.socket):
+    """An accepted socket.  Unless it is busy, it may be dropped to make room for a new one."""
+
+    def __init__(self, accepted: socket.socket, ends: tuple[Any, Any], listening: Listening) -> None:
+        super().__init__(accepted.family, accepted.type, socket.IPPROTO_TCP, accepted.detach())
+        self._ends = ends
+        self._listening = listening
+        self._budget = listening.budget
+        self._requests = 0
+        listening.connections[ends] = self
+        self._budget.open.add(self)
+        self._budget.new[self] = None
+
+    def begin(self) -> None:
+        """Mark the start of an authorized request, or of anything else that must keep the connection.  Calls nest."""
+        self._requests += 1
+        self._budget.new.pop(self, None)
+        self._budget.idle.pop(self, None)
+
+    def end(self) -> None:
+        """Undo one `begin`."""
+        self._requests -= 1
+        if not self._requests and self in self._budget.open:
+            self._budget.idle[self] = None
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Call `begin` and `end` around a block."""
+        self.begin()
+        try:
+            yield
+        finally:
+            self.end()
+
+    def drop(self) -> None:
+        """Disconnect the client.  The server reads end-of-file, and closes the socket."""
+        self._release()
+        with suppress(OSError):
+            self.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Called by the asyncio transport that owns the socket."""
+        self._release()
+        super().close()
+
+    def _release(self) -> None:
+        self._budget.open.discard(self)
+        self._budget.new.pop(self, None)
+        self._budget.idle.pop(self, None)
+        if self._listening.connections.get(self._ends) is self:
+            del self._listening.connections[self._ends]
+
+
+class Listening(socket.socket):
+    """A listening socket that adds `share` connections to the budget of the running event loop."""
+
+    def __init__(self, host: str, port: int, share: int) -> None:
+        self.budget = _budgets.setdefault(asyncio.get_running_loop(), _Budget())
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        super().__init__(fileno=socket.create_server((host, port), family=family, backlog=BACKLOG).detach())
+        self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if hasattr(socket, "TCP_KEEPIDLE"):
+            self.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+        self.connections: dict[tuple[Any, Any], Connection] = {}
+        self.budget.wanted += share
+        self._share = share
+        self._must_yield = False
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        """Accept within the budget.  asyncio takes both errors to mean "try again in the next iteration"."""
+        if self._must_yield:  # A dropped connection keeps its descriptor until the event loop has run.
+            self._must_yield = False
+            raise BlockingIOError
+        accepted, peer = super().accept()
+        self._must_yield = self.budget.is_full()
+        if self._must_yield and not self.budget.make_room():
+            accepted.close()
+            raise ConnectionAbortedError
+        return Connection(accepted, (accepted.getsockname()[:2], peer[:2]), self), peer
+
+    def close(self) -> None:
+        """Stop listening, and drop all connections."""
+        self.budget.wanted -= self._share
+        self._share = 0
+        for connection in list(self.connections.values()):
+            connection.drop()
+        super().close()

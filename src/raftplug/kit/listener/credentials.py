@@ -1,0 +1,118 @@
+"""Tokens with their rights, and TLS certificates.  Both can be replaced while a service runs."""
+
+from __future__ import annotations
+
+import base64
+import ssl
+from collections.abc import Collection, Iterator, Mapping
+from enum import IntEnum
+from hashlib import blake2s
+from itertools import takewhile
+from typing import Any, Final
+
+from raftplug import reading
+from raftplug.errors import InvalidArgument
+
+
+class Right(IntEnum):
+    """What a request requires, or a token grants.  Each right includes the lower ones."""
+
+    NONE = 0
+    READ = 1
+    WRITE = 2
+    ADMIN = 3
+
+
+_LEAST_TOKEN: Final = 16
+_TOKEN_FILE_BYTES: Final = 1 << 20
+_KINDS: Final = {"read": Right.READ, "write": Right.WRITE, "admin": Right.ADMIN}
+
+
+class Tokens(Collection[str]):
+    """The tokens of a listener.  They are looked up by hash, so that timing reveals nothing about them."""
+
+    def __init__(self) -> None:
+        self._by_hash: dict[bytes, tuple[str, Right]] = {}
+
+    def replace(self, rights: Mapping[str, Right]) -> None:
+        """Replace all tokens atomically."""
+        self._by_hash = {_hash(token): (token, right) for token, right in rights.items()}
+
+    def right(self, token: str | bytes) -> Right:
+        """What a token grants.  If no tokens are configured, every client is ADMIN."""
+        return self._by_hash.get(_hash(token), ("", Right.NONE))[1] if self._by_hash else Right.ADMIN
+
+    def __contains__(self, token: object) -> bool:
+        return isinstance(token, str) and _hash(token) in self._by_hash
+
+    def __iter__(self) -> Iterator[str]:
+        return (token for token, _ in self._by_hash.values())
+
+    def __len__(self) -> int:
+        return len(self._by_hash)
+
+
+def _hash(token: str | bytes) -> bytes:
+    return blake2s(token.encode(errors="surrogatepass") if isinstance(token, str) else token).digest()
+
+
+def token_of(authorization: bytes, *, basic: bool = False) -> bytes:
+    """The token in an Authorization header, or b"": `Bearer TOKEN`, a bare token, or with `basic` the password."""
+    *words, token = authorization.split() or [b""]
+    scheme = b" ".join(words).lower()
+    if basic and scheme == b"basic":
+        try:
+            return base64.b64decode(token, validate=True).partition(b":")[2]
+        except ValueError:
+            return b""
+    return token if scheme in (b"", b"bearer") else b""
+
+
+def read_tokens(file: str) -> dict[str, Right]:
+    """The tokens in a file, each with its right.
+
+    Raises:
+        InvalidArgument: the file is unreadable, has no token, or has an invalid line.  No error quotes a token.
+    """
+    tokens: dict[str, Right] = {}
+    for number, line in enumerate(reading.read_text(file, "token file", max_bytes=_TOKEN_FILE_BYTES).split("\n"), 1):
+        words = list(takewhile(lambda word: not word.startswith("#"), line.lstrip("\ufeff").split()))
+        if not words:
+            continue
+        where = f"token file {file}, line {number}"
+        token, right = words[0], _KINDS.get(" ".join(words[1:]).lower() or "admin")
+        if len(token) < _LEAST_TOKEN or not token.isprintable():
+            raise InvalidArgument(f"{where}: a token must have at least {_LEAST_TOKEN} characters, all printable")
+        if right is None:
+            raise InvalidArgument(f"{where}: expected read, write, admin or nothing after the token")
+        if tokens.setdefault(token, right) != right:
+            raise InvalidArgument(f"{where}: the token is already listed with another right")
+    if not tokens:
+        raise InvalidArgument(f"token file {file} has no token")
+    return tokens
+
+
+class ReloadableContext(ssl.SSLContext):
+    """Hands each new asyncio connection to the context in `current`."""
+
+    current: ssl.SSLContext
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        """Called by asyncio for each connection."""
+        return self.current.wrap_bio(*args, **kwargs)
+
+
+def load_context(certificate: str, key: str, clients: str) -> ssl.SSLContext:
+    """A server context from PEM files; `key` and `clients` may be empty.  Raises InvalidArgument."""
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    files = f"certificate {certificate} with key {key or certificate}"
+    try:
+        context.load_cert_chain(certificate, key or None, password="")  # Never prompts.
+        if clients:
+            files = f"client CA file {clients}"
+            context.load_verify_locations(clients)
+            context.verify_mode = ssl.CERT_REQUIRED
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise InvalidArgument(f"cannot load the {files} (expected unencrypted PEM): {reason}") from None
+    return context

@@ -1,0 +1,182 @@
+"""`Listener`: the validated URL of a service, and the socket that it describes."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from ipaddress import ip_address
+from typing import Any, Final
+
+from raftplug import reading, urls
+from raftplug.errors import InvalidArgument
+from raftplug.kit.listener.connections import BACKLOG, Connection, Listening
+from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens
+
+Talk = Callable[[asyncio.StreamReader, asyncio.StreamWriter, Connection], Awaitable[object]]
+_TLS_FILES: Final = ("certificate", "key", "clients")
+_DEFAULTS: Final = {**dict.fromkeys(("group", "advertise", "tokens", *_TLS_FILES), ""), "insecure": False}
+_READERS: Final[dict[type, Callable[[str], Any]]] = {str: str, int: reading.integer, bool: reading.boolean}
+_CONNECTIONS: Final = 10_000
+_FLUSH_S: Final = 30.0
+_CLIENT_FAULTS: Final = (ConnectionError, TimeoutError, ssl.SSLError, EOFError, asyncio.LimitOverrunError)
+_serving: set[Listener] = set()
+
+
+class Listener:
+    """Validates the URL of a service and loads the files that it names; only `listen` and `serve` open a socket.
+
+    Args:
+        url: with the options group, advertise, tokens, certificate, key, clients and insecure.
+        port: the default port; None if the URL must have one.
+        options: the service's own options with their defaults, each a str, int or bool.
+        tls_scheme: the scheme that selects TLS, such as "https"; by default `certificate=` selects it.
+        tokens: False if the protocol cannot carry a token; `tokens=` is then refused.
+
+    Attributes:
+        host, port: the address.
+        is_local: whether it is a loopback address.
+        options: the value of every option.
+        tokens: the current tokens.
+        tls: a context for asyncio that always uses the current certificates; None without TLS.
+        generation: incremented by `reload`; a key for caches of access decisions.
+
+    Raises:
+        InvalidArgument: an option or file is invalid, or other machines could connect without authentication or TLS.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        port: int | None = None,
+        options: Mapping[str, str | int | bool] | None = None,
+        tls_scheme: str = "",
+        tokens: bool = True,
+    ) -> None:
+        defaults = {**_DEFAULTS, **(options or {})}
+        parts = urls.parse(url, options=defaults, what="service URL")
+        self.options = _options(parts, defaults)
+        self.host = parts.host or "127.0.0.1"
+        port = port if parts.port is None else parts.port
+        if port is None:
+            raise InvalidArgument(f"the service URL needs a port, as in {parts.scheme}://127.0.0.1:7000")
+        self.port: int = port
+        self.is_local = self.host == "localhost"
+        with suppress(ValueError):
+            self.is_local = ip_address(self.host).is_loopback
+        self._check_security(parts.scheme, tls_scheme, tokens)
+        self.tokens = Tokens()
+        self.tls = ReloadableContext(ssl.PROTOCOL_TLS_SERVER) if self.options["certificate"] else None
+        self.generation = 0
+        self._connections: Mapping[tuple[Any, Any], Connection] = {}
+        self.reload()
+
+    def _check_security(self, scheme: str, tls_scheme: str, has_tokens: bool) -> None:
+        given = {name for name, value in self.options.items() if value}
+        if "tokens" in given and not has_tokens:
+            raise InvalidArgument(f"option tokens has no effect with {scheme}://: use clients=FILE")
+        if scheme == tls_scheme and "certificate" not in given:
+            raise InvalidArgument(f"{scheme}:// needs certificate=FILE")
+        for name in sorted(given.intersection(_TLS_FILES)):
+            if tls_scheme not in ("", scheme):
+                raise InvalidArgument(f"option {name} has no effect with {scheme}://: use {tls_scheme}://")
+            if "certificate" not in given:
+                raise InvalidArgument(f"option {name} has no effect without certificate=FILE")
+        missing = [] if given & {"tokens", "clients"} else ["tokens=FILE" if has_tokens else "clients=FILE"]
+        if "certificate" not in given:
+            missing.append(f"{tls_scheme}:// with certificate=FILE" if tls_scheme else "certificate=FILE")
+        if missing and not self.is_local and "insecure" not in given:
+            raise InvalidArgument(
+                f"{self.host} can be reached from other machines: give {' and '.join(missing)}, use 127.0.0.1, or set "
+                "insecure=yes"
+            )
+
+    def reload(self) -> None:
+        """Read tokens and certificates again, from any thread.  After InvalidArgument all previous ones stay in use."""
+        rights = read_tokens(self.options["tokens"]) if self.options["tokens"] else {}
+        if self.tls is not None:
+            self.tls.current = load_context(*(self.options[name] for name in _TLS_FILES))
+        self.tokens.replace(rights)
+        self.generation += 1
+
+    @contextmanager
+    def reloadable(self) -> Iterator[None]:
+        """Take part in `reload_all` during a block.  Only a server that opens its own socket needs to call this."""
+        _serving.add(self)
+        try:
+            yield
+        finally:
+            _serving.discard(self)
+
+    @contextmanager
+    def listen(self, connections: int = _CONNECTIONS) -> Iterator[socket.socket]:
+        """Open the socket, for an asyncio server in the running loop; it adds `connections` to the node's budget."""
+        with self.reloadable(), closing(Listening(self.host, self.port, connections)) as listening:
+            self.port, self._connections = listening.getsockname()[1], listening.connections
+            try:
+                yield listening
+            finally:
+                if listening.fileno() >= 0:  # A cancelled server may leave it registered.
+                    asyncio.get_running_loop().remove_reader(listening)
+
+    def connection(self, local: Any, peer: Any) -> Connection | None:
+        """The connection between two addresses, such as `server` and `client` of an ASGI scope; None if it is gone."""
+        return self._connections.get((local[:2], peer[:2])) if local and peer else None
+
+    async def serve(self, talk: Talk, *, connections: int = _CONNECTIONS, limit: int = 64 << 10) -> None:
+        """Run `talk(reader, writer, connection)` for each client, until cancelled.
+
+        The connection is closed when `talk` ends.  Its exceptions are logged, except for a disconnect, a timeout, and
+        `readuntil` exceeding `limit` bytes.
+        """
+
+        async def run(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            try:
+                with suppress(*_CLIENT_FAULTS):
+                    connection = self.connection(writer.get_extra_info("sockname"), writer.get_extra_info("peername"))
+                    if connection is not None:
+                        await talk(reader, writer, connection)
+                    writer.close()
+                    await asyncio.wait_for(writer.wait_closed(), _FLUSH_S)
+                    return
+            except BaseException:
+                writer.transport.abort()
+                raise
+            writer.transport.abort()
+
+        with self.listen(connections) as listening:
+            server = await asyncio.start_server(run, sock=listening, ssl=self.tls, limit=limit, backlog=BACKLOG)
+            with closing(server):
+                await asyncio.Event().wait()
+
+
+def reload_all() -> list[InvalidArgument]:
+    """Reload every running listener of this process; return the errors of those that keep their previous files."""
+    errors = []
+    for listener in _serving.copy():
+        try:
+            listener.reload()
+        except InvalidArgument as error:
+            errors.append(error)
+    return errors
+
+
+def _options(parts: urls.URL, defaults: Mapping[str, Any]) -> dict[str, Any]:
+    if parts.username or parts.password:
+        raise InvalidArgument("a user name or password in a service URL has no effect: use tokens=FILE")
+    if parts.path.strip("/"):
+        raise InvalidArgument("a path in a service URL has no effect: options begin with ?, as in ?tokens=FILE")
+    given: dict[str, Any] = {}
+    for name, value in parts.pairs:
+        if name in given or not value:
+            raise InvalidArgument(f"service option {name} {'is given twice' if value else 'is empty'}")
+        try:
+            given[name] = _READERS[type(defaults[name])](value)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"service option {name}: {error}") from None
+    if "=" in given.get("advertise", ""):
+        raise InvalidArgument("service option advertise must be a URL without options; separate options with &")
+    return {**defaults, **given}
