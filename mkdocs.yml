@@ -56,6 +56,7 @@ nav:
       - plugins/time-and-leases.md
       - plugins/transports.md
       - plugins/services.md
+      - plugins/kit.md
       - plugins/hooks.md
       - plugins/testing.md
   - Reference:

@@ -24,7 +24,7 @@ READER, WRITER = "r" * 16, "w" * 16
 async def connect(stack, port, context=None):
     """Return a function that sends a line and returns the reply, or "" if disconnected."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
-    stack.callback(writer.transport.abort)
+    stack.callback(lambda: writer.transport.abort())  # Keeps the writer, which would close when collected.
 
     async def say(line):
         writer.write(f"{line}\n".encode())
@@ -151,5 +151,5 @@ def test_a_new_service_has_tls_tokens_and_batching_in_under_60_lines(tmp_path, m
     serve = [f"tally://127.0.0.1:{port}?certificate={pem}&tokens={tokens}"]
     where = {"url": f"memory://{tmp_path.name}", "data_dir": tmp_path / "n1"}
     with Node("n1", peers=["n1"], machine="tally", plugins=plugins, serve=serve, bootstrap=True, **where) as node:
-        wait_until(accepts)
+        wait_until(accepts, "the service listens")
         asyncio.run(main())

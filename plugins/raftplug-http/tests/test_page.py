@@ -148,7 +148,7 @@ def test_the_page_works_without_a_leader_and_says_what_to_do(tmp_path: Path, bro
             cluster.stop(id)
         see(page, "#headline", "Waiting for quorum")
         see(page, "#problems", "n2: down: no answer")
-        see(page, "#problems", "Start it again")
+        see(page, "#problems", "Restart it")
         page.reload()
         see(page, "#headline", "Waiting for quorum")
         see(page, "#keys", "kept")

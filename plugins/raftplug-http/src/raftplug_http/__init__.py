@@ -9,7 +9,6 @@ gateway.py      the routes of etcd's JSON gateway
 etcd_json.py    its JSON, and the requests and answers of the state machine
 keys.py         the routes of hraftd, and changes as server-sent events
 cluster.py      /status: the figures of all nodes
-remedies.py     what to do about the problems in it
 metrics.py      /metrics, /healthz, /readyz
 answers.py      bodies and errors
 page/           the page at /

@@ -16,8 +16,8 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from raftplug import Client, Node
 from raftplug.errors import RaftplugError
 from raftplug.kit.listener import Right
+from raftplug.problems import Problem, columns, problems_in
 from raftplug_http.keys import STREAM, event
-from raftplug_http.remedies import remedy
 from raftplug_http.routes import Endpoint
 
 Json = dict[str, Any]
@@ -117,7 +117,7 @@ class Cluster:
         row: Json = {"id": self._node.id, "role": None, "problems": []}
         with contextlib.suppress(RaftplugError):
             row = self._node.status(self._group)
-        row["problems"] = [*row["problems"], text]
+        row.update(columns([*problems_in(row), Problem("transport", text)]))
         quorum = {"needed": len(row.get("voters", ())) // 2 + 1, "reachable": 1}
         known = {"leader": row.get("leader"), "term": row.get("term")}
         return {"group": self._group, **known, "quorum": quorum, "nodes": [row]}
@@ -130,10 +130,10 @@ class Cluster:
                 url = str(service.get("url"))
                 if url.startswith("http") and "//0.0.0.0" not in url and "//[::]" not in url:
                     self.urls[row["id"]] = url
-            for text in row["problems"]:
+            for text in problems_in(row):
                 own = text.removeprefix(_OF_CLIENT)  # Of the client that asks: it is in this process.
                 node = row["id"] if own == text else self._node.id
-                problems[node, own] = {"node": node, "text": own, "remedy": remedy(node, own)}
+                problems[node, own] = {"node": node, "code": text.code, "text": own, "remedy": text.remedy}
         leaders = self._node.leaders()
         members = [{"id": row["id"], "address": self.urls.get(row["id"], "")} for row in found["nodes"]]
         no_leader = {"id": "", "address": ""}
