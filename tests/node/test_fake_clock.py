@@ -133,6 +133,21 @@ def test_what_is_asked_while_leadership_moves_waits_for_the_successor(world: Wor
     assert asked == [leader, target]
 
 
+def test_a_transfer_to_a_node_that_stands_still_ends_and_writes_resume(world: World) -> None:
+    leader, client = world.elect(), world.client()
+    world.result(world.ask(client, {"add": 1}))
+    target = next(id for id in IDS if id != leader)
+    suspended, term = world.nodes.pop(target), world.raft(leader).term
+    world.raft(leader).transfer(target)
+    write = world.ask(client, {"add": 1})
+    world.run(world.settings.election_timeout_ms // 2)
+    assert not write.done()
+    world.run(world.settings.election_timeout_ms)
+    assert (write.result(0), world.leader(), world.raft(leader).term) == (2, leader, term)
+    world.nodes[target] = suspended
+    world.until(lambda: world.machines[target].value == 2)
+
+
 def test_what_waits_for_a_successor_is_taken_when_none_takes_over(world: World) -> None:
     leader = world.elect()
     client = world.client()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -207,13 +206,13 @@ def test_a_stopped_node_answers_the_reads_that_no_quorum_confirmed(
 
 
 @pytest.mark.parametrize("whose", ["leader", "follower"])
-def test_a_disk_that_hangs_for_seconds_costs_no_election(
+def test_a_node_whose_disk_hangs_keeps_its_loop_running(
     three: SimpleNamespace, whose: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """test_fake_clock.py shows that no election follows."""
     node = getattr(three, whose)
     three.leader.propose({"add": 1}).result(timeout=10)
-    both = three.leader, three.follower
-    before = [(row["term"], row["leader"]) for row in (each.status() for each in both)]
+    commit_index = three.leader.status()["commit"]
     hangs, goes_on = threading.Event(), threading.Event()
     commit = inside(node).storage.commit
 
@@ -227,13 +226,8 @@ def test_a_disk_that_hangs_for_seconds_costs_no_election(
         future = three.leader.propose({"add": 1}, timeout=60)
         try:
             assert hangs.wait(10)
-            began = time.monotonic()
-            while time.monotonic() < began + 3:
-                found = [each.status() for each in both]
-                assert [(row["term"], row["leader"]) for row in found] == before
-                assert found[0]["contact_ms"] is None and found[1]["contact_ms"] < 1000
-                time.sleep(0.01)  # The nodes are threads of this process: who looks all the time starves them.
-            assert future.done() is (whose == "follower"), "a leader applies no more than its own disk has"
+            wait_until(lambda: three.leader.status()["commit"] > commit_index, "the others commit")
+            assert node.status()["applied"] <= commit_index, "a node applies no more than its own disk has"
         finally:
             goes_on.set()
     assert future.result(timeout=10) == 2

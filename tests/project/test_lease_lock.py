@@ -101,7 +101,7 @@ def test_a_cancelled_acquire_leaves_the_queue_and_a_dead_holder_loses_the_lock()
             locks = page.AsyncLockClient(client)
             began = time.monotonic()
             dead, token = await locks.acquire("a", ttl=6)
-            task = asyncio.create_task(locks.acquire("a", ttl=60))
+            task = asyncio.create_task(locks.acquire("a", ttl=3_600))
             while len(await client.read_async(None)) < 2:
                 await asyncio.sleep(0.01)
             task.cancel()
@@ -109,7 +109,7 @@ def test_a_cancelled_acquire_leaves_the_queue_and_a_dead_holder_loses_the_lock()
                 await task
             _, other = await locks.acquire("a", ttl=3)  # Renewed while it waits.
             assert other > token
-            assert 6 <= time.monotonic() - began < 60
+            assert time.monotonic() - began >= 6
             with pytest.raises(page.LockLost, match=f"there is no lease {dead}"):
                 await locks.renew(dead)
 

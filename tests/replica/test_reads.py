@@ -1,4 +1,4 @@
-"""Reads by each consistency, in real nodes over a real server; the rules behind them are tested elsewhere."""
+"""Reads by each consistency, in whole nodes; the rules behind them are tested elsewhere."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from raftplug.errors import InvalidArgument, NotLeader, QueryFailed, RaftplugErr
 from support.leaders import leading, node_of, put
 from support.processes import PEERS, Cluster, cluster, server
 from support.servers import inside
-from support.waiting import wait_until
+from support.world import World
 
 __all__ = ["cluster", "server"]
 
 GET = {"op": "get", "key": "k"}
 LEASES = {"RAFTPLUG_LEASE_MS": "400"}
-LONG = {"election_timeout_ms": 5_000, "lease_ms": 3_000, "quiesce_after_ms": 0}  # Also on a busy machine.
 
 
 def test_followers_and_learners_answer_linearizably(cluster: Cluster) -> None:
@@ -53,34 +52,15 @@ def test_a_stale_read_needs_no_quorum_and_a_linearizable_one_does(cluster: Clust
                 client.read(GET, timeout=1)
 
 
-def test_a_lease_answers_alone_until_it_ends_and_is_refused_where_there_are_none(cluster: Cluster) -> None:
-    with leading(cluster, Settings(**LONG), **{f"RAFTPLUG_{name.upper()}": str(LONG[name]) for name in LONG}) as node:
-        for _ in range(5):
-            assert node.read(GET, timeout=30) == 0  # A quorum answers: a lease begins.
-            with cluster.held("n2", "n3"):
-                assert node.read(GET, timeout=1, consistency="lease") == 0
-        cluster.hold("n2", "n3")
-
-        def is_refused() -> bool:
-            try:
-                return bool(node.read(GET, timeout=1, consistency="lease") is None)
-            except (Unavailable, NotLeader):
-                return True
-
-        wait_until(is_refused, "the lease ends")
-        assert is_refused()
-    with Client(cluster.server.url, group="g") as client, pytest.raises(InvalidArgument):
-        client.read(GET, consistency="for lunch")
-
-
-def test_a_quiet_group_holds_no_lease_and_wakes_on_a_read(cluster: Cluster) -> None:
-    with leading(cluster, Settings(lease_ms=400), **LEASES) as node:
-        wait_until(lambda: node.status()["quiesced"], "it is quiet")
-        assert node.read(GET, timeout=30, consistency="lease") == 0
-        wait_until(lambda: node.status()["quiesced"], "it is quiet again")
-        cluster.hold("n2", "n3")
-        with pytest.raises((Unavailable, NotLeader)):  # At once: a lease that had been kept would answer.
-            node.read(GET, timeout=0.3, consistency="lease")
+def test_a_quiet_group_holds_no_lease_and_wakes_on_a_read(core) -> None:
+    world = World(core, settings=Settings(lease_ms=400))
+    leader = world.elect()
+    world.until(lambda: world.driver(leader).status()["quiesced"])
+    assert world.result(world.read(leader, consistency="lease")) == 0
+    world.until(lambda: world.driver(leader).status()["quiesced"])
+    world.cut = {leader}
+    with pytest.raises((Unavailable, NotLeader)):  # A lease that had been kept would answer.
+        world.result(world.read(leader, 300, "lease"))
 
 
 def test_a_lease_is_not_kept_over_a_transfer(cluster: Cluster) -> None:
@@ -100,3 +80,5 @@ def test_what_a_query_raises_is_the_readers_error_by_every_consistency(cluster: 
                 client.read({"op": "no such"}, timeout=30, consistency=consistency)
             with pytest.raises(raftplug.errors.QueryFailed):
                 node.read({"op": "no such"}, timeout=30, consistency=consistency)
+        with pytest.raises(InvalidArgument):
+            client.read(GET, consistency="for lunch")

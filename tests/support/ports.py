@@ -22,3 +22,13 @@ def free_ports(count: int) -> list[int]:
         for listener in listeners:
             listener.bind(("127.0.0.1", 0))
         return [listener.getsockname()[1] for listener in listeners]
+
+
+def redirect_port_one(monkeypatch):
+    """tooz's suite expects localhost:1 to refuse connections; send it to `REFUSED`."""
+    resolve = socket.getaddrinfo
+
+    def redirected(host, port, *arguments, **options):
+        return resolve(*(_held.getsockname() if port == 1 else (host, port)), *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", redirected)

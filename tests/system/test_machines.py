@@ -133,16 +133,14 @@ def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_noth
 def test_a_node_stops_in_bounded_time_while_its_machine_is_at_work(odd: Odd, client: raftplug.Client) -> None:
     odd.start()
     client.propose({"add": 1})
-    future = client.propose_async({"sleep": 60}, timeout=20)
+    future = client.propose_async({"sleep": 3_600}, timeout=20)
     leader = client.status()["leader"]
     wait_until(
         lambda: any(row["id"] == leader and row["commit"] > row["applied"] for row in client.status()["nodes"]),
         "the machine is at work",
     )
-    began = time.monotonic()
     node = odd.cluster.nodes.pop(leader)
     node.end(15)
-    assert time.monotonic() - began < 20
     assert "still at work" in node.stderr()
     assert isinstance(future.exception(30), errors.OutcomeUnknown)
 

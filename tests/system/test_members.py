@@ -121,27 +121,6 @@ def test_leadership_moves_to_a_named_node_at_once(three: Cluster) -> None:
     assert three.leader() == other
 
 
-def test_a_transfer_to_a_node_that_stands_still_ends_and_writes_resume(three: Cluster) -> None:
-    leader = three.leader()
-    target = next(name for name in PEERS if name != leader)
-    with Client(three.server.url, group="g") as client:
-        three.hold(target)
-        assert client.transfer_leadership(target) == target
-        began = time.monotonic()
-        client.propose({"op": "put", "key": "a", "value": "after"})
-        took = time.monotonic() - began
-        # It waited while leadership moved: an election timeout (500 ms), and there is room for a busy machine.
-        assert took < 3, took
-        assert client.status()["leader"] != target
-        three.nodes[target].process.send_signal(signal.SIGCONT)
-
-        def leads() -> bool:
-            client.transfer_leadership(target)
-            return bool(client.status()["leader"] == target)
-
-        wait_until(leads, "it leads once it has caught up")
-
-
 def test_whoever_prefers_not_to_lead_leaves_it_to_the_others(cluster: Cluster) -> None:
     cluster.start("n3", bootstrap=True)  # First: whoever is alone with the other reluctant one leads at last.
     cluster.start("n1", "n2", bootstrap=True, RAFTPLUG_LEAD_RELUCTANCE="3")

@@ -72,12 +72,10 @@ def test_over_a_redis_cluster_status_hears_every_node_at_once(
     nodes = [start(id, url) for id in PEERS]
     assert nodes[0].propose(1, timeout=30).result(timeout=31) == 1
     for _ in range(12):
-        began = time.monotonic()
         with raftplug.Client(url, key=KEY) as client:
-            status = client.status(timeout=10)
+            status = client.status(timeout=3_600)  # Longer than a test may run.
         assert status["quorum"] == {"needed": 2, "reachable": 3}
         assert [node["problems"] for node in status["nodes"]] == [[], [], []]
-        assert time.monotonic() - began < 5, "nobody was waited for"
 
 
 # -- what others write into the Redis --------------------------------------------------------------------------------

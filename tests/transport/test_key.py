@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import socket
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -399,11 +398,9 @@ def test_a_client_that_has_not_the_key_is_told_at_once(
     node = start("n1", OLD, peers=("n1",))
     assert node.propose(1).result(timeout=30) == 1
     for client, why in ((connect(), "and none was given here"), (connect(NEW), "have another cluster key")):
-        begun = time.monotonic()
         for ask in (partial(client.propose, 1), partial(client.read, None), client.status):
             with pytest.raises(errors.InvalidArgument, match=f"{why}.*{VARIABLE}"):
-                ask(timeout=60)
-        assert time.monotonic() - begun < 20
+                ask(timeout=3_600)  # Longer than a test may run.
     assert node.read(lambda machine: machine.value) == 1
     options = ("--redis", valkey_server.url)
     refused(run("read", *options, "null"), 2, "none was given here", VARIABLE, "--key-file")

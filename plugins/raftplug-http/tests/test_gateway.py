@@ -129,6 +129,7 @@ def test_metrics_have_the_state_and_the_work_of_the_node(url: str) -> None:
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_etcd3gw_passes_its_own_tests(url: str) -> None:
     port = url.rpartition(":")[2]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-c", os.devnull]

@@ -11,6 +11,8 @@ import fixtures
 import pytest
 from served import served
 
+from support.ports import redirect_port_one
+
 CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
 
 
@@ -35,6 +37,7 @@ def run(test: unittest.TestCase) -> unittest.TestResult:
 def test_tooz_passes_its_own_tests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most of them sleep most of their time, so they run at the same time; those that fork run before."""
     monkeypatch.setenv("TOOZ_TEST_URL", url)
+    redirect_port_one(monkeypatch)
     # It changes the temporary directory of the process, which this driver does not need.
     monkeypatch.setattr(fixtures, "NestedTempfile", fixtures.Fixture)
     tests: list[Any] = [test for case in CASES for test in load(case)]

@@ -14,6 +14,7 @@ from tooz.coordination import get_coordinator
 
 from raftplug import Node
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.ports import redirect_port_one
 from support.waiting import wait_until
 
 CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
@@ -49,6 +50,7 @@ def load(name: str) -> unittest.TestSuite:
 @pytest.mark.slow
 def test_tooz_passes_its_own_test(name: str, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOOZ_TEST_URL", url)
+    redirect_port_one(monkeypatch)
     result = unittest.TestResult()
     load(name).run(result)
     assert result.testsRun == 1
