@@ -275,13 +275,15 @@ class StateMachine:
         """
         raise NotOverridden(f"{type_name(self)} takes no snapshots: write create_snapshot and set_snapshot")
 
-    def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes]:
+    def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes] | None:
         """Return the present state as bytes, in parts of any size: for machines with a large state.
 
         Called in the machine's thread, instead of `create_snapshot`.  The call itself must capture the state, and must
         be quick.  The event loop takes the parts later, a few at a time, while the machine applies transitions, perhaps
         at the same time in a thread of its own: these must not change the parts.  A generator function captures no
         state when it is called: capture it first, and return a generator.
+
+        Return None to have `create_snapshot` called instead, until `upgraded` says that every member loads streams.
 
         Raises:
             NotOverridden: the machine does not stream.

@@ -10,6 +10,7 @@ import click
 from raftplug.cli import options, output
 from raftplug.client.status import COLUMNS, has_quorum, own_problems
 from raftplug.errors import RaftplugError
+from raftplug.problems import problems_in
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -31,7 +32,7 @@ def command(target: options.Target, timeout: float, as_json: bool, watch: bool) 
 
     An unresponsive node is retried until --timeout, unless the other nodes have lost contact with it too. Its row shows
     "no answer here, but n1 hears it" (running, but unreachable from this client), "down" (unreachable from all
-    responding nodes) or "no answer" (state unknown).
+    responding nodes) or "no answer" (state unknown). The code and remedy of each problem follow the table.
 
     \b
     Exit codes: 0 a quorum of voters is up; 1 no quorum, or no node was found; 2 usage error.
@@ -69,6 +70,12 @@ def _show(status: dict[str, Any], as_json: bool) -> None:
     click.echo(output.clean(headline(status)))
     rows = [{**node, "problems": list(map(output.with_options, node["problems"]))} for node in status["nodes"]]
     output.table(_COLUMNS, [[row[column] for column in _COLUMNS] for row in rows])
+    remedies: dict[str, list[str]] = {}
+    for node in status["nodes"]:
+        for remedy in dict.fromkeys(f"[{each.code}]: {each.remedy}" for each in problems_in(node)):
+            remedies.setdefault(remedy, []).append(str(node["id"]))
+    for remedy, ids in remedies.items():
+        click.echo(output.clean(f"remedy for {', '.join(ids)} {remedy}"))
     for node in status["nodes"]:
         for note in node.get("notes", []):
             click.echo(output.clean(f"{node['id']}: {note}"))

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import forks, threads
 from raftplug.arguments import check_consistency, seconds
@@ -39,6 +39,9 @@ from raftplug.settings import Settings, settings_of
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.transport.cluster import Cluster, room_in_messages, transport_url
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
+
+if TYPE_CHECKING:
+    from raftplug.plugins import Plugins
 
 _logger = logging.getLogger("raftplug")
 
@@ -79,6 +82,7 @@ class Client(forks.OfOneProcess):
         session: a name under which this process, or a later one, can repeat writes whose outcome it does not know.
             Every write then has a `sequence`, from 1 on, and is executed once for each name and sequence.  The group
             forgets a name after seven days without a write, or when 10,000 other sessions were used since.
+        plugins: the source of the transport; by default the installed plugins.
 
     Raises:
         InvalidArgument: an argument is invalid.
@@ -100,6 +104,7 @@ class Client(forks.OfOneProcess):
         settings: Settings | None = None,
         key: KeyInput | None = None,
         session: str | None = None,
+        plugins: Plugins | None = None,
     ) -> None:
         check_group(group)
         url = transport_url(url, redis, cluster)
@@ -122,7 +127,7 @@ class Client(forks.OfOneProcess):
         if cluster is None:
             from raftplug.plugins import default
 
-            cluster = default().open_cluster(
+            cluster = (plugins or default()).open_cluster(
                 url or "",
                 signed=bool(keys),
                 own_id=own_id,

@@ -11,9 +11,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftplug.ids import Id
+from raftplug.problems import Problem, coded, columns, problems_in
 
 COLUMNS: Final = ("id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version")
-"""The columns of a node's row, besides "problems", and "notes", "services" and "metrics" where there are any."""
+"""The columns of a node's row, besides "problems", "problem_details", and any "notes", "services" and "metrics"."""
 INFO: Final = ("machine", "machine_version", "protocol", "epoch")
 """The fields of a node's answer that describe the group; a node of release 892cfac reports none of them."""
 _FRESH_MS: Final = 5_000.0
@@ -71,7 +72,7 @@ def merge_status(
         ):
             # The entries that the leader has committed and this node has not applied.
             shown["lag"] = max(0, _measured(leader, "commit") - _measured(row, "applied"))
-        shown["problems"] = _texts(row, "problems")
+        shown.update(columns(problems_in(row)))
         if notes := _texts(row, "notes"):
             shown["notes"] = notes
         match row.get("services"):
@@ -121,16 +122,17 @@ def _silent_row(
     hear, miss, contact_ms = _contacts(rows, id)
     fresh = age_ms is not None and age_ms <= _FRESH_MS
     announced = f"it announced itself {(age_ms or 0) / 1000:.0f} s ago"
+    code = "node_unreachable"
     if hear:
         text = f"no answer here, but {_named(hear, True)}: it runs, and this client does not hear it"
-    elif miss:
-        text = f"down: no answer, and {_named(miss, False)}, either"
-        if fresh and contact_ms is not None and (age_ms or 0) + _SINCE_MS < contact_ms:
-            text = f"no answer, and {_named(miss, False)}; but {announced}: it is cut off from them"
+    elif not miss:
+        code, text = "node_silent", f"no answer; {announced}" if fresh else "no answer"
+    elif fresh and contact_ms is not None and (age_ms or 0) + _SINCE_MS < contact_ms:
+        text = f"no answer, and {_named(miss, False)}; but {announced}: it is cut off from them"
     else:
-        text = f"no answer; {announced}" if fresh else "no answer"
-    about_us = [f"{_OURS}{problem}" for problem in problems]
-    return {**dict.fromkeys(COLUMNS), "id": id, "contact_ms": contact_ms, "problems": [text, *about_us]}
+        code, text = "node_down", f"down: no answer, and {_named(miss, False)}, either"
+    about_us = [Problem(each.code, f"{_OURS}{each}", each.remedy) for each in coded("transport", problems)]
+    return {**dict.fromkeys(COLUMNS), "id": id, "contact_ms": contact_ms, **columns([Problem(code, text), *about_us])}
 
 
 def _named(ids: list[Id], hear: bool) -> str:

@@ -530,7 +530,7 @@ class Node(forks.OfOneProcess):
         """
         if self._url is None:
             raise InvalidArgument("this node was given an open transport with cluster=: open another one for a client")
-        return {"url": self._url, "prefix": self._prefix, "settings": self._settings, "key": self._key}
+        return dict(url=self._url, prefix=self._prefix, settings=self._settings, key=self._key, plugins=self._plugins)
 
     @property
     def leader(self) -> Id | None:

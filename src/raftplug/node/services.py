@@ -14,21 +14,24 @@ import selectors
 import threading
 import time
 from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from raftplug import forks, threads, urls
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, trace_of
-from raftplug.ids import listed
+from raftplug.ids import Id, listed
 from raftplug.plugins import Plugins, without_secrets
-
-if TYPE_CHECKING:
-    from raftplug.node.node import Node
 
 _logger = logging.getLogger("raftplug")
 _BACKOFF_S: Final = (0.1, 30.0)  # Before the first restart, and the longest; a service that ran for longer is sound.
 _BEAT_S: Final = 1.0
 _BLOCKED_S: Final = 3.0  # Without a beat for so long the event loop is blocked.
+
+
+class _Node(Protocol):
+    """The node, as far as this module uses it; it is passed on to the services."""
+
+    id: Id
 
 
 class _Service:
@@ -72,7 +75,7 @@ class Services:
         InvalidArgument: one of them is no URL, or stands twice, no plugin serves it, or the node lacks its group.
     """
 
-    def __init__(self, node: Node, urls: Iterable[str], groups: Collection[str], plugins: Plugins) -> None:
+    def __init__(self, node: _Node, urls: Iterable[str], groups: Collection[str], plugins: Plugins) -> None:
         if isinstance(urls, str):
             raise InvalidArgument("serve= is a list of URLs")
         self._node = node

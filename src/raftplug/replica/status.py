@@ -2,18 +2,73 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftplug.constants import LEADER, ROLE_NAMES
 from raftplug.ids import Id
+from raftplug.problems import Problem, coded, columns
 from raftplug.replica.state_digests import Divergence
 from raftplug.storage.interface import StoredSnapshot
 
 if TYPE_CHECKING:
-    from raftplug.replica.driver import Driver
+    from raftplug.core import Raft
+    from raftplug.replica.applier import Applier
+    from raftplug.replica.compaction import Compaction
+    from raftplug.replica.directory_ids import DirectoryIds
+    from raftplug.replica.install import Installer
+    from raftplug.replica.job import MachineJob
+    from raftplug.replica.leadership import Leadership
+    from raftplug.replica.membership import Membership
+    from raftplug.replica.proposals import Proposals
+    from raftplug.replica.quiescence import Quiescence
+    from raftplug.replica.reads import Reads
+    from raftplug.replica.requests import Requests
+    from raftplug.replica.state_digests import Divergences
+    from raftplug.replica.ticks import Ticks
+    from raftplug.replica.transition_states import TransitionStates
+    from raftplug.replica.versions import Versions
+    from raftplug.replica.waits import Waits
+    from raftplug.settings import Settings
 
 REMEDY: Final = "stop this node, remove its data directory, and let it join again, once its state machine is mended"
 """For a replica that has diverged."""
+
+
+class _Driver(Protocol):
+    """The parts of a driver that this module reads."""
+
+    id: Id
+    group: str
+    nonce: int
+    settings: Settings
+    clock: Callable[[], int]
+    more_status: Callable[[str], dict[str, Any]]
+    raft: Raft
+    notices: Any
+    applier: Applier
+    compaction: Compaction
+    directory_ids: DirectoryIds
+    divergences: Divergences
+    installer: Installer
+    job: MachineJob
+    leadership: Leadership
+    membership: Membership
+    proposals: Proposals
+    quiescence: Quiescence
+    reads: Reads
+    requests: Requests
+    states: TransitionStates
+    ticks: Ticks | None
+    versions: Versions
+    waits: Waits
+
+    @property
+    def applied(self) -> int: ...
+    @property
+    def on_thread(self) -> bool: ...
+    @property
+    def is_witness(self) -> bool | None: ...
 
 
 class DriverView(NamedTuple):
@@ -44,7 +99,7 @@ class DriverView(NamedTuple):
     held: dict[str, int]
 
 
-def inspect(driver: Driver) -> DriverView:
+def inspect(driver: _Driver) -> DriverView:
     """The state that no other call shows, for the simulator and the tests."""
     return DriverView(
         nonce=driver.nonce,
@@ -72,34 +127,41 @@ def inspect(driver: Driver) -> DriverView:
     )
 
 
-def status(driver: Driver) -> dict[str, Any]:
-    """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
+def _problems(driver: _Driver) -> Iterator[Problem]:
     raft = driver.raft
-    problems: list[str] = []
-    notes = driver.versions.notes()
-    if not driver.abilities.snapshots and driver.applied - raft.log.base_index > driver.settings.snapshot_entries > 0:
-        problems.append("the state machine makes no snapshots: the log grows without end")
+    entries = driver.applied - raft.log.base_index
+    if not driver.applier.abilities.snapshots and entries > driver.settings.snapshot_entries > 0:
+        yield Problem("no_snapshots", "the state machine makes no snapshots: the log grows without end")
     if driver.compaction.failed:
-        problems.append("the state machine failed to make a snapshot")
+        yield Problem("snapshot_failed", "the state machine failed to make a snapshot")
     if driver.applier.problem is not None:
-        problems.append(driver.applier.problem)
-    if driver.ticks is not None and (problem := driver.ticks.problem()) is not None:
-        problems.append(problem)
-    if driver.on_thread:
-        notes.append(f"the state machine took {driver.job.pace.took_ms} ms for one thing: it has a thread of its own")
-    problems += [str(each) for each in driver.divergences.known.values()]
-    if driver.diverged is not None:
-        problems.append(REMEDY)
-    problems += driver.directory_ids.problems()
+        yield Problem("digest_failed", driver.applier.problem)
+    if driver.ticks is not None and (text := driver.ticks.problem()) is not None:
+        yield Problem("ticks_behind", text)
+    current = raft.configuration.members() if raft.role == LEADER else ()  # Only a leader learns of others' repair.
+    for id, divergence in driver.divergences.known.items():
+        if id == driver.id or id in current:
+            yield Problem("diverged", str(divergence))
+    if driver.divergences.own is not None:
+        yield Problem("diverged", REMEDY)
+    yield from coded("entries_lost", driver.directory_ids.problems())
     if raft.repairing:
         last, bound = raft.log.last_index, raft.repairing
-        problems.append(f"repairs its damaged log: {last:,} of {bound:,} entries; no vote until then")
+        yield Problem("log_repair", f"repairs its damaged log: {last:,} of {bound:,} entries; no vote until then")
     download, loading = driver.installer.download, driver.installer.loading
     if download is not None:
-        have, count = download.have, download.snapshot.count
-        problems.append(f"fetches the snapshot at {download.snapshot.index}: {have} of {count} pieces are here")
+        pieces = f"{download.have} of {download.snapshot.count} pieces are here"
+        yield Problem("snapshot_install", f"fetches the snapshot at {download.snapshot.index}: {pieces}")
     elif loading is not None:
-        problems.append(f"loads the snapshot at {loading.snapshot.index}")
+        yield Problem("snapshot_install", f"loads the snapshot at {loading.snapshot.index}")
+
+
+def status(driver: _Driver) -> dict[str, Any]:
+    """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
+    raft = driver.raft
+    notes = driver.versions.notes()
+    if driver.on_thread:
+        notes.append(f"the state machine took {driver.job.pace.took_ms} ms for one thing: it has a thread of its own")
     contact = None
     if raft.role != LEADER and raft.leader is not None:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000
@@ -117,17 +179,17 @@ def status(driver: Driver) -> dict[str, Any]:
         "contact_ms": contact,
         "quiesced": bool(raft.quiesced),
         "quiet": bool(raft.quiesced),  # Its name in release 5ebeb5a.
-        "protocol": driver.sessions.protocol.version,
-        "epoch": driver.sessions.protocol.epoch,
-        "machine_version": driver.sessions.tick.version,
+        "protocol": driver.applier.sessions.protocol.version,
+        "epoch": driver.applier.sessions.protocol.epoch,
+        "machine_version": driver.applier.sessions.tick.version,
         "voters": list(raft.configuration.voters),
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),
-        "problems": problems + more.get("problems", []),
+        **columns([*_problems(driver), *coded("transport", more.get("problems", []))]),
         "notes": notes + more.get("notes", []),
         "metrics": {
             **more.get("metrics", {}),
-            "sessions": len(driver.sessions),
+            "sessions": len(driver.applier.sessions),
             "waiting": len(driver.waits),
             "ticks": driver.applier.ticks,
         },

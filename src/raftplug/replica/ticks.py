@@ -88,7 +88,7 @@ class Ticks:
 
     def problem(self) -> str | None:
         """The state machine's fault, for `status`."""
-        if self._behind < _BEHIND:
+        if self._behind < _BEHIND or self._applier.deadline[1] > self._time_us:
             return None
         return f"the state machine is behind: {self._behind} calls of tick have left something that is due"
 
