@@ -27,12 +27,13 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 
 @hookspec
-def raftplug_state_machines() -> Mapping[str, Callable[[], Any]]:  # type: ignore[empty-body]
+def raftplug_state_machines() -> Mapping[str, Callable[..., Any]]:  # type: ignore[empty-body]
     """Name state machines: `{"kv": KV}`.
 
     Returns:
-        A factory for each name (a class, for example), called once for each replica, without arguments.  A name has 1
-        to 64 letters, digits, dots, underscores or dashes.
+        A factory for each name (a class, for example), called once for each replica.  It gets `node_id`, `group`,
+        `directory` and `options` if it has such parameters without defaults; then the node also calls the machine's
+        `close`.  A name has 1 to 64 letters, digits, dots, underscores or dashes.
     """
 
 

@@ -23,12 +23,11 @@ from urllib.parse import unquote
 
 import pluggy
 
-from raftplug import hooks, urls
+from raftplug import hooks, machine_factory, urls
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
 from raftplug.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug.forks import follow
 from raftplug.settings import Settings
-from raftplug.state_machine import abilities
 from raftplug.transport.cluster import room_in_messages
 from raftplug.version import VERSION
 
@@ -230,25 +229,20 @@ class Plugins:
 
     # -- state machines, transports, services and commands ---------------------------------------------------------
 
-    def machine(self, name: str) -> Any:
-        """Make a new state machine of that name.
+    def machine(self, name: str, **offered: Any) -> Any:
+        """Make a new state machine of that name; its factory gets those `offered` arguments that it asks for.
 
         Raises:
             UnknownMachine: no plugin has it; the message lists the known names and the broken plugins.
             InvalidArgument: two plugins have it, or its factory failed, or returned no state machine.
         """
         plugin, factory = self._one(_MACHINES, name, UnknownMachine)
-        try:
-            machine = factory()
-            abilities(machine)
-        except RaftplugError as error:
-            raise InvalidArgument(f"state machine {name!r} of plugin {plugin.name}: {described(error)}") from error
-        except BaseException as error:
-            if is_interrupt(error):
-                raise
-            why = described(error)
-            raise InvalidArgument(f"plugin {plugin.name} cannot make state machine {name!r}: {why}") from error
-        return machine
+        return machine_factory.make(factory, f"state machine {name!r}", f"plugin {plugin.name}", **offered)
+
+    def machine_factory(self, name: str) -> Callable[..., Any]:
+        """The factory of the state machine of that name.  Raises as `machine` does if there is not exactly one."""
+        factory: Callable[..., Any] = self._one(_MACHINES, name, UnknownMachine)[1]
+        return factory
 
     def machines(self) -> list[str]:
         """The names of the state machines that can be made."""

@@ -139,6 +139,9 @@ class StateMachine:
     """A deterministic state machine.  Only `apply_transition` or `apply_at` is required; `abilities` finds the others.
 
     An object of any class with these methods is accepted; a missing method counts as not overridden.
+
+    A machine whose factory requires `node_id`, `group`, `directory` or `options` may also define `close()`, which its
+    node calls once, after all other calls.
     """
 
     version: int = 1
@@ -407,9 +410,14 @@ def abilities(machine: object) -> Abilities:
         has_digest=_has(machine, "digest"),
         streams=streams,
         takes_plain=_has(machine, "set_snapshot"),
-        on_disk=_has(machine, "applied_index") and _has(machine, "set_applied_index"),
+        on_disk=keeps_index(machine),
         hears_of=tuple(each for each in ("upgraded", "restored") if has_time and _has(machine, each)),
     )
+
+
+def keeps_index(machine: object) -> bool:
+    """Whether a state machine, or a class of them, stores its applied index."""
+    return _has(machine, "applied_index") and _has(machine, "set_applied_index")
 
 
 def _check_methods(machine: object, has_time: bool) -> None:

@@ -32,6 +32,7 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.plugins import default
+from raftplug.problems import Problem, columns
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -347,7 +348,7 @@ def row(**values: Any) -> dict[str, Any]:
         "core": "python",
         "version": "0.1.0",
         "voters": ["n1", "n2", "n3"],
-        "problems": [],
+        **columns([]),
         **values,
     }
 
@@ -375,10 +376,10 @@ def test_status_asks_everybody_and_has_exactly_the_documented_fields() -> None:
                 "contact_ms": None,
                 "core": "python",
                 "version": "0.1.0",
-                "problems": [],
+                **columns([]),
             },
             {**shown("n2"), "lag": 4},
-            {**shown("n3"), "applied": None, "lag": None, "problems": ["disk full"]},
+            {**shown("n3"), "applied": None, "lag": None, **columns(["disk full"])},
         ],
     }
 
@@ -398,7 +399,7 @@ def test_status_waits_only_a_moment_for_a_node_that_is_down() -> None:
     assert world.now - started < 2 * SECOND
     assert (status["leader"], status["term"], status["quorum"]) == (None, 4, {"needed": 2, "reachable": 1})
     silent = {"role": None, "term": None, "last": None, "commit": None, "applied": None, "lag": None}
-    silent |= {"contact_ms": None, "core": None, "version": None, "problems": ["no answer"]}
+    silent |= {"contact_ms": None, "core": None, "version": None, **columns([Problem("node_silent", "no answer")])}
     assert status["nodes"][1:] == [{"id": "n2", **silent}, {"id": "n3", **silent}]
 
 

@@ -195,13 +195,16 @@ def _node_ids(directory: Path | None, count: int | None) -> list[str]:
 
 def _groups() -> dict[str, str]:
     """The state machine of each group.  `default` comes first, so that the page shows it."""
+    from raftplug.testing.kits.factory import Factory
+
     plugins, groups = default(), dict[str, str]()
     machines = {name for plugin in plugins.listing() for name in plugin["machines"]}
     for problem in plugins.problems():
         click.echo(f"warning: {output.clean(problem)}", err=True)
     for name in sorted(machines, key=lambda name: (name != "kv", name)):
         try:
-            plugins.machine(name)
+            with contextlib.closing(Factory(name)) as factory:
+                factory()
         except RaftplugError as error:
             click.echo(f"warning: skipping state machine {name}: {output.clean(str(error))}", err=True)
         else:

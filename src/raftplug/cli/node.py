@@ -63,6 +63,12 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     help="State machine for each --group that names none. `raftplug plugins` lists them.",
 )
 @click.option(
+    "--machine-option",
+    multiple=True,
+    metavar="[GROUP:]NAME=VALUE",
+    help="Option for a group's state machine. The group defaults to the first --group. Repeatable.",
+)
+@click.option(
     "--data-dir",
     required=True,
     metavar="DIR",
@@ -118,6 +124,7 @@ def command(
     url: str,
     groups: tuple[str, ...],
     machine: str | None,
+    machine_option: tuple[str, ...],
     data_dir: Path,
     bootstrap: bool,
     join: bool,
@@ -160,6 +167,7 @@ def command(
         _run_node(
             id, wishes, machines, core=core, config=config, peers=peers, url=url, data_dir=data_dir,
             bootstrap=bootstrap, join=join, no_repair=no_repair, serve=serve, prefix=prefix, key=key,
+            machine_options=options.machine_options(machine_option, next(iter(machines))),
         )  # fmt: skip
 
 

@@ -6,7 +6,7 @@ import functools
 import json
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -222,3 +222,18 @@ def _finite(digits: str) -> float:
     if math.isinf(number):  # JSON has no infinity, so the value could not be printed.
         raise ValueError(f"{short(digits, 20)} is out of range for a float")
     return number
+
+
+def machine_options(given: Iterable[str], first_group: str = "default") -> dict[str, dict[str, str]]:
+    """The values of --machine-option [GROUP:]NAME=VALUE, by group.  Errors quote no value: it may be a secret."""
+    found: dict[str, dict[str, str]] = {}
+    for each in given:
+        key, equals, value = each.partition("=")
+        group, _, name = key.rpartition(":")
+        if not (name and equals):
+            raise InvalidArgument("invalid --machine-option: expected NAME=VALUE")
+        options = found.setdefault(group or first_group, {})
+        if name in options:
+            raise InvalidArgument(f"--machine-option {key} is given twice")
+        options[name] = value
+    return found

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftplug.cli import new_plugin, output
+from raftplug.cli import new_plugin, options, output
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.foreign import described
 from raftplug.plugins import Plugins, default
@@ -57,11 +57,21 @@ def command(ctx: click.Context, as_json: bool) -> None:
     "on 127.0.0.1.",
 )
 @click.option("--machine", help="State machine to test a service with. Default: the plugin's first.")
+@click.option(
+    "--machine-option",
+    multiple=True,
+    metavar="[MACHINE:]NAME=VALUE",
+    help="Option for a state machine; by default for that of --machine. Repeatable.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def check(name: str, urls: tuple[str, ...], machine: str | None, as_json: bool) -> None:
+def check(
+    name: str, urls: tuple[str, ...], machine: str | None, machine_option: tuple[str, ...], as_json: bool
+) -> None:
     """Run the conformance checks on an installed plugin.
 
     NAME is a name listed by `raftplug plugins`. The exit code is 1 if a check fails.
+
+    State machines get scratch directories. One that keeps its applied index anywhere else is skipped.
 
     \b
     Example:
@@ -75,7 +85,7 @@ def check(name: str, urls: tuple[str, ...], machine: str | None, as_json: bool) 
         known = f"did you mean {near[0]!r}?" if near else f"installed: {', '.join(listing)}"
         raise InvalidArgument(f"there is no plugin {name!r}: {known}")
     rows = [["plugin", "it loads", "failed", error] for error in listing[name]["errors"]]
-    for part, make in _parts(plugins, listing[name], urls, machine):
+    for part, make in _parts(plugins, listing[name], urls, machine, machine_option):
         rows += _run(part, make)
     if as_json:
         columns = ("part", "check", "result", "why")
@@ -87,35 +97,52 @@ def check(name: str, urls: tuple[str, ...], machine: str | None, as_json: bool) 
 
 
 def _parts(
-    plugins: Plugins, plugin: dict[str, Any], urls: tuple[str, ...], machine: str | None
-) -> Iterator[tuple[str, Callable[[], list[Check]] | str]]:
+    plugins: Plugins, plugin: dict[str, Any], urls: tuple[str, ...], machine: str | None, pairs: tuple[str, ...]
+) -> Iterator[tuple[str, Callable[[], list[Check] | str] | str]]:
     """The parts of a plugin that have a kit, each with what makes its checks, or why there are none."""
     from raftplug.testing.kits import machine as machines  # Imported here: they take long.
-    from raftplug.testing.kits import service, transport
+    from raftplug.testing.kits import transport
 
     given = {scheme_of(url): url for url in urls}
+    beside = machine or next(iter(plugin["machines"]), None)
+    chosen = options.machine_options(pairs, beside or "")
+    if unknown := chosen.keys() - {beside, *plugin["machines"]}:
+        raise InvalidArgument(f"--machine-option: no state machine {min(unknown)!r} is being checked")
     for name in plugin["machines"]:
-        yield f"machine {name}", partial(machines.checks, name)
+        yield f"machine {name}", partial(machines.checks, name, options=chosen.get(name))
     for scheme in plugin["transports"]:
         url = given.get(scheme)
         yield f"transport {scheme}", partial(transport.checks, url) if url else f"give --url {scheme}://…"
-    beside = machine or next(iter(plugin["machines"]), None)
     for scheme in plugin["services"]:
         url = given.get(scheme, f"{scheme}://127.0.0.1:0")
-        make = partial(service.checks, plugins.service(scheme), beside, url) if beside else "give --machine"
+        make = partial(_service_checks, plugins, url, beside, chosen.get(beside)) if beside else "give --machine"
         yield f"service {scheme}", make
 
 
-def _run(part: str, make: Callable[[], list[Check]] | str) -> Iterator[list[str]]:
+def _service_checks(plugins: Plugins, url: str, machine: str, chosen: dict[str, str] | None) -> list[Check] | str:
+    from raftplug.testing.kits import service
+    from raftplug.testing.kits.factory import Factory
+
+    if refusal := Factory(machine, chosen).refusal():
+        return f"machine {machine}: {refusal}"
+
+    def configured(node_id: str, group: str, directory: Path) -> Any:
+        return plugins.machine(machine, node_id=node_id, group=group, directory=directory, options=chosen)
+
+    make: Callable[..., Any] | str = configured if chosen else machine
+    return service.checks(plugins.service(scheme_of(url)), make, url)
+
+
+def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[list[str]]:
     from raftplug.testing.kits import run
 
-    if isinstance(make, str):
-        yield [part, "it can be checked", "skipped", make]
-        return
     try:
-        checks = make()
+        checks = make if isinstance(make, str) else make()
     except RaftplugError as error:
         yield [part, "it can be checked", "failed", described(error)]
+        return
+    if isinstance(checks, str):
+        yield [part, "it can be checked", "skipped", checks]
         return
     for outcome in run(checks):
         yield [part, *outcome]

@@ -25,6 +25,7 @@ from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, check_
 from raftplug.node.events import Event, Events, Subscription
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.node.loop_thread import LoopThread
+from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, default
 from raftplug.replica import results
 from raftplug.replica.applier import Query
@@ -32,7 +33,6 @@ from raftplug.replica.bulk import Request, gather, proposals
 from raftplug.replica.driver import Driver
 from raftplug.replica.pace import used_by_thread
 from raftplug.settings import Settings, settings_of
-from raftplug.state_machine import abilities
 from raftplug.storage.directory import path_of
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Storage
@@ -78,11 +78,13 @@ class Node(forks.OfOneProcess):
         url: of the Redis that carries the messages: redis://, rediss://, unix://, or another transport's.
         redis: another name of `url`.
         data_dir: the directory that holds this node's durable state; one process at a time.
-        state_machine: the state machine; or
+        state_machine: the state machine, or a factory of it that requires some of `node_id`, `group`, `directory` and
+            `options`: `start` calls that factory, and `stop` calls the machine's `close`; or
         machine: the name of an installed plugin, which makes it.
         group: the group's name.
         groups: in place of these three: for each group's name the state machine, or the name of a plugin.  The first
             group is the default of all methods.
+        machine_options: the `options` for the factories, by group: `{"default": {"cache_mb": 64}}`.
         bootstrap: create the cluster; give every first member the same peers and groups.  In a used directory, create
             the groups that it does not contain.
         join: on a new directory, become a member of the cluster that serves the group, once `Client.change_members` or
@@ -116,6 +118,7 @@ class Node(forks.OfOneProcess):
         machine: str | None = None,
         group: str = "default",
         groups: Mapping[str, Any] | None = None,
+        machine_options: Mapping[str, Mapping[str, Any]] | None = None,
         bootstrap: bool = False,
         join: bool = False,
         prefix: str = "raftplug",
@@ -151,12 +154,8 @@ class Node(forks.OfOneProcess):
             check_group(name)
         self._plugins = plugins or default()
         self._events = Events(id, self._plugins)
-        self._machines = {
-            name: self._plugins.machine(given) if isinstance(given, str) else given for name, given in groups.items()
-        }
-        self._machine_names = {name: given for name, given in groups.items() if isinstance(given, str)}
-        for each in self._machines.values():
-            abilities(each)
+        self._data_dir = None if data_dir is None else path_of(data_dir)
+        self._machines = Machines(groups, machine_options or {}, self._plugins, self._data_dir)
         self.group = next(iter(self._machines))
         """The default group of all methods."""
         self._services: Services | None = None
@@ -170,7 +169,6 @@ class Node(forks.OfOneProcess):
         own = "memory://" if isinstance(cluster, MemoryCluster) else f"{type(cluster).__name__}://"
         self._unsigned = unsigned(own if self._url is None else self._url, self._keys)
         self._cluster = cluster
-        self._data_dir = None if data_dir is None else path_of(data_dir)
         self._storage = storage
         if bootstrap and join:
             raise InvalidArgument("give bootstrap=True to found a cluster, or join=True to become a member of one")
@@ -182,6 +180,7 @@ class Node(forks.OfOneProcess):
         self._workers: dict[str, Worker] = {}  # By group: the threads of slow state machines.
         self._callbacks = Worker(f"raftplug-callbacks-{self.id}")
         self._stopping = False
+        self._is_idle = False  # After the stop: no state machine is still at work.
         self.failure: BaseException | None = None
         """The error that stopped the node; None while it runs, and after `stop`."""
         forks.follow(self)
@@ -203,7 +202,7 @@ class Node(forks.OfOneProcess):
             TransportError: the Redis is not usable.  If its `may_pass` is true, nothing was written and `start` may be
                 called again, as `raftplug node` does.
             Unavailable: no thread could be started.
-            InvalidArgument: the node was started before, or the directory lacks one of the groups.
+            InvalidArgument: the node was started before, the directory lacks one of the groups, or a factory failed.
         """
         self._require_own_process()
         if self._thread is not None:
@@ -240,29 +239,30 @@ class Node(forks.OfOneProcess):
             if self._services is not None:
                 self._services.prepare()
             self._create_groups(storage)
-            loop = self._loop = NodeLoop(
-                storage=storage,
-                cluster=cluster,
-                machines=self._machines,
-                settings=self._settings,
-                executors=Executors(
-                    commit=store.submit,
-                    commit_here=thread.execute,
-                    apply=thread.execute,
-                    own_thread=self._new_worker,
-                    used=used_by_thread(lambda: thread.held_up_us),
-                ),
-                clock=chosen_core.now_us,
-                generator=random.Random(storage.identity.nonce),
-                wall_ms=lambda: time.time_ns() // 1_000_000,
-                on_event=self._events.publish,
-                is_watched=self._events.is_watched,
-                keys=self._keys,
-            )
-            loop.machine_names.update(self._machine_names)
-            if self._services is not None:
-                loop.services = self._services.status
-            storage.begin()  # Last: a start that is refused has written nothing.
+            with self._machines.opening(self.id):
+                loop = self._loop = NodeLoop(
+                    storage=storage,
+                    cluster=cluster,
+                    machines=dict(self._machines),
+                    settings=self._settings,
+                    executors=Executors(
+                        commit=store.submit,
+                        commit_here=thread.execute,
+                        apply=thread.execute,
+                        own_thread=self._new_worker,
+                        used=used_by_thread(lambda: thread.held_up_us),
+                    ),
+                    clock=chosen_core.now_us,
+                    generator=random.Random(storage.identity.nonce),
+                    wall_ms=lambda: time.time_ns() // 1_000_000,
+                    on_event=self._events.publish,
+                    is_watched=self._events.is_watched,
+                    keys=self._keys,
+                )
+                loop.machine_names.update(self._machines.names)
+                if self._services is not None:
+                    loop.services = self._services.status
+                storage.begin()  # Last: a start that is refused has written nothing.
         except BaseException as error:
             self._stop_services()
             thread.cancel()
@@ -530,7 +530,13 @@ class Node(forks.OfOneProcess):
         """
         if self._url is None:
             raise InvalidArgument("this node was given an open transport with cluster=: open another one for a client")
-        return dict(url=self._url, prefix=self._prefix, settings=self._settings, key=self._key, plugins=self._plugins)
+        return {
+            "url": self._url,
+            "prefix": self._prefix,
+            "settings": self._settings,
+            "key": self._key,
+            "plugins": self._plugins,
+        }
 
     @property
     def leader(self) -> Id | None:
@@ -662,6 +668,7 @@ class Node(forks.OfOneProcess):
             self._stop_services,
             self._finish_applies,
             loop.close,
+            self._close_machines,
             store.stop,
             loop.cluster.close,
             storage.close,
@@ -687,9 +694,14 @@ class Node(forks.OfOneProcess):
         done = [worker.stop(max(0.0, until - time.monotonic())) for worker in self._workers.values()]
         if self._thread is not None:
             done.append(self._thread.join_jobs(max(0.0, until - time.monotonic())))
-        if not all(done):
+        self._is_idle = all(done)
+        if not self._is_idle:
             text = "node %s: a state machine, or the disk, is still at work after %g s: it is left alone"
             _logger.error(text, self.id, _FINISH_S)
+
+    def _close_machines(self) -> None:
+        if self._is_idle:
+            self._machines.close()
 
     def _new_worker(self, group: str) -> Executor:
         worker = self._workers.get(group)

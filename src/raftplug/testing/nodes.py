@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from raftplug.client.client import Client
 from raftplug.ids import Id
+from raftplug.machine_factory import for_node
 from raftplug.node.node import Node
 from raftplug.settings import Settings
 from raftplug.transport.memory import MemoryHub
@@ -33,6 +34,7 @@ class ThreeNodes:
     Args:
         machine: makes the state machine of each node: a class or another factory, or the name of an installed plugin's.
         settings: those of the nodes and the client.
+        options: for a factory that asks for them.
 
     Attributes:
         url: the transport's, for further clients.
@@ -42,11 +44,18 @@ class ThreeNodes:
 
     client: Client
 
-    def __init__(self, machine: Callable[[], Any] | str, settings: Settings | None = None) -> None:
+    def __init__(
+        self,
+        machine: Callable[..., Any] | str,
+        settings: Settings | None = None,
+        *,
+        options: Mapping[str, Any] | None = None,
+    ) -> None:
         name = f"three-{os.urandom(8).hex()}"
         self.url = f"memory://{name}"
         self.nodes: dict[Id, Node] = {}
         self._machine = machine
+        self._options = options or {}
         self._settings = settings
         self._killed: set[Id] = set()
         self._hub = MemoryHub.named(name)
@@ -81,7 +90,7 @@ class ThreeNodes:
         self._start(id)
 
     def _start(self, id: Id) -> None:
-        machine = {"machine": self._machine} if isinstance(self._machine, str) else {"state_machine": self._machine()}
+        machine = {"state_machine": for_node(self._machine), "machine_options": {"default": self._options}}
         data_dir = self._directory / str(id)
         options: dict[str, Any] = {"url": self.url, "data_dir": data_dir, "settings": self._settings, **machine}
         self.nodes[id] = Node(id, peers=_IDS, bootstrap=not data_dir.exists(), **options).start()

@@ -14,12 +14,13 @@ clients make mistakes.  The machine gives the examples itself, or a test does::
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from functools import cached_property
-from itertools import accumulate, pairwise
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
+from functools import cached_property, partial
+from itertools import accumulate, pairwise, product
 from random import Random
 from typing import Any, Final
 from unittest import SkipTest
@@ -47,22 +48,31 @@ _INVALID: Final = "InvalidTransition"
 
 
 def checks(
-    make: Callable[[], Any] | str, transitions: Any = None, queries: Any = None, *, seed: int = 0
+    make: Callable[..., Any] | str,
+    transitions: Any = None,
+    queries: Any = None,
+    *,
+    seed: int = 0,
+    options: Mapping[str, Any] | None = None,
 ) -> list[Check]:
     """Return the checks for a state machine.  Those about methods that it does not have are left out.
 
     Args:
-        make: makes a state machine without arguments: a class or a function at the top level of a module, since other
+        make: makes a state machine, as for a node: a class or a function at the top level of a module, since other
             processes look for it there; or the name of an installed state machine.
         transitions: a function that takes a `random.Random` and returns an example, a Hypothesis strategy of examples,
             or a list of them, which are used in their order; None: the machine has `example_transition`.
         queries: likewise; None: the machine has `example_query`, or no queries are asked.
         seed: another one gives another log.
+        options: for a factory that asks for them.  One that asks for a directory gets scratch directories.
 
     Raises:
         InvalidArgument: `make` is not found by its name, makes no state machine, or there are no examples.
     """
-    kit = _Kit(Factory.of(make), transitions, queries, seed)
+    with closing(Factory.of(make, options)) as factory:
+        if refusal := factory.refusal():
+            return [Check("it can be checked", partial(_skip, refusal))]
+        kit = _Kit(factory, transitions, queries, seed)
     able = kit.able
     found: list[tuple[str, Callable[[], None], bool]] = [
         ("every transition has a result", kit.every_transition_has_a_result, True),
@@ -72,6 +82,7 @@ def checks(
         ("a snapshot and what follows give the same state", kit.snapshot_and_tail, able.snapshots),
         ("a snapshot replaces the whole state", kit.snapshot_replaces, able.snapshots),
         ("a snapshot does not change afterwards", kit.snapshot_is_frozen, able.snapshots),
+        ("a restart gives the same state", kit.restarts, "directory" in factory.asked),
         ("a refused transition changes nothing", kit.refused_transitions, True),
         ("a query changes nothing", kit.queries_change_nothing, able.has_query),
         ("no list or dict is shared with the state", kit.nothing_is_shared, True),
@@ -79,7 +90,16 @@ def checks(
         ("a tick makes progress, 1,000 things at most", kit.ticks_make_progress, able.has_deadlines),
         ("other ticks give the same state", kit.other_ticks, able.has_deadlines),
     ]
-    return [Check(name, function) for name, function, applies in found if applies]
+    return [Check(name, partial(_run, factory, function)) for name, function, applies in found if applies]
+
+
+def _run(factory: Factory, check: Callable[[], None]) -> None:
+    with closing(factory):
+        check()
+
+
+def _skip(why: str) -> None:
+    raise SkipTest(why)
 
 
 class _Kit:
@@ -162,7 +182,8 @@ class _Kit:
             raise CheckFailed(f"{self._written.sources[0]}: replicas get different values; use the argument `at`")
 
     def other_processes(self) -> None:
-        work = codec.encode([self._make.place, [list(entry) for entry in self._log.entries], self._asked])
+        entries = [list(entry) for entry in self._log.entries]
+        work = codec.encode([self._make.place, self._make.options, entries, self._asked])
         for seed in _HASH_SEEDS:
             environment = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": os.pathsep.join(sys.path)}
             command = [sys.executable, "-c", _CHILD]
@@ -218,6 +239,27 @@ class _Kit:
                 is_same = False
             if not is_same:
                 raise CheckFailed("later transitions change the data of a snapshot: copy each list and dict in it")
+
+    def restarts(self) -> None:
+        """Reopen a directory after `close`, and a copy taken before it, which is what a killed process leaves."""
+        entries = self._log.entries
+        for place, installs in product(self._places()[::2], {False, self.able.snapshots}):
+            closed, killed, last = self._make.scratch(), self._make.scratch(), FIRST + place - 1
+            replica = Replica(partial(self._make, closed, "n0"))
+            source = Replica(self._make) if installs else replica
+            source.replay(entries[:place])
+            if snapshot := b"".join(source.snapshot()) if installs else b"":
+                replica.load(last, snapshot)
+            shutil.copytree(closed, killed, dirs_exist_ok=True)
+            self._make.close_machines()
+            for end, directory in (("a clean shutdown", closed), ("a crash", killed)):
+                replica = Replica(partial(self._make, directory, "n0"), last)
+                if installs:
+                    replica.load(last, snapshot)
+                else:
+                    replica.applier.apply(FIRST, entries[:place], 1, tell=False)  # Stored entries have no results.
+                what = f"after {'a snapshot install and ' if installs else ''}{end}"
+                self._compare(what, replica.replay(entries[place:]), replica.state(self._asked), place)
 
     def refused_transitions(self) -> None:
         random, before = Random(self._seed), self._all_of(Replica(self._make))
@@ -388,8 +430,8 @@ def replay_here() -> None:
     """In another process: apply the log on stdin, and write results and state to stdout."""
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # Text that the plugin prints is no result.
-    place, entries, queries = codec.decode(sys.stdin.buffer.read())
-    replica = Replica(Factory(place))
-    results = replica.replay([(kind, term, payload) for kind, term, payload in entries])
-    with output:
+    place, options, entries, queries = codec.decode(sys.stdin.buffer.read())
+    with output, closing(Factory(place, options)) as factory:
+        replica = Replica(factory)
+        results = replica.replay([(kind, term, payload) for kind, term, payload in entries])
         output.write(codec.encode([results, replica.state(queries)], codec.SNAPSHOT_DEPTH + 10))

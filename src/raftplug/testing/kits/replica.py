@@ -32,16 +32,18 @@ class Replica:
 
     Args:
         make: makes the machine.
+        last: the end of the log, after a restart.
 
     Attributes:
         machine, applier: the machine, and what applies entries to it.
     """
 
-    def __init__(self, make: Callable[[], Any]) -> None:
+    def __init__(self, make: Callable[[], Any], last: int = 0) -> None:
         self.machine = make()
         self.applier = Applier(group="kit", machine=self.machine, settings=Settings(), clock=lambda: 0)
-        self.applier.start(0)
-        self.applier.initial_snapshot()
+        self.applier.start(last)
+        if not last:
+            self.applier.initial_snapshot()
         self.applier.applied = FIRST - 1
 
     def apply(self, entries: Sequence[Entry]) -> list[Any]:
@@ -95,7 +97,9 @@ class Replica:
         Snapshots that are bytes of the machine's own may differ between them; so they count only without a digest.
         """
         able = self.applier.abilities
-        found: dict[str, Any] = {} if able.streams and able.has_digest else self.data()
+        found = self.data()
+        if able.streams and able.has_digest and type(found["snapshot"]) is bytes:
+            found = {}
         if able.has_digest:
             found["digest"] = self.machine.digest()
         if able.has_deadlines:

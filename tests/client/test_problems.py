@@ -1,0 +1,48 @@
+"""Codes and remedies of the problems in a status."""
+
+import copy
+
+import pytest
+
+from raftplug import Client, Node, codec
+from raftplug.cli.status import _show
+from raftplug.client.status import merge_status
+from raftplug.problems import CODES, Problem, columns
+from raftplug.transport.memory import MemoryCluster
+from support.stored_sum import StoredSum
+
+
+def codes(row):
+    assert [each["text"] for each in row["problem_details"]] == row["problems"]
+    return [each["code"] for each in row["problem_details"]]
+
+
+def test_plain_and_coded_problems_of_a_transport_reach_the_client(tmp_path, monkeypatch, capsys):
+    found = ["no route", copy.deepcopy(Problem("quota", "over quota", "Raise it."))]
+    monkeypatch.setattr(MemoryCluster, "problems", lambda self: list(found))
+    url = "memory://problems"
+    node = Node("n1", peers=["n1"], url=url, data_dir=tmp_path, state_machine=StoredSum, bootstrap=True)
+    with node, Client(url) as client:
+        status = client.status()
+        found.clear()
+        assert codes(node.status()) == []
+    assert codes(status["nodes"][0]) == ["transport", "quota"]
+    _show(status, as_json=False)
+    assert "remedy for n1 [quota]: Raise it." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("details", [None, 7, [None, {"code": [], "text": "disk full", "remedy": 1}]])
+def test_a_problem_without_valid_details_keeps_its_text(details):
+    (row,) = merge_status("g", {1: {"problems": ["disk full"], "problem_details": details}}, set())["nodes"]
+    assert (row["problems"], codes(row)) == (["disk full"], ["unknown"])
+
+
+@pytest.mark.parametrize(
+    ("peers", "code"), [([], "node_silent"), ([[2, 9, True]], "node_down"), ([[2, 9, False]], "node_unreachable")]
+)
+def test_a_node_that_does_not_answer_has_a_code(peers, code):
+    rows = {1: {"voters": [1, 2], "peers": peers, **columns([])}}
+    status = merge_status("g", rows, {2}, problems=[Problem("redis_error", "OOM")])
+    row = codec.decode(codec.encode(status))["nodes"][1]
+    assert codes(row) == [code, "redis_error"]
+    assert row["problem_details"][0]["remedy"] == CODES[code].remedy
