@@ -395,7 +395,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     wait_until(healthy, "three nodes in status")
     status = json.loads(succeeded(three.run("status", "--json")).stdout)
     assert list(status) == STATUS
-    assert all(list(node) == [*NODE, "metrics"] for node in status["nodes"])
+    assert all(list(node) == [*NODE, "problem_details", "metrics"] for node in status["nodes"])
     assert [node["id"] for node in status["nodes"]] == list(PEERS)
     assert status["quorum"] == {"needed": 2, "reachable": 3}
     text = succeeded(three.run("status")).stdout.splitlines()

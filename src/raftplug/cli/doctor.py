@@ -98,12 +98,11 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
         settings=Settings(),
     )
     try:
-        look = getattr(cluster, "check", None)
-        if look is None:
-            yield _Check("transport", _OK, "opened; it has no check of its own")
-            return
         try:
-            seen = look()
+            seen = cluster.examine_server()
+            if seen is None:
+                yield _Check("transport", _OK, "opened; it has no check of its own")
+                return
         except TransportError as error:
             yield _Check(
                 "redis", _FAIL, str(error), "start it, or correct --redis: nodes cannot communicate without it"

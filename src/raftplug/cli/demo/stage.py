@@ -290,8 +290,7 @@ class Stage:
         """The version of the user's server.  Raises TransportError or InvalidArgument if it is not usable."""
         cluster = self._transport("~demo")
         try:
-            check = getattr(cluster, "check", None)
-            found = check() if check is not None else {}
+            found = cluster.examine_server() or {}
         finally:
             cluster.close()
         for problem in found.get("problems", []):
