@@ -26,7 +26,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [src]
+          paths: [src, plugins/raftplug-http/src, plugins/raftplug-kv/src, plugins/raftplug-primitives/src]
           options:
             show_root_heading: true
             show_root_full_path: false
@@ -62,10 +62,13 @@ nav:
   - Reference:
       - reference/index.md
       - reference/api.md
+      - reference/packages.md
+      - reference/kit.md
       - reference/commands.md
       - reference/settings.md
       - reference/limits.md
       - reference/errors.md
+      - reference/problems.md
       - reference/metrics.md
   - Internals:
       - internals/concepts.md

@@ -8,10 +8,13 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
+import pkgutil
 import re
 import textwrap
 from collections.abc import Iterable, Iterator
+from copy import copy
 from dataclasses import asdict
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 
@@ -20,19 +23,12 @@ from raftplug_http import metrics as exported
 
 import raftplug
 from raftplug import Settings, cli, constants
+from raftplug.problems import CODES
 
 DOCS = Path(__file__).resolve().parent
-SOURCE = DOCS.parent / "src" / "raftplug"
-OTHER_API = {
-    "raftplug.client.pipeline": "client.pipeline",
-    "raftplug.leases": "leases",
-    "raftplug.facade": "facade",
-    "raftplug.kit.keepalive": "kit.keepalive",
-    "raftplug.reading": "reading",
-    "raftplug.urls": "urls",
-    "raftplug.testing": "testing.nodes",
-}
-"""Further public modules, and where their classes and functions are defined."""
+SOURCES = [DOCS.parent / "src", *sorted(DOCS.parent.glob("plugins/*/src"))]
+OTHER_API = ("client.pipeline", "leases", "facade", "problems", "reading", "urls", "testing")
+"""Further public modules of raftplug."""
 
 
 def paragraph(text: str) -> str:
@@ -57,7 +53,42 @@ def definitions(body: list[ast.stmt]) -> dict[str, ast.ClassDef | ast.FunctionDe
 
 def parsed(module: str) -> list[ast.stmt]:
     """Sources are parsed, not imported, so that the pages do not depend on the core in use."""
-    return ast.parse((SOURCE / f"{module.replace('.', '/')}.py").read_text()).body
+    files = (source / (module.replace(".", "/") + end) for source in SOURCES for end in (".py", "/__init__.py"))
+    return ast.parse(next(file for file in files if file.exists()).read_text()).body
+
+
+def exports(public: str) -> dict[str, str]:
+    """The public classes and functions of a module, without hooks, and the module that defines each."""
+    module = importlib.import_module(public)
+    names = getattr(module, "__all__", None) or defined(public)
+    found = {name: getattr(module, name) for name in names if not name.startswith(("_", "raftplug_"))}
+    homes = {name: getattr(each, "__module__", "") for name, each in found.items()}
+    return {name: home for name, home in homes.items() if home.startswith("raftplug") and name in defined(home)}
+
+
+@cache
+def defined(module: str) -> dict[str, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef]:
+    return definitions(parsed(module))
+
+
+def members_of(module: str, name: str) -> dict[str, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef]:
+    """The methods of a class, with those inherited within a plugin package and those made by `raftplug.facade`."""
+    classes = [(module, name)]
+    if module.startswith("raftplug_"):
+        bases = getattr(importlib.import_module(module), name).__mro__[::-1]
+        classes = [(each.__module__, each.__name__) for each in bases if each.__module__.startswith("raftplug_")]
+    members = {}
+    for home, kind in classes:
+        body = defined(home)[kind].body
+        members |= definitions(body)
+        for statement in body:
+            match statement:
+                case ast.Assign([ast.Name(key)], ast.Call(ast.Name("sync" | "coroutine" as form), [steps])):
+                    if method := copy(members.get(ast.unparse(steps).rpartition(".")[2])):
+                        method.name = key if form == "sync" else f"async {key}"
+                        method.returns = getattr(method.returns, "slice", None)  # The T of Steps[T].
+                        members[key] = method
+    return members
 
 
 def attributes(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
@@ -82,11 +113,13 @@ def signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> st
 
 
 def described(public: str, module: str, name: str) -> Iterator[str]:
-    node = definitions(parsed(module))[name]
-    members = definitions(node.body) if isinstance(node, ast.ClassDef) else {}
-    yield f"<!-- ::: raftplug.{module}.{name} -->"
+    node = defined(module)[name]
+    members = members_of(module, name) if isinstance(node, ast.ClassDef) else {}
+    yield f"<!-- ::: {module}.{name} -->"
     parts = {f"## {public}.{name}": node}
-    parts |= {f"### {name}.{key}": each for key, each in members.items() if key[0] != "_" and ast.get_docstring(each)}
+    if not name.startswith("Async"):  # Its methods are those of the blocking class, awaited.
+        shown = [key for key, each in members.items() if ast.get_docstring(each) or module.startswith("raftplug_")]
+        parts |= {f"### {name}.{key}": members[key] for key in shown if key[0] != "_"}
     for heading, each in parts.items():
         call = members.get("__init__") if isinstance(each, ast.ClassDef) else each
         texts = [call and signature(each.name, call), ast.get_docstring(each)]
@@ -95,21 +128,48 @@ def described(public: str, module: str, name: str) -> Iterator[str]:
     yield "<!-- end -->"
 
 
+def listing(modules: dict[str, dict[str, str]]) -> Iterator[str]:
+    for public, homes in modules.items():
+        yield paragraph(f"Import from `{public}`: {', '.join(f'`{name}`' for name in homes)}.")
+    for public, homes in modules.items():
+        for name, home in homes.items():
+            if name != "hookimpl":
+                yield from described(public, home, name)
+
+
 def api() -> Iterator[str]:
-    homes = {**raftplug._HOMES, "Future": "core.future"}
-    others = {
-        public: [name for name in definitions(parsed(module)) if name[0] != "_"] for public, module in OTHER_API.items()
-    }
+    homes = {**dict.fromkeys(["Client", "Node", "StateMachine"]), **raftplug._HOMES, "Future": "core.future"}
+    others = {f"raftplug.{name}": exports(f"raftplug.{name}") for name in OTHER_API}
     yield "# API"
-    yield "See also [hooks](../plugins/hooks.md), [settings](settings.md) and [errors](errors.md)."
-    for public, names in {"raftplug": homes, **others}.items():
-        yield paragraph(f"Import from `{public}`: {', '.join(f'`{name}`' for name in names)}.")
-    for name in dict.fromkeys(["Client", "Node", "StateMachine", *homes]):
-        if name != "hookimpl":
-            yield from described("raftplug", homes[name], name)
-    for public, names in others.items():
-        for name in names:
-            yield from described(public, OTHER_API[public], name)
+    yield paragraph("""See also the [plugin packages](packages.md), the [kit](kit.md), [hooks](../plugins/hooks.md),
+        [settings](settings.md) and [errors](errors.md).""")
+    yield from listing({"raftplug": {name: f"raftplug.{home}" for name, home in homes.items()}, **others})
+
+
+def packages() -> Iterator[str]:
+    names = [file.parent.name for source in SOURCES[1:] for file in source.glob("*/__init__.py")]
+    yield "# Plugin packages API"
+    yield "A class named `Async…` is the asyncio form of the class without that prefix."
+    yield from listing({name: exports(name) for name in names})
+
+
+def kit() -> Iterator[str]:
+    found = pkgutil.iter_modules([str(SOURCES[0] / "raftplug" / "kit")], "raftplug.kit.")
+    yield "# Kit API"
+    yield from listing({each.name: exports(each.name) for each in found})
+
+
+def problems() -> Iterator[str]:
+    yield "# Problems"
+    yield paragraph("""In `raftplug status --json`, `Client.status` and `Node.status`, a node's row has the texts of its
+        problems under `problems`, and the `code`, `text` and `remedy` of each under `problem_details`. Match on codes:
+        texts may change. A transport can add codes by returning a `raftplug.problems.Problem`.""")
+    yield paragraph("""A problem disappears within 10 seconds after its cause ends. `snapshot_failed` and
+        `digest_failed` last until the node restarts, and `diverged` until the member is removed or its digest matches
+        again.""")
+    for code, (meaning, remedy) in CODES.items():
+        yield f"## {code}"
+        yield paragraph(f"{meaning} {remedy}")
 
 
 def commands() -> Iterator[str]:
@@ -137,7 +197,7 @@ def settings() -> Iterator[str]:
         In Python, pass `settings=Settings(…)` or `Settings.load(file)`. Use the same values on every node, except
         `lead_reluctance`. Only `lease_ms` affects safety.""")
     yield "See [Operations](../operations.md#timeouts-and-lock-ttls) for how to choose timeouts."
-    texts = dict(attributes(definitions(parsed("settings"))["Settings"].body))
+    texts = dict(attributes(defined("raftplug.settings")["Settings"].body))
     for name, value in asdict(Settings()).items():
         yield f"## {name}\n\nDefault: {amount(value, name)}. Variable: `RAFTPLUG_{name.upper()}`."
         yield paragraph(texts[name])
@@ -171,7 +231,7 @@ def limits() -> Iterator[str]:
 def errors() -> Iterator[str]:
     yield "# Errors"
     yield "All are in `raftplug.errors`. See [Embedding](../embedding.md#errors-and-retries) for when to retry."
-    for name in definitions(parsed("errors")):
+    for name in defined("raftplug.errors"):
         kind = getattr(raftplug.errors, name)
         if name[0] != "_" and inspect.isclass(kind):
             base = next(each.__name__ for each in kind.__mro__[1:] if each.__name__[0] != "_")
@@ -198,7 +258,7 @@ def metrics() -> Iterator[str]:
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is stale.")
 def main(check: bool) -> None:
     """Generate the reference pages."""
-    for page in (api, commands, settings, limits, errors, metrics):
+    for page in (api, packages, kit, commands, settings, limits, errors, problems, metrics):
         file = DOCS / "reference" / f"{page.__name__}.md"
         title, *rest = page()
         text = "\n\n".join([title, "<!-- Generated by docs/generate.py; do not edit. -->", *rest]) + "\n"
