@@ -28,7 +28,7 @@ from raftplug.errors import InvalidArgument, RaftplugError, TransportError, Unkn
 from raftplug.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug.forks import follow
 from raftplug.settings import Settings
-from raftplug.transport.cluster import room_in_messages, with_defaults
+from raftplug.transport.cluster import room_in_messages
 from raftplug.version import VERSION
 
 if TYPE_CHECKING:
@@ -286,7 +286,6 @@ class Plugins:
             if not callable(getattr(cluster, method, None)):
                 kind = type_name(cluster)
                 raise TransportError(f"plugin {plugin.name}: the {scheme}:// transport {kind} has no method {method}")
-        cluster = with_defaults(cluster)
         if isinstance(options.get("settings"), Settings):
             try:
                 room_in_messages(cluster, options["settings"])

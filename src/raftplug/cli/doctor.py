@@ -20,6 +20,7 @@ import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError
+from raftplug.transport.cluster import with_defaults
 from raftplug.transport.cluster_key import VARIABLE
 
 _OK: Final = "ok"
@@ -89,13 +90,15 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
     from raftplug.plugins import default
     from raftplug.settings import Settings
 
-    cluster = default().open_cluster(
-        url,
-        signed=key is not None or VARIABLE in os.environ,
-        own_id=f"~doctor-{secrets.token_hex(8)}",
-        cluster=bytes(16),
-        prefix=prefix,
-        settings=Settings(),
+    cluster = with_defaults(
+        default().open_cluster(
+            url,
+            signed=key is not None or VARIABLE in os.environ,
+            own_id=f"~doctor-{secrets.token_hex(8)}",
+            cluster=bytes(16),
+            prefix=prefix,
+            settings=Settings(),
+        )
     )
     try:
         try:

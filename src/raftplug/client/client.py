@@ -37,7 +37,7 @@ from raftplug.replica.membership import Members
 from raftplug.replica.snapshots import from_fields
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.interface import StoredSnapshot
-from raftplug.transport.cluster import Cluster, room_in_messages, transport_url
+from raftplug.transport.cluster import Cluster, room_in_messages, transport_url, with_defaults
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
 
 if TYPE_CHECKING:
@@ -127,13 +127,15 @@ class Client(forks.OfOneProcess):
         if cluster is None:
             from raftplug.plugins import default
 
-            cluster = (plugins or default()).open_cluster(
-                url or "",
-                signed=bool(keys),
-                own_id=own_id,
-                cluster=NO_CLUSTER,
-                prefix=prefix,
-                settings=settings,
+            cluster = with_defaults(
+                (plugins or default()).open_cluster(
+                    url or "",
+                    signed=bool(keys),
+                    own_id=own_id,
+                    cluster=NO_CLUSTER,
+                    prefix=prefix,
+                    settings=settings,
+                )
             )
         self._loop = ClientLoop(
             cluster=cluster,

@@ -37,7 +37,7 @@ from raftplug.storage.directory import path_of
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Storage
 from raftplug.threads import Executor, Worker
-from raftplug.transport.cluster import Cluster, transport_url
+from raftplug.transport.cluster import Cluster, transport_url, with_defaults
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, other_key, unsigned
 from raftplug.transport.directory_record import is_authentic, read_record
 from raftplug.transport.memory import MemoryCluster
@@ -222,13 +222,15 @@ class Node(forks.OfOneProcess):
         cluster = self._cluster
         try:
             if cluster is None:
-                cluster = self._plugins.open_cluster(
-                    self._url or "",
-                    signed=bool(self._keys),
-                    own_id=self.id,
-                    cluster=storage.identity.names_digest,
-                    prefix=self._prefix,
-                    settings=self._settings,
+                cluster = with_defaults(
+                    self._plugins.open_cluster(
+                        self._url or "",
+                        signed=bool(self._keys),
+                        own_id=self.id,
+                        cluster=storage.identity.names_digest,
+                        prefix=self._prefix,
+                        settings=self._settings,
+                    )
                 )
                 check = getattr(cluster, "check", None)
                 if check is not None:
@@ -597,13 +599,15 @@ class Node(forks.OfOneProcess):
         """Find the cluster that serves the groups in the transport's directory.  Returns the digest of its names."""
         own_id = "~" + os.urandom(8).hex()
         groups = f"group {self.group!r}" if len(self._machines) == 1 else f"any of the groups {listed(self._machines)}"
-        directory = self._cluster or self._plugins.open_cluster(
-            self._url or "",
-            signed=bool(self._keys),
-            own_id=own_id,
-            cluster=NO_CLUSTER,
-            prefix=self._prefix,
-            settings=self._settings,
+        directory = self._cluster or with_defaults(
+            self._plugins.open_cluster(
+                self._url or "",
+                signed=bool(self._keys),
+                own_id=own_id,
+                cluster=NO_CLUSTER,
+                prefix=self._prefix,
+                settings=self._settings,
+            )
         )
         directory.believe(lambda record: is_authentic(record, self._keys))
         strangers = False

@@ -24,6 +24,7 @@ from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
 from raftplug.ids import names_digest
 from raftplug.plugins import default
 from raftplug.settings import Settings
+from raftplug.transport.cluster import with_defaults
 
 if TYPE_CHECKING:
     from raftplug.transport.embedded_server import EmbeddedServer
@@ -299,7 +300,9 @@ class Stage:
 
     def _transport(self, own_id: str) -> Any:
         uuid = names_digest(_GROUP, NODES)
-        return default().open_cluster(self._url, own_id=own_id, cluster=uuid, prefix=self._prefix, settings=Settings())
+        return with_defaults(
+            default().open_cluster(self._url, own_id=own_id, cluster=uuid, prefix=self._prefix, settings=Settings())
+        )
 
     def _remove_keys(self) -> None:
         """Remove each node's keys in its name, since killed nodes leave them.  The last one removes the directory."""
