@@ -1,6 +1,6 @@
 """User-space instructions of a commit, by role: a figure that the noise of the machine does not change.
 
-    python benchmarks/instructions.py [--client] [--outstanding 24] [--json FILE]
+    python benchmarks/instructions.py [--client [--kv]] [--outstanding 24] [--json FILE]
 
 Three node loops with data directories, and one client's, over a real server, take turns in one thread, on a clock that
 is stopped: no heartbeat and no election falls into the measurement.  callgrind counts while a role has its turn.  Not
@@ -28,6 +28,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +53,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 IDS = ("n1", "n2", "n3")
 ROLES = ("leader", "followers", "client")
 INTERVALS = ((disk, "_LOOK_S"), (redis_streams, "_OWED_S"), (redis_streams, "TEND_S"))
+KV_OPERATIONS = {"op": "put", "key": b"key", "value": 100 * b"v"}, {"op": "range", "key": b"key"}
 SHIM = """
 #include <valgrind/callgrind.h>
 void on(void) { CALLGRIND_START_INSTRUMENTATION; }
@@ -74,9 +76,11 @@ class Trio:
         url: of the server.
         directory: for the data directories.
         measured: called with a role; what runs within belongs to it.
+        kv: whether the state machine is that of raftplug-kv, not a counter.
     """
 
-    def __init__(self, url: str, directory: Path, measured: Callable[[str], Any]) -> None:
+    def __init__(self, url: str, directory: Path, measured: Callable[[str], Any], kv: bool = False) -> None:
+        self._operations = KV_OPERATIONS if kv else (transition_of(16), None)
         self.now = 1_000_000
         self._measured = measured
         settings, digest = Settings(), names_digest("bench", IDS)
@@ -88,7 +92,7 @@ class Trio:
             loop = NodeLoop(
                 storage=storage,
                 cluster=clusters.open_cluster(url, own_id=id, cluster=digest, settings=settings),
-                machines={"bench": Machine()},
+                machines={"bench": import_module("raftplug_kv.machine").Machine() if kv else Machine()},
                 settings=settings,
                 executors=Executors(commit=run_here, commit_here=run_here),
                 clock=lambda: self.now,
@@ -147,7 +151,7 @@ class Trio:
     def ask(self, outstanding: int) -> int:
         """Send `outstanding` operations of the client, half of them reads, and wait for the answers."""
         futures, until = [Future() for _ in range(outstanding)], self.now + 10_000_000
-        transition, query = codec.encode(transition_of(16)), codec.encode(None)
+        transition, query = map(codec.encode, self._operations)
         with self._measured("client"):
             for number, future in enumerate(futures):
                 if number % 2:
@@ -163,6 +167,8 @@ class Trio:
             with self._measured("client"):
                 self.client.cluster.wait(0.001)
                 self.client.turn(self.now)
+        for future in futures:
+            future.result()
         return outstanding
 
 
@@ -180,7 +186,7 @@ def counted(options: dict[str, Any]) -> None:
         if role == options["role"]:
             shim.toggle()
 
-    trio = Trio(options["url"], Path(options["directory"]), measured)
+    trio = Trio(options["url"], Path(options["directory"]), measured, options["kv"])
     work = trio.ask if options["client"] else trio.commit
     work(options["outstanding"])
     shim.on()
@@ -211,12 +217,15 @@ def measure(directory: Path, options: dict[str, Any]) -> float:
 
 @click.command()
 @click.option("--client", is_flag=True, help="Operations of a client, half of them reads, not commits on the leader.")
+@click.option("--kv", is_flag=True, help="With --client: puts and gets of raftplug-kv.")
 @click.option("--outstanding", default=1, show_default=True, help="Operations at once.")
 @click.option("--count", default=200, show_default=True, help="Operations that are counted.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Write the figures there.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep callgrind's files there.")
 @click.option("--run", hidden=True)
-def main(client: bool, outstanding: int, count: int, file: Path | None, keep: Path | None, run: str | None) -> None:
+def main(
+    client: bool, kv: bool, outstanding: int, count: int, file: Path | None, keep: Path | None, run: str | None
+) -> None:
     """Count the instructions of a commit."""
     if run is not None:
         counted(json.loads(run))
@@ -226,7 +235,7 @@ def main(client: bool, outstanding: int, count: int, file: Path | None, keep: Pa
         (directory / "shim.c").write_text(SHIM)
         shim = str(directory / "shim.so")
         subprocess.run(["gcc", "-shared", "-fPIC", str(directory / "shim.c"), "-o", shim], check=True)
-        options = {"shim": shim, "client": client, "outstanding": outstanding, "count": count}
+        options = {"shim": shim, "client": client, "kv": kv, "outstanding": outstanding, "count": count}
         for role in ROLES if client else ROLES[:2]:
             figures[role] = round(measure(directory / role, {**options, "role": role}))
             click.echo(f"{role:10} {figures[role]:>12,}")

@@ -37,7 +37,8 @@ cdef int LAST_MESSAGE_KIND, NODE_HEARTBEAT, DISPLACED, RENEW
 cdef int FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER
 cdef int PROBE, REPLICATE, INSTALL
 cdef int ENTRY_HEADER_BYTES, OK, FAILED
-cdef long long HIGHEST
+cdef int REQUEST, REPLY
+cdef long long HIGHEST, NEVER, FAST_US, SLOW_US, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US
 from raftplug.constants import DISPLACED, LAST_MESSAGE_KIND, NODE_HEARTBEAT, PROBE, RENEW
 
 cdef extern from *:
@@ -1108,41 +1109,6 @@ cdef inline Ready new_ready():
     return Ready.__new__(Ready)
 
 
-# The attributes that a driver reads of every Ready and every message become member descriptors, as `__slots__` makes
-# them: the interpreter reads them itself, while a getter of Cython costs a look-up and a call, some 150 instructions.
-
-cdef extern from *:
-    """
-    #include <structmember.h>
-    #define RAFTPLUG_OFFSET(type, name) offsetof(struct __pyx_obj_8raftplug_5_core_##type, name)
-    static int raftplug_slot(PyTypeObject *owner, const char *name, Py_ssize_t offset) {
-        PyMemberDef *member = (PyMemberDef *)PyMem_RawCalloc(1, sizeof(PyMemberDef));  // It stays as long as the type.
-        PyObject *descriptor;
-        int failed;
-        if (member == NULL) {
-            PyErr_NoMemory();
-            return -1;
-        }
-        member->name = name;
-        member->type = T_OBJECT_EX;
-        member->offset = offset;
-        member->flags = READONLY;
-        descriptor = PyDescr_NewMember(owner, member);
-        if (descriptor == NULL) return -1;
-        failed = PyDict_SetItemString(owner->tp_dict, name, descriptor);
-        Py_DECREF(descriptor);
-        PyType_Modified(owner);
-        return failed;
-    }
-    """
-    int make_slot "raftplug_slot"(type owner, const char *name, Py_ssize_t offset) except -1
-    const Py_ssize_t PEER "RAFTPLUG_OFFSET(Message, peer)"
-    const Py_ssize_t MESSAGES "RAFTPLUG_OFFSET(Ready, messages)"
-    const Py_ssize_t WRITE "RAFTPLUG_OFFSET(Ready, write)"
-    const Py_ssize_t READS "RAFTPLUG_OFFSET(Ready, reads)"
-    const Py_ssize_t FAILED_READS "RAFTPLUG_OFFSET(Ready, failed_reads)"
-    const Py_ssize_t TRUNCATED "RAFTPLUG_OFFSET(Ready, truncated)"
-
 # Public attributes get setters that check the value: those of Cython accept None for bytes, raise OverflowError, and
 # turn `del` into None.  The getters stay.
 
@@ -1223,14 +1189,6 @@ cdef void guard_attributes() except *:
     guard(Calls, "closed", set_any)
 
 
-make_slot(Message, "peer", PEER)
-make_slot(Ready, "messages", MESSAGES)
-make_slot(Ready, "write", WRITE)
-make_slot(Ready, "reads", READS)
-make_slot(Ready, "failed_reads", FAILED_READS)
-make_slot(Ready, "truncated", TRUNCATED)
-
-
 include "core/frames.pxi"
 include "transport/channel.pxi"
 include "core/journal.pxi"
@@ -1246,6 +1204,53 @@ include "core/outbox.py"
 include "core/durations.py"
 include "transport/redis_fast_path.py"
 include "node/admission.py"
-include "core/turn.pxi"
+
+# The hot classes of a replica, and the turn: `replica/compiled.py` chooses them.
+
+include "replica/pace.py"
+include "replica/applier.py"
+include "replica/transition_states.py"
+include "replica/job.py"
+include "replica/leadership.py"
+include "replica/versions.py"
+include "replica/ticks.py"
+include "replica/proposals.py"
+include "replica/execution.py"
+include "replica/stuck.py"
+include "replica/quiescence.py"
+include "replica/driver.py"
+include "node/deadlines.py"
+include "node/group_commit.py"
+include "node/turn.py"
+
+
+def import_interpreted():
+    """Import what they use of modules that import the core themselves, and so cannot be loaded before it."""
+    global Compaction, Context, DirectoryIds, Divergences, Installer, LocalCaller, Membership, PLAIN, REMEDY, Reads
+    global RemoteCaller, Repair, Requests, STREAM, SnapshotInstall, Snapshots, Stage, Upgrades, WITNESS, Waits, Write
+    global address, chosen_core, describe, encoded, encoded_exception, encoded_failure, entries_write, failure
+    global handled, inspect, is_exhausted, local, no_state, recover, results, rules, snapshots, status, stops
+    from raftplug import core as chosen_core
+    from raftplug.replica import results, snapshots
+    from raftplug.replica.compaction import Compaction
+    from raftplug.replica.directory_ids import DirectoryIds
+    from raftplug.replica.environment import Context
+    from raftplug.replica.install import Installer, SnapshotInstall, Stage
+    from raftplug.replica.membership import Membership, describe, no_state
+    from raftplug.replica.reads import Reads
+    from raftplug.replica.remote_caller import RemoteCaller
+    from raftplug.replica.requests import Requests
+    from raftplug.replica.results import (
+        encoded, encoded_exception, encoded_failure, failure, handled, is_exhausted, local, stops,
+    )
+    from raftplug.replica.snapshots import PLAIN, STREAM, Snapshots, WITNESS
+    from raftplug.replica.startup import recover, rules
+    from raftplug.replica.state_digests import Divergences
+    from raftplug.replica.status import REMEDY, inspect, status
+    from raftplug.replica.upgrades import Upgrades
+    from raftplug.replica.waits import LocalCaller, Waits
+    from raftplug.storage.interface import Repair, Write, entries_write
+    from raftplug.transport.frames import address
+
 
 guard_attributes()

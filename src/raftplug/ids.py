@@ -17,6 +17,9 @@ from raftplug.constants import LIMIT
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, short
 
+Name = str
+"""For annotations in compiled source, where `str` would refuse a subclass such as a `StrEnum`."""
+
 Id = int | str
 """A node's id within its cluster, as `check_id` accepts it; or a client's, which begins with "~" and is unique."""
 

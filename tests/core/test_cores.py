@@ -10,7 +10,6 @@ import subprocess
 import sys
 import zlib
 from enum import IntEnum
-from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -169,8 +168,8 @@ def test_to_decode_a_run_of_transitions_is_to_decode_each(both_cores: tuple[Any,
         term += not new_term
         log.append(term, constants.TRANSITION if other_kind else constants.TICK, payload)
     each = [outcome(compiled.decode, payload) for payload, _, _ in run]
-    found = import_module("raftplug._core").transitions(log, 1, len(run) + 1)
-    if all(what == "result" for what, _ in each) and log.term_at(1) == term and all(kind for _, _, kind in run):
+    found = compiled.decode_run(log.entries(1, len(run) + 1))
+    if all(what == "result" for what, _ in each) and all(kind for _, _, kind in run):
         assert repr(found[::2]) == repr([value for _, value in each])
     else:
         assert found is None
@@ -441,8 +440,8 @@ def test_the_extension_knows_its_source_and_a_stale_one_is_not_used(
 
 def test_the_source_hash_covers_every_included_file(tmp_path: Path) -> None:
     hashes = {_source.source_hash(tmp_path)}
-    (tmp_path / "core").mkdir()
     for name in _source.SOURCES:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("changed")
         hashes.add(_source.source_hash(tmp_path))
     assert len(hashes) == 1 + len(_source.SOURCES)

@@ -496,18 +496,11 @@ def test_a_leader_takes_its_own_write_and_its_followers_answers_together(world: 
     leader = world.elect()
     world.run(100)
     driver = world.nodes[leader].drivers[GROUP]
-    visits, turn = [], driver.turn
-
-    def counted(now: int, may_write: bool) -> Any:
-        visits.append(now)
-        return turn(now, may_write)
-
-    driver.turn = counted  # type: ignore[method-assign]
+    before = driver.turns
     future = world.propose(leader, {"add": 1})
     for id in (leader, *(id for id in IDS if id != leader), leader):
         world.nodes[id].turn()
-    # A short turn, which the compiled core takes, does not call `Driver.turn`.
-    assert future.done() and len(visits) == (2 if world.core.name == "python" else 0)
+    assert future.done() and driver.turns - before == 2
 
 
 def test_a_leader_that_was_idle_for_long_does_not_take_its_disk_for_stuck(world: World) -> None:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
-from raftplug.replica.driver import Driver
 from raftplug.settings import Settings
 from raftplug.state_machine import StateMachine
 from support import world as worlds
@@ -36,12 +34,13 @@ class World(worlds.World):
 
     def boot(self, id: str, **options: Any) -> None:
         super().boot(id, **options)
-        for driver in self.nodes[id].drivers.values():
-            driver.turn = self._counted(driver, driver.turn)  # type: ignore[method-assign]
+        loop = self.nodes[id]
+        turn = loop.turn
 
-    def _counted(self, driver: Driver, turn: Callable[..., Any]) -> Callable[..., Any]:
-        def counted(*arguments: Any) -> Any:
-            self.visits[driver.group] += 1
-            return turn(*arguments)
+        def counted() -> bool:
+            before = [(driver, driver.turns) for driver in loop.drivers.values()]
+            is_fast = turn()
+            self.visits.update({driver.group: driver.turns - turns for driver, turns in before if driver.turns > turns})
+            return is_fast
 
-        return counted
+        loop.turn = counted

@@ -78,9 +78,8 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
     why: str
     channel: Any  # Classes of `_core.pyx` that take the place of Python's methods in the usual case; None elsewhere.
     tail: Any
-    admission: Any
+    decode_run: Any
     redis_fast_path: Any
-    short_turn: Any
 
 _NAMES = (
     *("Log", "Progress", "Message", "Configuration", "Raft", "Ready", "Future", "Calls", "Waker", "Notices", "Outbox"),
@@ -93,7 +92,7 @@ _NAMES = (
 )
 
 
-_COMPILED = ("channel", "tail", "admission", "redis_fast_path", "short_turn")
+_COMPILED = ("channel", "tail", "decode_run", "redis_fast_path")
 
 
 class _Unusable(Exception):
@@ -114,9 +113,8 @@ def _compiled() -> SimpleNamespace:
         module,
         channel=module.Channel,
         tail=module.Tail,
-        admission=module.Admission,
+        decode_run=module.decode_run,
         redis_fast_path=module.RedisFastPath,
-        short_turn=module.ShortTurn,
     )
 
 

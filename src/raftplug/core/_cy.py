@@ -35,6 +35,11 @@ def trashcan(flag: bool) -> Callable[[_T], _T]:
     return cclass
 
 
+def infer_types(flag: bool) -> Callable[[_T], _T]:
+    """Give local variables the C type of their values, integers too, when compiled."""
+    return cclass
+
+
 def declare(type_: object, value: object = None, *, visibility: str = "private") -> Any:
     """Give an attribute a C type and make it visible, when compiled."""
     return value

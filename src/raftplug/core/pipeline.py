@@ -107,6 +107,17 @@ class Calls:
         self.add((driver, transition, future, until))
         return future
 
+    @cython.ccall
+    def begin_sleep(self) -> None:
+        """From now on an added call wakes the loop."""
+        self.sleeping = True
+
+    @cython.ccall
+    def end_sleep(self) -> None:
+        """The loop is awake."""
+        self.sleeping = False
+
+    @cython.ccall
     def take(self, most: cython.longlong, proposals: Any) -> Any:
         """Move the next proposals, at most `most` and all to one driver, to the deque `proposals`.
 
@@ -239,6 +250,7 @@ def execute(
     failed: Callable[[Exception], Any],
     otherwise: Callable[[int, int, bytes], Any],
     outcomes: list[Any],
+    decoded: list[Any] | None = None,
 ) -> None:
     """Execute the transitions among entries on a machine, and add the outcome of each entry to `outcomes`.
 
@@ -253,6 +265,7 @@ def execute(
         failed: makes a result from an exception of the machine, or raises it.
         otherwise: returns the outcome of an entry of another kind, from its index, kind and payload.
         outcomes: of the entries before `first`.
+        decoded: the result of the compiled core's `decode_run` for the range; None: each is passed to `decode`.
     """
     at: cython.longlong
     kind: cython.longlong
@@ -264,7 +277,7 @@ def execute(
             outcomes.append(otherwise(index + at, kind, payload))
             continue
         try:
-            value = machine(decode(payload))
+            value = machine(decode(payload) if decoded is None else decoded[2 * (at - first)])
         except Exception as raised:
             outcomes.append((FAILED, failed(raised)))
         else:

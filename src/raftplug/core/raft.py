@@ -254,12 +254,14 @@ class Raft:
         if now > self.now:
             self.now = min(now, HIGHEST // 2)
 
+    @cython.ccall
     def deadline(self) -> cython.longlong:
         """The time of the next `tick` if no other input comes, in microseconds."""
         if self.role == LEADER:
             return min(self._heartbeat_deadline, self._quorum_deadline)
         return self._election_deadline
 
+    @cython.ccall
     def step(self, message: Message, source: Any, counts: cython.bint = True, room: cython.bint = True) -> None:
         """Take a message from `source`.
 
@@ -533,6 +535,7 @@ class Raft:
 
     # --------------------------------------------------------------- outputs
 
+    @cython.ccall
     def applicable(self) -> cython.longlong:
         """The last index that may be applied: committed and durable here, so no snapshot is ahead of the log."""
         return min(self.commit, self.stable)
@@ -547,6 +550,7 @@ class Raft:
         self._told = now
         return True
 
+    @cython.ccall
     def ready(self, may_write: cython.bint = True) -> Ready:
         """Return the work of this turn; without `may_write`, writes wait for a later turn."""
         if self.repairing:

@@ -421,6 +421,11 @@ class Requester:
         self.set_leader(leader)
         return True
 
+    @cython.ccall
+    def set_time(self, now: cython.longlong) -> None:
+        """Set the time, µs, in a turn that needs no `tick`."""
+        self.now = now
+
     def set_nodes(self, nodes: Sequence[Id]) -> None:
         """The nodes to try while the leader is unknown."""
         self.nodes = list(nodes)

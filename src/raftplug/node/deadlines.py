@@ -4,14 +4,17 @@ Each group has at most one valid entry, its earliest.  A deadline that moves lat
 heartbeat, leaves the entry in the heap; when the entry is due, the group's present deadline is read.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 
 from raftplug.constants import NEVER
+from raftplug.core import _cy as cython
+from raftplug.ids import Name
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Agenda:
     """When to visit each group.  Only the thread that has the loop uses it.
 
@@ -20,19 +23,24 @@ class Agenda:
         due_at: when a group may be due next, µs; NEVER if none is.
     """
 
+    due_at: int = cython.declare(cython.longlong, visibility="readonly")
+    at: dict[Name, int] = cython.declare(dict, visibility="readonly")
+    _heap: list[tuple[int, Name]]
+
     def __init__(self) -> None:
         self.due_at = NEVER
-        self._heap: list[tuple[int, str]] = []
-        self.at: dict[str, int] = {}
+        self._heap = []
+        self.at = {}
 
-    def arm(self, group: str, at: int) -> None:
+    @cython.ccall
+    def arm(self, group: Name, at: cython.longlong) -> None:
         """Visit `group` at the time `at`, µs, at the latest."""
         if at < self.at.get(group, NEVER):
             self.at[group] = at
             heapq.heappush(self._heap, (at, group))
             self.due_at = min(self.due_at, at)
 
-    def take(self, now: int, deadline: Callable[[str], int]) -> list[str]:
+    def take(self, now: int, deadline: Callable[[str], int]) -> list[Name]:
         """Remove the groups that are due at `now`, µs, and return them in the order of their deadlines.
 
         Args:

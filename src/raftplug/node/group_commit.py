@@ -1,37 +1,30 @@
 """Group commit: one transaction for the writes of all groups, one transaction at a time (Ongaro 2014 §10.2.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from enum import Enum, auto
-from typing import Final
+from typing import Any, Final
 
 from raftplug.constants import FAST_US, NEVER
-from raftplug.core import Durations
-from raftplug.node.incarnations import Incarnations
-from raftplug.replica.driver import Driver
-from raftplug.storage.interface import Storage, Write
-from raftplug.threads import Executor
+from raftplug.core import _cy as cython
+from raftplug.ids import Name
+from raftplug.threads import Done, Executor
 
-_RETRY_US: Final = 1_000_000  # From a commit that found the disk full to the next attempt.
+if not cython.compiled:
+    from raftplug.core import Durations
+    from raftplug.node.incarnations import Incarnations
+    from raftplug.replica.driver import Driver
+    from raftplug.storage.interface import Storage, Write
 
+_SPACE_RETRY_US: Final = 1_000_000  # From a commit that found the disk full to the next attempt.
 
-class State(Enum):
-    """The state of a `GroupCommit`."""
-
-    IDLE = auto()
-    """No write waits.  Only in this state may a replica give the next one."""
-    COLLECTING = auto()
-    """A visit gave writes; their commit begins at the end of the turn."""
-    COMMITTING = auto()
-    """The storage writes them."""
-    WAITING_FOR_SPACE = auto()
-    """The disk was full and nothing of them is durable; they are tried again."""
+IDLE: Final = 0  # No write waits.  Only in this state may a replica give the next one.
+COLLECTING: Final = 1  # A visit gave writes; their commit begins at the end of the turn.
+COMMITTING: Final = 2  # The storage writes them.
+WAITING_FOR_SPACE: Final = 3  # The disk was full and nothing of them is durable; they are tried again.
 
 
-IDLE, COLLECTING, COMMITTING, WAITING_FOR_SPACE = State  # Each turn reads them, and `State.IDLE` is slow (Python 3.11).
-
-
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class GroupCommit:
     """The writes of a node's replicas on their way to the disk.  Only the thread that has the loop uses it.
 
@@ -43,16 +36,32 @@ class GroupCommit:
         executor: runs a commit.
         executor_here: runs a commit in the loop's own thread while commits are fast; None: no commit runs there.
         committed: called with the error of each commit or None; by the executor, in any thread.
-        committed_here: the same for `executor_here`, which calls it in the thread that has the loop.
 
     Attributes:
-        state: see `State`.
+        state: one of the four above.
         writes: those that are collected, under way, or waiting for space.
         postponed: replicas that were visited while they could not write; visit them after the commit.
         includes_incarnations: whether the commit writes these, too.
         executor_here: as given while commits are fast, else None.
+        was_full: whether the last attempt found the disk full.
         retry_at: when to call `collect` again if nothing else happens, µs; NEVER while no commit waits for space.
     """
+
+    state: int = cython.declare(cython.longlong, visibility="readonly")
+    writes: list[tuple[Driver, Write]] = cython.declare(list, visibility="readonly")
+    postponed: dict[Name, Driver] = cython.declare(dict, visibility="readonly")
+    includes_incarnations: bool = cython.declare(cython.bint, visibility="readonly")
+    durations: Durations = cython.declare(Durations, visibility="readonly")
+    executor_here: Executor | None = cython.declare(object, visibility="readonly")
+    was_full: bool = cython.declare(cython.bint, visibility="readonly")
+    retry_at: int = cython.declare(cython.longlong, visibility="readonly")
+    _storage: Storage
+    _incarnations: Incarnations
+    _clock: Callable[[], int]
+    _executor: Executor
+    _executor_here: Executor | None
+    _committed: Done
+    _batch: Any
 
     def __init__(
         self,
@@ -63,13 +72,12 @@ class GroupCommit:
         clock: Callable[[], int],
         executor: Executor,
         executor_here: Executor | None,
-        committed: Callable[[BaseException | None], None],
-        committed_here: Callable[[BaseException | None], None],
+        committed: Done,
     ) -> None:
         self.state = IDLE
-        self.writes: list[tuple[Driver, Write]] = []
-        self.postponed: dict[str, Driver] = {}
-        self.includes_incarnations = False
+        self.writes = []
+        self.postponed = {}
+        self.includes_incarnations = self.was_full = False
         self.durations = durations
         self._storage = storage
         self._incarnations = incarnations
@@ -77,50 +85,65 @@ class GroupCommit:
         self._executor = executor
         self.executor_here = self._executor_here = executor_here
         self._committed = committed
-        self._committed_here = committed_here
+        self._batch = None  # The arguments of the commit in flight.
         self.retry_at = NEVER
 
-    def collect(self, now: int) -> None:
+    @cython.ccall
+    def add(self, driver: Driver, write: Write) -> None:
+        """Add a write to the next commit; only while idle."""
+        self.writes.append((driver, write))
+
+    @cython.ccall
+    def postpone(self, driver: Driver) -> None:
+        """Have a driver that could not write visited after the commit."""
+        self.postponed[driver.group] = driver
+
+    @cython.ccall
+    def collect(self, now: cython.longlong) -> None:
         """End a visit at `now`, µs: if there is something to write, begin the commit, or leave it to `commit_here`."""
-        if self.state is not IDLE and now < self.retry_at:
+        if self.state != IDLE and now < self.retry_at:
             return
         if self.writes or self.includes_incarnations or self._incarnations.unkept:
             self.state, self.retry_at = COLLECTING, NEVER
             if self.executor_here is None:
                 self._commit(self._executor, self._committed)
 
-    def commit_here(self) -> None:
+    @cython.ccall
+    def commit_here(self, committed: Done) -> None:
         """Commit in this thread what is collected.  The turn may end here: see `LoopThread`."""
         if self.executor_here is not None:
-            self._commit(self.executor_here, self._committed_here)
+            self._commit(self.executor_here, committed)
 
-    def finish(self) -> tuple[list[tuple[Driver, Write]], dict[str, Driver]]:
+    @cython.ccall
+    def finish(self) -> tuple[list[tuple[Driver, Write]], dict[Name, Driver]]:
         """The commit succeeded: returns `writes`, which are durable, and `postponed`, and begins with none of them."""
         writes, postponed = self.writes, self.postponed
         self.state, self.writes, self.postponed, self.includes_incarnations = IDLE, [], {}, False
+        self.was_full = False
         return writes, postponed
 
     def wait_for_space(self) -> list[Driver]:
         """The disk was full: try again in a second.  Returns the replicas that have something to write."""
-        self.state, self.retry_at = WAITING_FOR_SPACE, self._clock() + _RETRY_US
+        self.state, self.retry_at = WAITING_FOR_SPACE, self._clock() + _SPACE_RETRY_US
+        self.was_full = True
         # The commit may have held nothing but incarnations, and replicas wait for its end.
         return list(dict.fromkeys([*(driver for driver, _ in self.writes), *self.postponed.values()]))
 
-    def measure(self, took_us: int) -> None:
-        """Take note that a commit took so long, µs: after a slow one the next runs in the storage's thread."""
-        self.executor_here = self._executor_here if took_us <= FAST_US else None
-        self.durations.add(took_us)
-
-    def _commit(self, executor: Executor, committed: Callable[[BaseException | None], None]) -> None:
+    @cython.cfunc
+    def _commit(self, executor: Executor, committed: Done) -> None:
         self.state = COMMITTING
         writes, heard = [write for _, write in self.writes], None
         if self.includes_incarnations or self._incarnations.unkept:
             self.includes_incarnations, self._incarnations.unkept = True, False
             heard = self._incarnations.incarnations()
+        self._batch = writes, heard
+        executor(self._write, committed)
 
-        def commit() -> None:
-            began = self._clock()
-            self._storage.commit(writes, heard)
-            self.measure(self._clock() - began)
-
-        executor(commit, committed)
+    def _write(self) -> None:
+        """The job of a commit, in any thread.  After a slow one the next runs in the storage's thread."""
+        (writes, heard), self._batch = self._batch, None
+        began: cython.longlong = self._clock()
+        self._storage.commit(writes, heard)
+        ended: cython.longlong = self._clock()
+        self.executor_here = self._executor_here if ended - began <= FAST_US else None
+        self.durations.add(ended - began)

@@ -4,19 +4,16 @@ It knows no log, no rules and no network: its owner, the driver, hands it entrie
 work may be done in the event loop or in another thread, as long as it is done by one at a time.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgpack
 
 from raftplug import codec
-from raftplug import core as chosen_core
 from raftplug.apply_context import ApplyContext, Tick, Topic
 from raftplug.constants import (
     FAILED,
@@ -32,25 +29,30 @@ from raftplug.constants import (
     UNDER_WAY,
     UNKNOWN,
 )
-from raftplug.core import Sessions, as_reply, decode, decode_bounds, decode_open, decode_transition, encode
+from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, TransitionFailed, WrongDirectory
 from raftplug.foreign import described, is_interrupt, log_raised, short, text_of, type_name
+from raftplug.ids import Name
 from raftplug.protocol import SUPPORTED, Protocol
-from raftplug.replica.pace import Pace
-from raftplug.replica.results import (
-    Encoded,
-    encoded,
-    encoded_exception,
-    encoded_failure,
-    failure,
-    handled,
-    is_exhausted,
-    local,
-    stops,
-)
-from raftplug.replica.snapshots import PLAIN, STREAM, WITNESS, Reader
 from raftplug.settings import Settings
-from raftplug.state_machine import Snapshot, TransitionState, abilities
+from raftplug.state_machine import Abilities, Snapshot, TransitionState, abilities
+
+if not cython.compiled:
+    from raftplug import core as chosen_core
+    from raftplug.core import Sessions, as_reply, decode, decode_bounds, decode_open, decode_transition, encode
+    from raftplug.replica.pace import Pace
+    from raftplug.replica.results import (
+        Encoded,
+        encoded,
+        encoded_exception,
+        encoded_failure,
+        failure,
+        handled,
+        is_exhausted,
+        local,
+        stops,
+    )
+    from raftplug.replica.snapshots import PLAIN, STREAM, WITNESS, Reader
 
 _logger = logging.getLogger("raftplug")
 _RUN_ENTRIES: Final = 1_024
@@ -72,6 +74,9 @@ Query = Callable[[Any], Any]
 """A read: looks at the state machine, changes nothing, and returns what it found."""
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Applier:
     """A state machine with its table of sessions, as of the entry `applied`.
 
@@ -93,10 +98,38 @@ class Applier:
             nothing does.
     """
 
+    machine: Any = cython.declare(object, visibility="readonly")
+    abilities: Abilities = cython.declare(object, visibility="readonly")
+    sessions: Sessions = cython.declare(object, visibility="readonly")
+    applied: int = cython.declare(cython.longlong, visibility="readonly")
+    digests: list[tuple[int, bytes]] = cython.declare(list, visibility="readonly")
+    told: list[tuple[Any, TransitionState]] = cython.declare(list, visibility="readonly")
+    problem: str | None = cython.declare(object, visibility="readonly")
+    deadline: tuple[int, int] = cython.declare(object, visibility="readonly")
+    ticks: int = cython.declare(cython.longlong, visibility="readonly")
+    on_disk: int = cython.declare(cython.longlong, visibility="readonly")
+    pace: Pace = cython.declare(Pace, visibility="readonly")
+    budget_us: int = cython.declare(cython.longlong, visibility="readonly")
+    size: int = cython.declare(cython.longlong, visibility="readonly")
+    most_at_once: int = cython.declare(cython.longlong, visibility="readonly")
+    _group: Name
+    _clock: Callable[[], int]
+    _decode_run: Any
+    _execute: Callable[..., None]
+    _noop_transition: Any
+    _digest_entries: cython.longlong
+    _outcomes: list[Outcome]
+    _run: list[tuple[int, Any, tuple[int, int] | None]]
+    _first: cython.longlong
+    _context: ApplyContext
+    _outside: BaseException | None
+    _encoders: tuple[Callable[..., Encoded], Callable[..., Encoded]]
+    _wanted: cython.bint
+
     def __init__(
         self,
         *,
-        group: str,
+        group: Name,
         machine: Any,
         settings: Settings,
         clock: Callable[[], int],
@@ -107,11 +140,11 @@ class Applier:
         self.machine = machine
         self.abilities = abilities(machine)
         core = core or chosen_core
-        self.sessions: Sessions = core.Sessions()
+        self.sessions = core.Sessions()
         self.applied = 0
-        self.digests: list[tuple[int, bytes]] = []
-        self.told: list[tuple[Any, TransitionState]] = []
-        self.problem: str | None = None
+        self.digests = []
+        self.told = []
+        self.problem = None
         self.deadline = 0, NEVER
         self.ticks = 0
         """How many ticks are among the entries that were applied since the start."""
@@ -120,25 +153,31 @@ class Applier:
         self._group = group
         self._clock = clock
         self.pace = pace or Pace(clock, NEVER)
-        self._execute = core.execute
+        self._execute, self._decode_run = core.execute, core.decode_run
         self._noop_transition = noop_transition
         self.budget_us = settings.apply_budget_us
         self._digest_entries = settings.digest_entries if self.abilities.has_digest else 0
         # Entries between two looks at the clock, at once if the machine takes batches: as many as a turn has time for.
         self.size, self.most_at_once = (16, _RUN_ENTRIES) if self.abilities.batches else (1, _STRETCH_ENTRIES)
-        self._outcomes: list[Outcome] = []  # Of the entries that are being applied.
-        self._run: list[tuple[int, Any, tuple[int, int] | None]] = []  # Where the outcome goes, transition, session's.
+        self._outcomes = []  # Of the entries that are being applied.
+        self._run = []  # Where the outcome goes, transition, session's.
         self._first = 0  # The index of the first of them.
         self._context = ApplyContext()
-        self._outside: BaseException | None = None  # The exception that is handled around the job.
+        self._outside = None  # The exception that is handled around the job.
         # They make the result that is kept, from a value and from an exception.
-        self._encoders: tuple[Callable[..., Encoded], Callable[..., Encoded]] = encoded, encoded_exception
+        self._encoders = encoded, encoded_exception
         self._wanted = True  # Whether a caller waits for the results of this job.
 
     # ---------------------------------------------------------------- entries
 
+    @cython.ccall
     def apply(
-        self, first: int, entries: list[tuple[int, int, bytes]], until: int, *, tell: bool, wanted: bool = True
+        self,
+        first: cython.longlong,
+        entries: list[tuple[int, int, bytes]],
+        until: cython.longlong,
+        tell: cython.bint,
+        wanted: cython.bint = True,
     ) -> list[Outcome]:
         """Apply the entries from index `first` on, one run of them at least, until the clock says `until`.
 
@@ -164,7 +203,10 @@ class Applier:
         else:
             kept, failed = partial(local, outside=outside) if wanted else None, partial(failure, outside=outside)
             self._encoders = partial(encoded, outside=outside), partial(encoded_exception, outside=outside)
-        began, done, count = self._clock(), 0, len(entries)
+        began: cython.longlong = self._clock()
+        done: cython.longlong = 0
+        end: cython.longlong
+        count = len(entries)
         while done < count and (not done or began < until):
             end = min(done + self.size, count)
             if self._digest_entries:  # Taken at the same indexes everywhere: no run reaches beyond one.
@@ -173,7 +215,8 @@ class Applier:
                 for kind, _, payload in entries[done:end]:
                     outcomes.append(self._take(first + len(outcomes), kind, payload))
             else:  # The shortest way, for what there is most of.
-                self._execute(first, entries, done, end, machine, decode, kept, failed, self._take, outcomes)
+                decoded = self._decode_run(entries[done:end]) if end - done > 2 and self._decode_run else None
+                self._execute(first, entries, done, end, machine, decode, kept, failed, self._take, outcomes, decoded)
             if self._run:
                 self._execute_run()
             self.applied = first + end - 1
@@ -188,27 +231,23 @@ class Applier:
             took_us, is_small = now - began, abilities.batches and end - done < self.size
             began, done = now, end
             if not is_small or took_us <= self.budget_us:  # A small batch may take as long as a large one.
-                self.adapt(took_us)
+                self._adapt(took_us)
         self._outcomes = []
         if abilities.has_deadlines:
             self._look_at_deadlines()
         return outcomes
 
-    def adapt(self, took_us: int) -> None:
+    @cython.cfunc
+    def _adapt(self, took_us: cython.longlong) -> None:
         """A run took so long, µs: the next one may be longer, or must be shorter."""
         if took_us > self.budget_us:
             self.size = max(1, self.size // 2)
         elif self.size < self.most_at_once and took_us < self.budget_us // 4:
             self.size = min(self.most_at_once, 2 * self.size)
 
-    def usual_parts(self) -> tuple[bool, Callable[..., Any], Callable[..., Any], Callable[..., Any]]:
-        """Whether the state machine only has transitions to execute; and the functions that this takes.
-
-        These make a transition from a payload, and a result from a value and from an exception.
-        """
-        able = self.abilities
-        is_plain = not (able.has_time or able.batches or able.on_disk or self._digest_entries)
-        return is_plain, decode, local, failure
+    def pass_over(self, index: int) -> None:
+        """Count the entries up to `index` as applied: a witness has no state."""
+        self.applied = index
 
     def _take(self, index: int, kind: int, payload: bytes) -> Outcome:
         """Decide on an entry: a transition for the machine may join the run, every other entry is done here.
@@ -295,8 +334,10 @@ class Applier:
         self._context.set_tick(tick)
 
     def _next_deadline(self) -> int:
-        with self._guarded("due"):
+        try:  # Not `_guarded`, which costs more than most calls of `due`.
             due = self.machine.due()
+        except BaseException as raised:
+            self._fail("due", raised)
         if due is None:
             return NEVER
         if type(due) is not int:
@@ -304,10 +345,12 @@ class Applier:
             raise MachineFailed(f"group {self._group}: {text}")
         return due
 
+    @cython.cfunc
     def _look_at_deadlines(self) -> None:
         if self.abilities.has_deadlines:
             self.deadline = self.applied, self._next_deadline()
 
+    @cython.ccall
     def take_touched(self) -> dict[Topic, None]:
         """The topics that transitions have touched since the last call."""
         return self._context.take_touched()
@@ -537,13 +580,16 @@ class Applier:
         try:
             yield
         except BaseException as raised:
-            if is_interrupt(raised):
-                raise
-            what = f"{method} of {type_name(self.machine)} raised {described(raised)}"
-            advice = "correct the machine, and start this node again"
-            if at is not None:
-                what, advice = f"{what}, for the snapshot at {at}", _OTHER_MACHINE
-            raise MachineFailed(f"group {self._group}: {what}: {advice}") from raised
+            self._fail(method, raised, at)
+
+    def _fail(self, method: str, raised: BaseException, at: int | None = None) -> NoReturn:
+        if is_interrupt(raised):
+            raise raised
+        what = f"{method} of {type_name(self.machine)} raised {described(raised)}"
+        advice = "correct the machine, and start this node again"
+        if at is not None:
+            what, advice = f"{what}, for the snapshot at {at}", _OTHER_MACHINE
+        raise MachineFailed(f"group {self._group}: {what}: {advice}") from raised
 
     # ---------------------------------------------------------------- digests
 

@@ -126,6 +126,10 @@ class Compaction:
         self._store.abandon_making()
         _logger.error("group %s: the state machine made no snapshot: %s", self._group, described(error))
 
+    def end_turn(self) -> None:
+        """The driver has had the turn that a new snapshot asked for."""
+        self.has_begun = False
+
     def writes(self) -> SnapshotWrites:
         """The part of the next write that concerns snapshots on this disk, as far as this turn has time.
 

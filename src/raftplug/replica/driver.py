@@ -4,15 +4,12 @@ The driver has no thread, socket or clock.  Its owner (a `Node`, a `Replica`, a 
 calls `turn`, makes the write that `turn` returns durable, then calls `written`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftplug import codec
-from raftplug import core as chosen_core
 from raftplug.constants import (
     APPEND,
     APPEND_RESPONSE,
@@ -33,7 +30,7 @@ from raftplug.constants import (
     TRANSITION,
     VOTE_RESPONSE,
 )
-from raftplug.core import Future, Requester, Sessions
+from raftplug.core import _cy as cython
 from raftplug.errors import (
     Diverged,
     MalformedMessage,
@@ -42,38 +39,42 @@ from raftplug.errors import (
     RaftplugError,
     Unavailable,
 )
-from raftplug.ids import Id
-from raftplug.replica import results
-from raftplug.replica.applier import Applier, Query
-from raftplug.replica.compaction import Compaction
-from raftplug.replica.directory_ids import DirectoryIds
-from raftplug.replica.environment import Context, Environment, NodeView, Send
-from raftplug.replica.execution import Execution
-from raftplug.replica.install import Installer
-from raftplug.replica.job import MachineJob
-from raftplug.replica.leadership import Leadership
-from raftplug.replica.membership import Membership, describe, no_state
-from raftplug.replica.pace import Pace
-from raftplug.replica.proposals import Proposals
-from raftplug.replica.quiescence import Quiescence
-from raftplug.replica.reads import Reads
-from raftplug.replica.requests import Requests
-from raftplug.replica.snapshots import ReadPiece, Snapshots
-from raftplug.replica.startup import recover, rules
-from raftplug.replica.state_digests import Divergence, Divergences
-from raftplug.replica.status import REMEDY, DriverView, inspect, status
-from raftplug.replica.stuck import Stuck
-from raftplug.replica.ticks import Ticks
-from raftplug.replica.transition_states import TransitionStates
-from raftplug.replica.upgrades import Upgrades
-from raftplug.replica.versions import Versions
-from raftplug.replica.waits import LocalCaller, Waits
+from raftplug.ids import Id, Name
 from raftplug.settings import Settings
-from raftplug.storage.interface import Repair, StoredGroup, Write, entries_write
-from raftplug.transport.frames import address
+from raftplug.state_machine import Abilities
 
-if TYPE_CHECKING:
-    from raftplug.core import Configuration, Message, Ready
+if not cython.compiled:
+    from raftplug import core as chosen_core
+    from raftplug.core import Configuration, Future, Message, Notices, Raft, Ready, Requester, Sessions
+    from raftplug.core import Future as AnyFuture
+    from raftplug.replica import results
+    from raftplug.replica.applier import Applier, Query
+    from raftplug.replica.compaction import Compaction
+    from raftplug.replica.directory_ids import DirectoryIds
+    from raftplug.replica.environment import Context, Environment, NodeView, Send
+    from raftplug.replica.execution import Execution
+    from raftplug.replica.install import Installer
+    from raftplug.replica.job import MachineJob
+    from raftplug.replica.leadership import Leadership
+    from raftplug.replica.membership import Membership, describe, no_state
+    from raftplug.replica.pace import Pace
+    from raftplug.replica.proposals import Proposals
+    from raftplug.replica.quiescence import Quiescence
+    from raftplug.replica.reads import Reads
+    from raftplug.replica.requests import Requests
+    from raftplug.replica.snapshots import ReadPiece, Snapshots
+    from raftplug.replica.startup import recover, rules
+    from raftplug.replica.state_digests import Divergence, Divergences
+    from raftplug.replica.status import REMEDY, DriverView, inspect, status
+    from raftplug.replica.stuck import Stuck
+    from raftplug.replica.ticks import Ticks
+    from raftplug.replica.transition_states import TransitionStates
+    from raftplug.replica.upgrades import Upgrades
+    from raftplug.replica.versions import Versions
+    from raftplug.replica.waits import LocalCaller, Waits
+    from raftplug.storage.interface import Repair, StoredGroup, Write, entries_write
+    from raftplug.transport.frames import address
+
 
 _logger = logging.getLogger("raftplug")
 _COUNTED = (PRE_VOTE_RESPONSE, VOTE_RESPONSE, APPEND_RESPONSE)
@@ -83,6 +84,9 @@ Receive = Callable[..., None]
 """`Driver.receive`."""
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Driver:
     """Drives one replica of one group.
 
@@ -104,20 +108,60 @@ class Driver:
         WrongDirectory: the directory is a witness's, and the group knows this member as none, or the reverse.
     """
 
-    __slots__ = (  # With more than 30 attributes in a dict, each call of a method takes longer.
-        *("abilities", "applier", "clock", "compaction", "core", "directory_ids", "divergences", "execution"),
-        *("group", "id", "initial_write", "installer", "is_tapped", "job", "leader", "leadership"),
-        *("members_changed", "membership", "more_status", "nonce", "notices", "proposals", "quiescence"),
-        *("quiet_until", "raft", "reads", "requester", "requests", "send", "settings", "short_turn", "snapshots"),
-        *("states", "stuck", "ticks", "versions", "waits", "_asked", "_closed", "_configuration", "_nonce_of"),
-        *("_on_event", "_others_due", "_pinned", "_repairing", "_role_term", "_writes_more", "upgrades", "__dict__"),
-    )
+    core: Any = cython.declare(object, visibility="readonly")
+    id: Id = cython.declare(object, visibility="readonly")
+    group: Name = cython.declare(object, visibility="readonly")
+    settings: Settings = cython.declare(object, visibility="readonly")
+    leader: Id | None = cython.declare(object, visibility="readonly")
+    send: Send = cython.declare(object, visibility="readonly")
+    clock: Callable[[], int] = cython.declare(object, visibility="readonly")
+    nonce: int = cython.declare(cython.longlong, visibility="readonly")
+    more_status: Callable[[str], dict[str, Any]] = cython.declare(object, visibility="readonly")
+    turns: int = cython.declare(cython.longlong, visibility="readonly")
+    quiet_until: int = cython.declare(cython.longlong, visibility="readonly")
+    receive: Receive = cython.declare(object, visibility="public")
+    applier: Applier = cython.declare(Applier, visibility="readonly")
+    abilities: Abilities = cython.declare(object, visibility="readonly")
+    snapshots: Snapshots = cython.declare(object, visibility="readonly")
+    initial_write: Write | None = cython.declare(object, visibility="readonly")
+    raft: Raft = cython.declare(Raft, visibility="readonly")
+    quiescence: Quiescence = cython.declare(Quiescence, visibility="readonly")
+    requester: Requester = cython.declare(Requester, visibility="readonly")
+    stuck: Stuck = cython.declare(Stuck, visibility="readonly")
+    notices: Notices = cython.declare(Notices, visibility="readonly")
+    divergences: Divergences = cython.declare(object, visibility="readonly")
+    states: TransitionStates = cython.declare(TransitionStates, visibility="readonly")
+    job: MachineJob = cython.declare(MachineJob, visibility="readonly")
+    directory_ids: DirectoryIds = cython.declare(object, visibility="readonly")
+    leadership: Leadership = cython.declare(Leadership, visibility="readonly")
+    membership: Membership = cython.declare(object, visibility="readonly")
+    versions: Versions = cython.declare(Versions, visibility="readonly")
+    upgrades: Upgrades = cython.declare(object, visibility="readonly")
+    ticks: Ticks | None = cython.declare(Ticks, visibility="readonly")
+    proposals: Proposals = cython.declare(Proposals, visibility="readonly")
+    reads: Reads = cython.declare(object, visibility="readonly")
+    waits: Waits = cython.declare(object, visibility="readonly")
+    installer: Installer = cython.declare(object, visibility="readonly")
+    compaction: Compaction = cython.declare(object, visibility="readonly")
+    execution: Execution = cython.declare(Execution, visibility="readonly")
+    requests: Requests = cython.declare(object, visibility="readonly")
+    _has_news: cython.bint
+    _on_event: Callable[..., None]
+    _nonce_of: Callable[[Id], int]
+    _pinned: cython.bint
+    _others_due: cython.longlong
+    _writes_more: cython.bint
+    _closed: cython.bint
+    _decode: Callable[[bytes], Message]
+    _role_term: tuple[int, int]
+    _repairing: cython.longlong
+    _configuration: Configuration | None
 
     def __init__(
         self,
         *,
         id: Id,
-        group: str,
+        group: Name,
         configuration: list[Any],
         machine: Any,
         stored: StoredGroup,
@@ -132,9 +176,9 @@ class Driver:
         self.id = id
         self.group = group
         self.settings = settings
-        self.leader: Id | None = None
-        self.members_changed = False
-        """Set with each new configuration; its owner may reset it."""
+        self.leader = None
+        self.turns = 0
+        self._has_news = False
         self.send = environment.send
         self.clock = environment.clock
         self.nonce = environment.nonce
@@ -147,12 +191,11 @@ class Driver:
         self._others_due = 0  # The earliest deadline of the parts that have nothing to do before `quiet_until`.
         self._writes_more = False  # The write that is under way holds more than entries.
         self._closed = False
-        self._asked: Ready | None = None  # Of the rules, by a short turn that became a whole one.
-        self.short_turn: Any = None  # Of the node's loop.
-        self.is_tapped = False  # See `tap`.
+        self.receive = self._receive
+        self._decode = self.core.Message.decode
         self._role_term = (0, 0)
         self._repairing = 0
-        self._configuration: Configuration | None = None
+        self._configuration = None
         self.applier = Applier(
             group=group,
             machine=machine,
@@ -188,7 +231,7 @@ class Driver:
         raft, settings, applier, node = self.raft, self.settings, self.applier, context.node
         generator = context.environment.generator
         self.quiescence = Quiescence(raft, settings, self._send_item, node.heard_at, node.is_lost)
-        self.requester: Requester = self.core.Requester(settings=settings, generator=generator, send=self._send_request)
+        self.requester = self.core.Requester(settings=settings, generator=generator, send=self._send_request)
         self.stuck = Stuck(raft, settings)
         self.notices = self.core.Notices(1000 * settings.heartbeat_ms, self._send_item)
         self.divergences = Divergences(context)
@@ -199,7 +242,7 @@ class Driver:
         self.membership = Membership(context)
         self.versions = Versions(context, applier)
         self.upgrades = Upgrades(context, applier)
-        self.ticks: Ticks | None = None
+        self.ticks = None
         if applier.abilities.has_time:
             self.ticks = Ticks(context, applier, self.leadership, self.versions, self.upgrades)
         self.proposals = Proposals(
@@ -236,7 +279,7 @@ class Driver:
             status=self.status,
         )
 
-    def receive(self, source: Id, nonce: int, kind: int, body: bytes, directory_id: bytes | None = None) -> None:
+    def _receive(self, source: Id, nonce: int, kind: int, body: bytes, directory_id: bytes | None = None) -> None:
         """Take an item that process `source` (of that boot nonce and data directory) sent to this group.
 
         Raises:
@@ -266,12 +309,13 @@ class Driver:
         else:
             self._on_message(source, nonce, kind, body, directory_id)
 
-    def set_time(self, now: int) -> None:
+    @cython.ccall
+    def set_time(self, now: cython.longlong) -> None:
         """Set the time of this turn, µs; call it before `receive`."""
         self.raft.set_time(now)
         self.quiescence.look()
 
-    def propose(self, transition: bytes, future: Future, deadline: int) -> None:
+    def propose(self, transition: bytes, future: AnyFuture, deadline: int) -> None:
         """Propose an encoded transition; the future gets its result.  A follower forwards it.
 
         Args:
@@ -281,10 +325,11 @@ class Driver:
         """
         self.propose_all(deque([(self, transition, future, deadline)]))
 
-    def propose_all(self, proposals: deque[tuple[Any, bytes, Future, int]]) -> None:
+    @cython.ccall
+    def propose_all(self, proposals: deque[tuple[Any, bytes, AnyFuture, int]]) -> None:
         """Take proposals to this driver out of a queue, one after the other: the driver and the arguments of each."""
         raft = self.raft
-        if self._closed or self.diverged is not None:
+        if self._closed or self.divergences.own is not None:
             while proposals:
                 proposals.popleft()[2].set_exception(self._refusal())
             return
@@ -304,7 +349,7 @@ class Driver:
         except NotLeader:
             self.states.refuse(transition)
 
-    def read(self, query: Query, future: Future, deadline: int, consistency: str = LINEARIZABLE) -> None:
+    def read(self, query: Query, future: AnyFuture, deadline: int, consistency: Name = LINEARIZABLE) -> None:
         """Read: the future gets query(machine), run where transitions are applied.
 
         Args:
@@ -318,7 +363,7 @@ class Driver:
         else:
             self.reads.read(query, future, deadline, consistency)
 
-    def wait(self, query: bytes, future: Future, deadline: int) -> None:
+    def wait(self, query: bytes, future: AnyFuture, deadline: int) -> None:
         """Ask the state machine until its answer is more than "not yet".  The future gets it, or an error as of `read`.
 
         Args:
@@ -334,7 +379,8 @@ class Driver:
         except Overloaded as error:
             future.set_exception(error)
 
-    def turn(self, now: int, may_write: bool) -> Write | None:
+    @cython.ccall
+    def turn(self, now: cython.longlong, may_write: cython.bint) -> Write | None:
         """Do all that is due, in this order: time, messages, reads, members, and a write.
 
         Args:
@@ -345,15 +391,16 @@ class Driver:
         """
         raft = self.raft
         raft.tick(now)
+        self.turns += 1
         is_quiet = now < self.quiet_until
         if not is_quiet or (raft.role == LEADER and (raft.stable != raft.log.last_index or self.job.since is not None)):
             is_quiet = self._check_progress(now) and is_quiet
         if is_quiet:
-            self.requester.now = now
+            self.requester.set_time(now)
         else:
             self._tend(now)
         self.pass_time()
-        ready, self._asked = self._asked or raft.ready(may_write), None
+        ready: Ready = raft.ready(may_write)
         if ready.truncated:
             self.states.note_truncated(ready.truncated)
             self.proposals.truncate(ready.truncated)
@@ -369,55 +416,42 @@ class Driver:
             self._react(now)
         elif raft.role == LEADER:
             self.quiescence.turn(now)
-        self.compaction.has_begun = False
+        if self.compaction.has_begun:
+            self.compaction.end_turn()
         return self._write(ready) if may_write else None
 
-    def has_short_turns(self) -> bool:
-        """Whether only appends, their answers and proposals give this driver something to do before `quiet_until`."""
-        raft, installer, states = self.raft, self.installer, self.states
-        return (
-            self.quiet_until > 0
-            and not (raft.quiesced or raft.repairing or raft.removed or self._pinned or self.compaction.has_begun)
-            and not (states.notes or states.truncated or self.proposals.truncated or self.reads.waiting)
-            and not (self.snapshots.is_at_work() or self.execution.has_work())
-            and self._asked is None
-            and not self.on_thread
-            and self.divergences.own is None
-            and installer.loading is None
-            and installer.download is None
-            and self.membership.is_witness is False
-        )
-
+    @cython.ccall
     def pass_time(self) -> None:
         """Have the state machine's time pass, if it has one and this replica leads."""
         if self.ticks is not None:
             self.versions.turn()
             self.ticks.turn()
 
-    def time_due(self) -> int:
+    @cython.ccall
+    def time_due(self) -> cython.longlong:
         """When `pass_time` has something to do, µs."""
         return NEVER if self.ticks is None else min(self.ticks.deadline(), self.versions.deadline())
 
-    def others_due(self) -> int:
-        """When something is due that short turns do not change, µs."""
-        return min(self._others_due, self.reads.expires_at, self.waits.expires_at)
+    @cython.ccall
+    def take_news(self) -> cython.bint:
+        """Whether the leader or the members have changed since the last call."""
+        has_news, self._has_news = self._has_news, False
+        return has_news
 
-    def go_on_with(self, asked: Ready) -> None:
-        """A short turn has asked the rules, and there is more to do: `turn` takes the answer."""
-        self._asked = asked
-        self.touch()
-
-    def acknowledges(self, now: int) -> bool:
+    @cython.ccall
+    def acknowledges(self, now: cython.longlong) -> cython.bint:
         """Whether this is a follower that has nothing to do after a write but to answer, and to apply."""
         return self.raft.role == FOLLOWER and now < self.quiet_until
 
-    def acknowledge(self, now: int) -> None:
+    @cython.ccall
+    def acknowledge(self, now: cython.longlong) -> None:
         """Send the answers that waited for the write."""
         messages = self.raft.ready(False).messages
         if messages:
             self.send_messages(messages, now)
 
-    def _check_progress(self, now: int) -> bool:
+    @cython.cfunc
+    def _check_progress(self, now: cython.longlong) -> cython.bint:
         """Returns False if this leader gives up leadership, since its disk or state machine is stuck."""
         stuck = self.stuck.turn(now, self.job.since, self.divergences.known)
         if stuck is not None:
@@ -459,11 +493,13 @@ class Driver:
             self.waits.refuse(self._refusal)
         self.divergences.turn(now)
 
+    @cython.ccall
     def touch(self) -> None:
         """Something else than an append or its answer concerns this driver: its next turn is a whole one."""
         self.quiet_until = 0
 
-    def settle(self, has_work: bool) -> int:
+    @cython.ccall
+    def settle(self, has_work: cython.bint) -> cython.longlong:
         """The deadline, after `apply`, which returned `has_work`.
 
         Until the first part besides the rules is due, a turn in which only appends or their answers arrive is short.
@@ -483,8 +519,10 @@ class Driver:
             and self.directory_ids.is_settled()
         )
 
-    def send_messages(self, messages: Sequence[Message], now: int) -> None:
+    @cython.ccall
+    def send_messages(self, messages: Sequence[Message], now: cython.longlong) -> None:
         """Send messages of the rules to other members; at `now`, µs."""
+        message: Message
         notices = self.notices
         for message in messages:
             peer: Any = message.peer
@@ -497,7 +535,8 @@ class Driver:
                 notices.overtake(peer)
             self.send(peer, message.kind, message.encode())
 
-    def written(self) -> bool:
+    @cython.ccall
+    def written(self) -> cython.bint:
         """The write that the last `turn` returned is durable.  Returns whether there is something to do now."""
         raft = self.raft
         role, commit = raft.role, raft.commit
@@ -513,11 +552,13 @@ class Driver:
             self._event("raftplug_snapshot", index=made.index, kind="made")
         return True
 
-    def deadline(self) -> int:
+    @cython.ccall
+    def deadline(self) -> cython.longlong:
         """When the next turn is due if nothing happens: microseconds."""
         return 0 if self.execution.has_work() else min(self._parts_due(), self.raft.deadline())
 
-    def _parts_due(self) -> int:
+    @cython.cfunc
+    def _parts_due(self) -> cython.longlong:
         """When something besides the rules is due: microseconds."""
         if self._pinned or self.compaction.has_begun:
             return 0
@@ -568,15 +609,17 @@ class Driver:
         if sent is not None:
             self.send = sent(self.send)
         if received is not None:
-            self.is_tapped = True
-            self.receive = received(self.receive)  # type: ignore[method-assign]
+            self.receive = received(self.receive)
 
     def status(self) -> dict[str, Any]:
         """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
         return status(self)
 
-    def _on_message(self, source: Id, nonce: int, kind: int, body: bytes, directory_id: bytes | None) -> None:
-        message: Message = self.core.Message.decode(body)
+    @cython.cfunc
+    def _on_message(
+        self, source: Id, nonce: cython.longlong, kind: cython.longlong, body: bytes, directory_id: bytes | None
+    ) -> None:
+        message: Message = self._decode(body)
         if message.kind != kind:
             raise MalformedMessage("an item whose kind is not its message's")
         counts = True
@@ -621,7 +664,7 @@ class Driver:
         before, self._configuration = self._configuration, self.raft.configuration
         if before is not None:
             self.directory_ids.change(before, self._configuration)
-        self.members_changed = True
+        self._has_news = True
         self.requester.set_nodes([member for member in self._configuration.members() if member != self.id])
         if before is not None:
             self._event("raftplug_configuration_changed", configuration=list(describe(self._configuration)))
@@ -651,7 +694,8 @@ class Driver:
         """Index of the last entry that was applied and answered."""
         return self.execution.applied
 
-    def apply(self, has_answered: bool = False) -> bool:
+    @cython.ccall
+    def apply(self, has_answered: cython.bint = False) -> cython.bint:
         """Give the machine its jobs within the turn's budget; one at a time, in the log's order.
 
         Call it as the last thing of a turn.  The executor may keep a job for longer; the rules go on meanwhile.
@@ -676,6 +720,7 @@ class Driver:
             return no_state(self.id)
         return _stopped() if self._closed else Diverged(f"{self.diverged}; {REMEDY}")
 
+    @cython.cfunc
     def _write(self, ready: Ready) -> Write | None:
         """The next transaction: term, vote and entries of the rules, and pieces of snapshots."""
         raft = self.raft
@@ -721,7 +766,7 @@ class Driver:
             self.leadership.transfers = 0
         self._role_term = role_term
         if raft.leader != self.leader:
-            self.leader = raft.leader
+            self.leader, self._has_news = raft.leader, True
             self.requester.set_leader(self.leader)
             self._event("raftplug_leader_changed", leader=self.leader, term=raft.term)
 

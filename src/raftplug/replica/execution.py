@@ -1,27 +1,35 @@
 """The jobs of a state machine, one at a time: load a snapshot, answer reads, save its state, apply entries."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftplug.constants import CONFIGURATION, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US
+from raftplug.core import _cy as cython
 from raftplug.errors import Corrupt, MalformedMessage
-from raftplug.replica import snapshots
-from raftplug.replica.applier import Applier, Outcome
-from raftplug.replica.compaction import Compaction
-from raftplug.replica.environment import Context
-from raftplug.replica.install import Installer, SnapshotInstall, Stage
-from raftplug.replica.job import MachineJob
-from raftplug.replica.membership import Membership
-from raftplug.replica.proposals import Proposals
-from raftplug.replica.reads import Reads, Refusal
-from raftplug.replica.state_digests import Divergences
-from raftplug.replica.transition_states import TransitionStates
-from raftplug.replica.waits import Waits
+from raftplug.ids import Name
+from raftplug.settings import Settings
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica import snapshots
+    from raftplug.replica.applier import Applier, Outcome
+    from raftplug.replica.compaction import Compaction
+    from raftplug.replica.environment import Context
+    from raftplug.replica.install import Installer, SnapshotInstall, Stage
+    from raftplug.replica.job import MachineJob
+    from raftplug.replica.membership import Membership
+    from raftplug.replica.proposals import Proposals
+    from raftplug.replica.reads import Reads, Refusal
+    from raftplug.replica.state_digests import Divergences
+    from raftplug.replica.transition_states import TransitionStates
+    from raftplug.replica.waits import Waits
 
 _THREAD_BUDGET_US: Final = 10_000  # Of one job in a thread of its own.
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Execution:
     """Gives the state machine its jobs, and takes their results.  The loop's thread calls all of it.
 
@@ -39,6 +47,29 @@ class Execution:
         put_off_at: since when entries that could be executed are left for a later turn, µs; 0 if none are.
         has_query: whether the state machine answers queries.
     """
+
+    applied: int = cython.declare(cython.longlong, visibility="readonly")
+    put_off_at: int = cython.declare(cython.longlong, visibility="readonly")
+    has_query: bool = cython.declare(cython.bint, visibility="readonly")
+    _has_time: cython.bint
+    _group: Name
+    _raft: Raft
+    _settings: Settings
+    _clock: Callable[[], int]
+    _on_event: Callable[..., None]
+    _touch: Callable[[], None]
+    _answer_all: Callable[..., None]
+    _applier: Applier
+    _job: MachineJob
+    _membership: Membership
+    _divergences: Divergences
+    _states: TransitionStates
+    _proposals: Proposals
+    _reads: Reads
+    _installer: Installer
+    _compaction: Compaction
+    _waits: Waits
+    _refusal: Refusal
 
     def __init__(
         self,
@@ -105,7 +136,8 @@ class Execution:
         """Whether there is a state here that may be shown."""
         return not self._membership.is_witness and self._divergences.own is None
 
-    def is_behind(self) -> bool:
+    @cython.ccall
+    def is_behind(self) -> cython.bint:
         """Whether the state machine is behind the commit index by as many bytes as it may be."""
         raft = self._raft
         if self._membership.is_witness is not False or raft.commit <= self.applied:
@@ -115,7 +147,8 @@ class Execution:
             return False
         return bool(raft.log.bytes_between(low, raft.commit + 1) > self._settings.max_unapplied_bytes)
 
-    def has_work(self) -> bool:
+    @cython.ccall
+    def has_work(self) -> cython.bint:
         """Whether there is a job, and the state machine has none now."""
         loading = self._installer.loading
         if self._job.since is not None or (loading is not None and self._installer.is_overtaken()):
@@ -127,7 +160,8 @@ class Execution:
         is_behind = loading is not None or (self._raft.applicable() > self.applied and not self.put_off_at)
         return is_behind and self._membership.is_witness is not None
 
-    def puts_off(self) -> bool:
+    @cython.ccall
+    def puts_off(self) -> cython.bint:
         """Whether this follower, which has answered an append, leaves what is committed for a later turn.
 
         The answer wakes the leader, and that its caller: both need a processor now.  The next notice of the commit
@@ -141,7 +175,8 @@ class Execution:
         self.put_off_at = self.put_off_at or now
         return True
 
-    def turn(self) -> bool:
+    @cython.ccall
+    def turn(self) -> cython.bint:
         """Give the state machine jobs within the time of a turn; the executor may keep one for longer.
 
         Returns: whether there is another job, and the state machine has none now.
@@ -170,52 +205,51 @@ class Execution:
         self._waits.refuse(self._refusal)
         self._states.truncated.clear()
         if install is not None:
-            self._applier.applied = install.snapshot.index
+            self._applier.pass_over(install.snapshot.index)
             self._end_load(install)
-        self._applier.applied = self.applied = max(self.applied, raft.applicable())
+        self.applied = max(self.applied, raft.applicable())
+        self._applier.pass_over(self.applied)
 
     def _is_snapshot_due(self) -> bool:
         if not self._compaction.is_due(self.applied) or self._divergences.own is not None:
             return False
         return self._applier.abilities.snapshots or bool(self._membership.is_witness)
 
-    def _begin(self, until: int) -> bool:
+    @cython.cfunc
+    def _begin(self, until: cython.longlong) -> cython.bint:
         """Begin the next job; returns False if there is none.  A snapshot comes before all that follows it."""
-        applier, run, is_witness = self._applier, self._job.run, self._membership.is_witness
+        applier, job, is_witness = self._applier, self._job, self._membership.is_witness
         install = self._installer.loading
         if install is not None and self._installer.is_overtaken():
             return False
         if install is not None and install.reader is not None and is_witness is False:
             reader = install.reader
-            run(lambda: applier.load(reader), lambda _: self._end_load(install))
+            job.run(lambda: applier.load(reader), lambda _: self._end_load(install))
         elif self._states.notes:
-            notes, self._states.notes = self._states.notes, []
-            run(lambda: applier.tell_all(notes), lambda _: None)
+            notes = self._states.take_notes()
+            job.run(lambda: applier.tell_all(notes), lambda _: None)
         elif self._reads.waiting and self._reads.may_look(self.applied):
             looks = self._reads.begin_to_look(self.applied)
-            run(lambda: applier.look(looks, until), self._end_look)
+            job.run(lambda: applier.look(looks, until), self._end_look)
         elif self.applied >= self._compaction.due_from and self._is_snapshot_due():
             self._compaction.begin(self.applied, bool(is_witness))
         elif self._raft.applicable() > self.applied and is_witness is False:
             first, log = self.applied + 1, self._raft.log
             end = min(log.fit(first, self._settings.max_append_bytes), self._raft.applicable() + 1, first + JOB_ENTRIES)
             entries, tell, wanted = log.entries(first, end), self._states.are_wanted(), bool(self._proposals.pending)
-            run(
-                lambda: applier.apply(first, entries, until, tell=tell, wanted=wanted),
+            job.run(
+                lambda: applier.apply(first, entries, until, tell, wanted),
                 lambda outcomes: self._answer(first, entries, outcomes),
             )
         else:
             return False
         return True
 
-    def _answer(self, first: int, entries: list[tuple[int, int, bytes]], outcomes: list[Outcome]) -> None:
+    @cython.cfunc
+    def _answer(self, first: cython.longlong, entries: list[tuple[int, int, bytes]], outcomes: list[Outcome]) -> None:
         """Answer the callers of the entries from index `first` on: as many were applied as there are outcomes."""
         usual = not (self._states.truncated or self._proposals.truncated) and self._divergences.own is None
         self._answer_all(first, entries, outcomes, self._proposals.pending, usual, self.answer_one)
-        self.end_answer()
-
-    def end_answer(self) -> None:
-        """The callers are answered: look at what else the state machine has left."""
         self.applied = self._applier.applied
         if self._has_time:
             touched = self._applier.take_touched()

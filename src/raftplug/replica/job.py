@@ -1,21 +1,28 @@
 """The job of a state machine: one at a time, in the thread of the event loop or in a thread of its own."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any
 
+from raftplug.core import _cy as cython
 from raftplug.errors import Unavailable
-from raftplug.replica import results
-from raftplug.replica.applier import Applier
-from raftplug.replica.environment import Context
-from raftplug.replica.transition_states import TransitionStates
+from raftplug.ids import Name
 from raftplug.threads import Executor
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica import results
+    from raftplug.replica.applier import Applier
+    from raftplug.replica.environment import Context
+    from raftplug.replica.pace import Pace
+    from raftplug.replica.transition_states import TransitionStates
 
 _logger = logging.getLogger("raftplug")
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class MachineJob:
     """The present job of the state machine.  The loop's thread calls all of it.
 
@@ -30,8 +37,23 @@ class MachineJob:
         closed: whether the results of jobs are ignored.
     """
 
+    since: int | None = cython.declare(object, visibility="readonly")
+    pace: Pace = cython.declare(Pace, visibility="readonly")
+    closed: bool = cython.declare(cython.bint, visibility="readonly")
+    _group: Name
+    _raft: Raft
+    _applier: Applier
+    _executor: Executor
+    _loop_executor: Executor
+    _own_thread: Callable[[str], Executor] | None
+    _states: TransitionStates
+    _on_event: Callable[..., None]
+    _job: Callable[[], Any] | None
+    _then: Callable[[Any], None] | None
+    _result: Any
+
     def __init__(self, context: Context, applier: Applier, states: TransitionStates) -> None:
-        self.since: int | None = None
+        self.since = None
         self._group = context.group
         self._raft = context.raft
         self._applier = applier
@@ -40,11 +62,12 @@ class MachineJob:
         self._own_thread = context.environment.own_thread
         self._states = states
         self._on_event = context.on_event
-        self._job: Callable[[], Any] | None = None
-        self._then: Callable[[Any], None] | None = None
-        self._result: Any = None
+        self._job = None
+        self._then = None
+        self._result = None
         self.closed = False
 
+    @cython.ccall
     def run(self, job: Callable[[], Any], then: Callable[[Any], None]) -> None:
         """Have the executor call `job`, then call `then` with its result in the loop's thread.
 
@@ -72,18 +95,10 @@ class MachineJob:
         if self.closed or then is None:
             return
         if error is not None:
-            self.fail(error)
+            raise results.stopping(self._group, self._applier.machine, error)
         then(result)
         if self._applier.told:
             self._states.tell_observers()
-        self.judge()
-
-    def fail(self, error: BaseException) -> None:
-        """The state machine's job ended with an error that is no result: the replica must stop."""
-        raise results.stopping(self._group, self._applier.machine, error)
-
-    def judge(self) -> None:
-        """After a job, move the state machine to a thread of its own, or back, if its pace asks for it."""
         if self._own_thread is not None and self.pace.judge():
             self._change_thread(self._own_thread)
 

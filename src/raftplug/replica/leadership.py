@@ -1,17 +1,22 @@
 """A leader's logged time, and transfers of leadership."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftplug.constants import LEADER, NEVER
+from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, NotLeader
-from raftplug.replica.applier import Applier
-from raftplug.replica.directory_ids import DirectoryIds
-from raftplug.replica.environment import Context
-from raftplug.replica.state_digests import Divergences
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica.applier import Applier
+    from raftplug.replica.directory_ids import DirectoryIds
+    from raftplug.replica.environment import Context
+    from raftplug.replica.state_digests import Divergences
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Leadership:
     """The present term of a leader.  The loop's thread calls all of it.
 
@@ -26,6 +31,17 @@ class Leadership:
         transfers: how often it was asked to hand over in this term.
         moves_until: until then a successor is awaited, µs.
     """
+
+    elected_us: int = cython.declare(cython.longlong, visibility="readonly")
+    transfers: int = cython.declare(cython.longlong, visibility="readonly")
+    moves_until: int = cython.declare(cython.longlong, visibility="readonly")
+    _raft: Raft
+    _election_us: cython.longlong
+    _directory_ids: DirectoryIds
+    _divergences: Divergences
+    _applier: Applier
+    _term: cython.longlong
+    _logged_us: cython.longlong
 
     def __init__(
         self, context: Context, applier: Applier, directory_ids: DirectoryIds, divergences: Divergences
@@ -46,7 +62,8 @@ class Leadership:
         if self._raft.role != LEADER or not self.may_acknowledge():
             raise NotLeader
 
-    def may_acknowledge(self) -> bool:
+    @cython.ccall
+    def may_acknowledge(self) -> cython.bint:
         """Whether this replica's state is right, as far as it knows, and the cluster has an id."""
         return self._divergences.own is None and not self._directory_ids.awaits_cluster_id()
 
@@ -65,7 +82,8 @@ class Leadership:
         """When leadership moves no more although there is no successor: µs."""
         return NEVER if self._directory_ids.awaits_cluster_id() else self.moves_until
 
-    def logged_us(self) -> int:
+    @cython.ccall
+    def logged_us(self) -> cython.longlong:
         """Logged time, by which sessions expire: the last logged time plus the monotonic time since the election."""
         raft = self._raft
         if raft.term != self._term:

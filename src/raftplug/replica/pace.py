@@ -8,13 +8,12 @@ interpreter lock gives up the CPU, too: so the delay that another thread of the 
 at regular times, is subtracted.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final
 
 from raftplug.constants import SLOW_US
+from raftplug.core import _cy as cython
 
 BACK_US: Final = 5_000_000
 """After so long without anything slow a machine comes back to the loop; at first."""
@@ -49,6 +48,9 @@ def used_by_thread(held_up_us: Callable[[], int] = lambda: 0) -> Used:
     return used
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Pace:
     """Measures the jobs of one state machine, in whatever thread they are done, one at a time.
 
@@ -61,6 +63,24 @@ class Pace:
         on_thread: whether the machine belongs in a thread of its own.
         took_ms: the time of the entry, read or capture that sent it there.
     """
+
+    on_thread: bool = cython.declare(cython.bint, visibility="readonly")
+    took_ms: int = cython.declare(cython.longlong, visibility="readonly")
+    row: int = cython.declare(cython.longlong, visibility="readonly")
+    _clock: Callable[[], int]
+    _patience_us: cython.longlong
+    _used: Used
+    _began: cython.longlong
+    _seen: cython.longlong
+    _cpu_began: cython.longlong
+    _cpu: cython.longlong
+    _waits: cython.longlong
+    _held_up_us: cython.longlong
+    _slowest_us: cython.longlong
+    _waited_us: cython.longlong
+    _back_us: cython.longlong
+    _back_at: cython.longlong
+    _retry_at: cython.longlong
 
     def __init__(self, clock: Callable[[], int], patience_us: int, used: Used | None = None) -> None:
         self.on_thread = False
@@ -76,13 +96,15 @@ class Pace:
         self._back_at = 0  # When the machine comes back, or came back.
         self._retry_at = 0
 
+    @cython.ccall
     def begin(self) -> None:
         """A job begins, in this thread."""
         self._began = self._seen = self._clock()
         self._cpu, self._waits, self._held_up_us = self._used(False)
         self._cpu_began = self._cpu
 
-    def did(self, count: int = 1) -> int:
+    @cython.ccall
+    def did(self, count: cython.longlong = 1) -> cython.longlong:
         """So many things were done since `begin`, or since this was called last.  Returns the time, µs."""
         now = self._clock()
         took, self._seen = now - self._seen, now
@@ -94,6 +116,7 @@ class Pace:
             self._slowest_us = max(self._slowest_us, spent // count)
         return now
 
+    @cython.ccall
     def end(self) -> None:
         """The job is done, in the thread in which it began."""
         took, self._waited_us = self._clock() - self._began, 0
@@ -104,7 +127,8 @@ class Pace:
                 self._waited_us = idle
         self.row = self.row + 1 if self._waited_us else 0
 
-    def judge(self) -> bool:
+    @cython.ccall
+    def judge(self) -> cython.bint:
         """After a job: whether the machine belongs somewhere else from now on; `on_thread` says where."""
         slowest, self._slowest_us = self._slowest_us, 0
         if slowest <= SLOW_US and not self._waited_us and not self.on_thread:

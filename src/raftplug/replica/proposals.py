@@ -1,25 +1,32 @@
 """Proposals of a leader: appended within its bounds, and answered once it is known what became of each."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftplug.constants import FAILED, NEVER, REFUSED_UNAVAILABLE, UNKNOWN
-from raftplug.core import Future
+from raftplug.core import _cy as cython
 from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, RaftplugError
-from raftplug.replica.environment import Context
-from raftplug.replica.remote_caller import RemoteCaller
-from raftplug.replica.state_digests import Divergences
-from raftplug.replica.ticks import Ticks
-from raftplug.replica.transition_states import TransitionStates
+from raftplug.settings import Settings
 from raftplug.state_machine import TransitionState
 
-Caller = Future | RemoteCaller
-"""The caller that waits for the outcome of a proposal: in this process, or in another one."""
+if not cython.compiled:
+    from raftplug.core import Future, Raft
+    from raftplug.core import Future as AnyFuture
+    from raftplug.replica.environment import Context
+    from raftplug.replica.remote_caller import RemoteCaller
+    from raftplug.replica.state_digests import Divergences
+    from raftplug.replica.ticks import Ticks
+    from raftplug.replica.transition_states import TransitionStates
+
+if not cython.compiled:
+    Caller = AnyFuture | RemoteCaller
+    """The caller that waits for the outcome of a proposal: in this process, or in another one."""
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Proposals:
     """The entries that were proposed here and have no answer yet.  The loop's thread calls all of it.
 
@@ -36,6 +43,17 @@ class Proposals:
         expires_at: no caller has an earlier deadline; µs.
     """
 
+    pending: dict[int, tuple[int, int, Caller]] = cython.declare(dict, visibility="readonly")
+    truncated: list[tuple[int, int, int, Caller]] = cython.declare(list, visibility="readonly")
+    expires_at: int = cython.declare(cython.longlong, visibility="readonly")
+    _append_proposals: Callable[..., int]
+    _raft: Raft
+    _settings: Settings
+    _states: TransitionStates
+    _divergences: Divergences
+    _is_behind: Callable[[], bool]
+    _ticks: Ticks | None
+
     def __init__(
         self,
         context: Context,
@@ -44,8 +62,8 @@ class Proposals:
         is_behind: Callable[[], bool],
         ticks: Ticks | None,
     ) -> None:
-        self.pending: dict[int, tuple[int, int, Caller]] = {}
-        self.truncated: list[tuple[int, int, int, Caller]] = []
+        self.pending = {}
+        self.truncated = []
         self.expires_at = NEVER
         self._append_proposals = context.core.append_proposals
         self._raft = context.raft
@@ -57,7 +75,8 @@ class Proposals:
 
     # -- appending ---------------------------------------------------------------------------------------------------
 
-    def append_all(self, proposals: deque[tuple[Any, bytes, Future, int]]) -> None:
+    @cython.ccall
+    def append_all(self, proposals: deque[tuple[Any, bytes, AnyFuture, int]]) -> None:
         """Append all proposals of a queue, each (driver, transition, future, deadline); the leader calls it.
 
         Those beyond the bounds end as Overloaded.
@@ -87,6 +106,7 @@ class Proposals:
             self._states.note(index, kind, term, payload, TransitionState.Queued)
         self.pending[index] = (term, NEVER, caller)
 
+    @cython.ccall
     def room(self) -> tuple[str, int, int]:
         """The text of Overloaded, and how many entries, and bytes, this leader may append now.
 
@@ -100,7 +120,8 @@ class Proposals:
         settings = self._settings
         return text, settings.max_pending - len(self.pending), settings.max_uncommitted_bytes - uncommitted
 
-    def has_callers_here(self) -> bool:
+    @cython.ccall
+    def has_callers_here(self) -> cython.bint:
         """Whether the first entry without an answer was proposed in this process."""
         for _, _, caller in self.pending.values():
             return type(caller) is Future

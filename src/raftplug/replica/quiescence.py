@@ -27,23 +27,26 @@ A quiesced leader may have been deposed, as any leader may: it answers reads onl
 and holds no lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from struct import Struct
-from typing import TYPE_CHECKING
 
 from raftplug.constants import FOLLOWER, LEADER, QUIESCE, QUIESCE_RESPONSE
+from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id
 from raftplug.settings import Settings
 
-if TYPE_CHECKING:
+if not cython.compiled:
     from raftplug.core import Raft
+    from raftplug.replica.environment import Send
+
 
 _BODY = Struct("<QQ")  # term, last index
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Quiescence:
     """Whether one replica's group is quiesced.
 
@@ -56,18 +59,16 @@ class Quiescence:
         is_lost: whether a node has not been heard for an election timeout, and its return will be noticed.
     """
 
-    __slots__ = (
-        "_asked",
-        "_heard_at",
-        "_heartbeat_us",
-        "_idle_us",
-        "_is_lost",
-        "_raft",
-        "_send",
-        "_settings",
-        "agreed",
-        "ask_from",
-    )
+    ask_from: int = cython.declare(cython.longlong, visibility="readonly")
+    agreed: dict[Id, int] | None = cython.declare(dict, visibility="readonly")
+    _raft: Raft
+    _settings: Settings
+    _send: Send
+    _heard_at: Callable[[Id], int] | None
+    _is_lost: Callable[[Id], bool]
+    _heartbeat_us: cython.longlong
+    _idle_us: cython.longlong
+    _asked: tuple[Id, bytes] | None
 
     def __init__(
         self,
@@ -85,10 +86,11 @@ class Quiescence:
         self._heartbeat_us = 1000 * settings.heartbeat_ms
         self._idle_us = 1000 * settings.quiesce_after_ms
         self.ask_from = -self._heartbeat_us
-        self.agreed: dict[Id, int] | None = None  # The members that agreed, and when.
-        self._asked: tuple[Id, bytes] | None = None  # The leader that asked in this turn, and its message.
+        self.agreed = None  # The members that agreed, and when.
+        self._asked = None  # The leader that asked in this turn, and its message.
 
-    def turn(self, now: int) -> None:
+    @cython.ccall
+    def turn(self, now: cython.longlong) -> None:
         """After each turn of the rules, and what they send: agree, or ask if idle for long enough; microseconds."""
         raft = self._raft
         if self._asked is not None:
@@ -131,7 +133,8 @@ class Quiescence:
                 self.agreed[source] = raft.now
                 self._consider(raft.now)
 
-    def postpone(self, now: int) -> None:
+    @cython.ccall
+    def postpone(self, now: cython.longlong) -> None:
         """The leader is not idle."""
         self.ask_from, self.agreed = now + self._idle_us, None
 
@@ -149,6 +152,7 @@ class Quiescence:
             self.agreed = None
             raft.quiesce()
 
+    @cython.ccall
     def look(self) -> None:
         """Before anything happens to a quiesced group, count its members as heard when their nodes were."""
         if self._raft.quiesced and self._heard_at is not None:

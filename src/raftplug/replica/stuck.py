@@ -4,22 +4,25 @@ A slow disk or machine costs no election, so the timeout is long.  Every replica
 an end): then a transfer does not help, so the timeout doubles each time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftplug.constants import LEADER
+from raftplug.core import _cy as cython
 from raftplug.ids import Id
 from raftplug.settings import Settings
 
-if TYPE_CHECKING:
+if not cython.compiled:
     from raftplug.core import Raft
+
 
 TIMEOUTS: Final = 8
 """Election timeouts without progress before a leader gives up leadership for the first time."""
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Stuck:
     """Watches the disk and the state machine of a leader.
 
@@ -28,7 +31,13 @@ class Stuck:
         settings: the election timeout.
     """
 
-    __slots__ = ("_election_us", "_machine_us", "_patience_us", "_raft", "_tried", "stable", "stable_us")
+    stable: int = cython.declare(cython.longlong, visibility="readonly")
+    stable_us: int = cython.declare(cython.longlong, visibility="readonly")
+    _raft: Raft
+    _election_us: cython.longlong
+    _patience_us: cython.longlong
+    _machine_us: cython.longlong
+    _tried: cython.longlong
 
     def __init__(self, raft: Raft, settings: Settings) -> None:
         self._raft = raft
@@ -38,12 +47,14 @@ class Stuck:
         self.stable_us = 0  # … and since when, µs.
         self._tried = 0  # How often leadership was handed over.
 
-    def begin_write(self, now: int) -> None:
+    @cython.ccall
+    def begin_write(self, now: cython.longlong) -> None:
         """Measure from `now`, µs, how long the write that is under way takes; again after each progress."""
         if self.stable != self._raft.stable:
             self.stable, self.stable_us = self._raft.stable, now
 
-    def turn(self, now: int, working_since: int | None, unfit: Iterable[Id]) -> str | None:
+    @cython.ccall
+    def turn(self, now: cython.longlong, working_since: int | None, unfit: Iterable[Id]) -> str | None:
         """Give up leadership if the disk or the machine has made no progress for too long.
 
         Args:

@@ -5,18 +5,22 @@ A leader appends one after its no-op, one before the first proposal of a turn if
 now and then, since the next leader goes on from the last logged time.  An idle group without deadlines has none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
+from random import Random
 from typing import Final
 
 from raftplug.apply_context import Tick
 from raftplug.constants import LEADER, NEVER, TICK
-from raftplug.replica.applier import Applier
-from raftplug.replica.environment import Context
-from raftplug.replica.leadership import Leadership
-from raftplug.replica.upgrades import Upgrades
-from raftplug.replica.versions import Versions
+from raftplug.core import _cy as cython
+from raftplug.ids import Name
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica.applier import Applier
+    from raftplug.replica.environment import Context
+    from raftplug.replica.leadership import Leadership
+    from raftplug.replica.upgrades import Upgrades
+    from raftplug.replica.versions import Versions
 
 _BEHIND: Final = 1_000
 """After so many ticks in a row that leave something overdue the next ones follow more slowly, and `status` says it."""
@@ -28,6 +32,9 @@ _SHARE: Final = 8
 `_SOONEST_US`; and at most by `_USUAL_US`, or an eighth of the time that is left.  A change of the leader loses that."""
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Ticks:
     """Appends TICK entries.  The loop's thread calls all of it.
 
@@ -39,13 +46,29 @@ class Ticks:
         upgrades: logs the epoch, which comes before the first tick.
     """
 
+    _raft: Raft
+    _group: Name
+    _every_us: cython.longlong
+    _wall_us: Callable[[], int]
+    _generator: Random
+    _applier: Applier
+    _leadership: Leadership
+    _versions: Versions
+    _upgrades: Upgrades
+    _term: cython.longlong
+    _index: cython.longlong
+    _time_us: cython.longlong
+    _led_us: cython.longlong
+    _version: cython.longlong
+    _behind: cython.longlong
+
     def __init__(
         self, context: Context, applier: Applier, leadership: Leadership, versions: Versions, upgrades: Upgrades
     ) -> None:
         self._raft = context.raft
         self._group = context.group
         self._every_us = 1000 * context.settings.tick_ms
-        self._wall_us: Callable[[], int] = context.environment.wall_us
+        self._wall_us = context.environment.wall_us
         self._generator = context.environment.generator
         self._applier = applier
         self._leadership = leadership
@@ -58,11 +81,13 @@ class Ticks:
         self._version = 0  # … at this version,
         self._behind = 0  # … after so many in a row that left something overdue.
 
+    @cython.ccall
     def begin_proposals(self) -> None:
         """Proposals follow: they need the present time."""
         if self._raft.term != self._term or self._leadership.logged_us() - self._time_us >= self._every_us:
             self._append()
 
+    @cython.ccall
     def turn(self) -> None:
         """Append a tick if this leader has none yet, or something expires."""
         if self.deadline() <= self._raft.now:
@@ -70,7 +95,8 @@ class Ticks:
             self._behind = self._behind + 1 if due <= self._time_us else 0
             self._append()
 
-    def deadline(self) -> int:
+    @cython.ccall
+    def deadline(self) -> cython.longlong:
         """When the next tick is due if there is no proposal: µs of the clock."""
         raft = self._raft
         if raft.role != LEADER or raft.transferee is not None or not self._leadership.may_acknowledge():

@@ -1,16 +1,21 @@
 """The states of each transition (queued, committed, applied, abandoned), for the state machine and the hooks."""
 
-from __future__ import annotations
-
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftplug.constants import TRANSITION
-from raftplug.replica.applier import Applier
-from raftplug.replica.environment import Context
+from raftplug.core import _cy as cython
 from raftplug.state_machine import TransitionAbandonedReason, TransitionState
 
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica.applier import Applier
+    from raftplug.replica.environment import Context
 
+
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class TransitionStates:
     """Collects the states of transitions, for a job, since a state machine may take long to take them.
 
@@ -24,16 +29,25 @@ class TransitionStates:
         truncated: by index, the entries that were there, while another leader's entry is not committed in their place.
     """
 
+    notes: list[tuple[int, int, int, bytes, TransitionState]] = cython.declare(list, visibility="readonly")
+    truncated: dict[int, list[tuple[int, int, bytes]]] = cython.declare(dict, visibility="readonly")
+    is_watched: Callable[[], bool] = cython.declare(object, visibility="readonly")
+    committed: int = cython.declare(cython.longlong, visibility="readonly")
+    _raft: Raft
+    _applier: Applier
+    _on_event: Callable[..., None]
+
     def __init__(self, context: Context, applier: Applier) -> None:
-        self.notes: list[tuple[int, int, int, bytes, TransitionState]] = []
-        self.truncated: dict[int, list[tuple[int, int, bytes]]] = {}
+        self.notes = []
+        self.truncated = {}
         self._raft = context.raft
         self._applier = applier
         self.is_watched = context.environment.is_watched
         self._on_event = context.on_event
         self.committed = 0
 
-    def are_wanted(self) -> bool:
+    @cython.ccall
+    def are_wanted(self) -> cython.bint:
         """Whether the state machine, or an observer, wants to know the states."""
         return self._applier.abilities.observes_states or self.is_watched()
 
@@ -41,10 +55,16 @@ class TransitionStates:
         """Note the state of the transition in an entry, for the next job."""
         self.notes.append((index, kind, term, payload, state))
 
+    def take_notes(self) -> list[Any]:
+        """Remove the notes, and return them."""
+        notes, self.notes = self.notes, []
+        return notes
+
     def note_queued(self, index: int, transition: bytes) -> None:
         """Note that this leader appended a transition."""
         self.note(index, TRANSITION, self._raft.term, transition, TransitionState.Queued)
 
+    @cython.ccall
     def note_committed(self) -> None:
         """Note what was committed since the last call; only a leader does."""
         raft = self._raft
@@ -84,6 +104,7 @@ class TransitionStates:
     def tell_observers(self) -> None:
         """Call the hooks with the states that the state machine has received."""
         if self._applier.told:
-            told, self._applier.told = self._applier.told, []
+            told = self._applier.told.copy()
+            self._applier.told.clear()
             for identity, state in told:
                 self._on_event("raftplug_transition_state", transition_id=identity, state=state)

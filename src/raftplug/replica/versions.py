@@ -5,21 +5,26 @@ its next TICK entry says so, and every replica applies what follows at that vers
 an older state machine stops there, and says which version it needs.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 
 from raftplug.constants import LEADER, MACHINE_VERSION, NEVER
+from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id
-from raftplug.replica.applier import Applier
-from raftplug.replica.environment import Context
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica.applier import Applier
+    from raftplug.replica.environment import Context, Send
 
 _BODY: Final = Struct("<I")
 _EVERY_US: Final = 1_000_000
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Versions:
     """Asks the members for the versions of their state machines, and answers.  The loop's thread calls all of it.
 
@@ -28,12 +33,20 @@ class Versions:
         applier: the state machine.
     """
 
+    _raft: Raft
+    _send: Send
+    _applier: Applier
+    _own: cython.longlong
+    _known: dict[Id, int]
+    _term: cython.longlong
+    _ask_at: cython.longlong
+
     def __init__(self, context: Context, applier: Applier) -> None:
         self._raft = context.raft
         self._send = context.send
         self._applier = applier
         self._own = applier.abilities.version
-        self._known: dict[Id, int] = {}
+        self._known = {}
         self._term = 0
         self._ask_at = 0
 
@@ -42,7 +55,7 @@ class Versions:
         if self._own <= self._applier.sessions.tick.version:
             return self._own
         known = self._known if self._term == self._raft.term else {}
-        return min([self._own, *(known.get(member, 0) for member in self._others())])
+        return min([self._own] + [known.get(member, 0) for member in self._others()])
 
     def notes(self) -> list[str]:
         """The members that keep the group at an older version, for the leader's `status`."""
@@ -51,6 +64,7 @@ class Versions:
         older = [member for member in self._others() if 0 < self._known.get(member, 0) < self._own]
         return [f"{each} has state machine version {self._known[each]}, this node {self._own}" for each in older]
 
+    @cython.ccall
     def turn(self) -> None:
         """Ask, if it is due."""
         raft = self._raft
@@ -63,7 +77,8 @@ class Versions:
             if self._known.get(member, 0) < self._own:
                 self._send(member, MACHINE_VERSION, b"")
 
-    def deadline(self) -> int:
+    @cython.ccall
+    def deadline(self) -> cython.longlong:
         """When the members are asked next: µs."""
         if self._raft.role != LEADER or self._own <= self._applier.sessions.tick.version:
             return NEVER

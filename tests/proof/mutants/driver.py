@@ -4,7 +4,6 @@ from mutants.mutant import Mutant
 
 QUIESCENCE = "replica/quiescence.py"
 DRIVER = "replica/driver.py"
-_SAME_TRACE = "tests/proof/test_simulation.py::test_the_same_seed_gives_the_same_trace_on_both_cores"
 APPLY = "replica/applier.py"
 DIVERGENCE = "replica/state_digests.py"
 REPLICA = "replica/little_raft.py"
@@ -770,32 +769,5 @@ MUTANTS = (
         "repair=None,",
         faults=("rotten_follower", "crash"),
         tests=("tests/replica/test_repair.py::test_the_disk_remembers_a_repair_that_is_not_over[python]",),
-    ),
-    Mutant(
-        "a short turn does not say when the driver's other parts are due",
-        DRIVER,
-        "Driver.others_due",
-        "return min(self._others_due, self.reads.expires_at, self.waits.expires_at)",
-        "return NEVER",
-        tests=(_SAME_TRACE,),
-        core="cython",
-    ),
-    Mutant(
-        "a whole turn does not do what a short one found",
-        DRIVER,
-        "Driver.go_on_with",
-        "self.touch()",
-        "pass",
-        tests=(_SAME_TRACE,),
-        core="cython",
-    ),
-    Mutant(
-        "a whole turn asks the rules again after a short one",
-        DRIVER,
-        "Driver.turn",
-        "self._asked or raft.ready(may_write)",
-        "raft.ready(may_write)",
-        tests=(_SAME_TRACE,),
-        core="cython",
     ),
 )
