@@ -75,11 +75,11 @@ class ItemSum:
 
     def add(self, item: Any) -> None:
         """Include an immutable item that has no key, such as an element of a heap."""
-        self._count(item, 1)
+        self._count([item], 1)
 
     def remove(self, item: Any) -> None:
         """Undo `add`."""
-        self._count(item, -1)
+        self._count([item], -1)
 
     def reset(self) -> None:
         """The state is replaced.  Keyed items are summed again on demand; `add` the others again."""
@@ -96,21 +96,24 @@ class ItemSum:
         return self._size
 
     def _update(self) -> None:
-        if self._changed is None:
-            for key in self._keys():
-                self._count([key, self._get(key, ...)], 1)
+        get, changed = self._get, self._changed
+        if changed is None:
+            self._count(([key, get(key, ...)] for key in self._keys()), 1)
             self._changed = {}
-        for key, before in self._changed.items():
-            if before is not ...:  # The Ellipsis is no plain data, so it stands for an absent item.
-                self._count([key, before], -1)
-            if (now := self._get(key, ...)) is not ...:
-                self._count([key, now], 1)
-        self._changed.clear()
+        elif changed:  # The Ellipsis is no plain data, so it stands for an absent item.
+            self._count([[key, before] for key, before in changed.items() if before is not ...], -1)
+            self._count([[key, now] for key in changed if (now := get(key, ...)) is not ...], 1)
+            changed.clear()
 
-    def _count(self, item: Any, sign: int) -> None:
-        data = msgpack.packb(item)
-        self._size += sign * len(data)
-        self._sum += sign * _hash(data if self._encode is None else self._encode(item))
+    def _count(self, items: Iterable[Any], sign: int) -> None:
+        pack, encode = msgpack.Packer().pack, self._encode
+        size = total = 0
+        for item in items:
+            data = pack(item)
+            size += len(data)
+            total += _hash(data if encode is None else encode(item))
+        self._size += sign * size
+        self._sum += sign * total
 
 
 def hashed(key: Any, value: Any) -> int:
