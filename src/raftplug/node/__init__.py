@@ -1,7 +1,8 @@
 """Runs the replicas of many groups in one process: one loop, one transport, one store.
 
 - `node`: `Node`, which opens these and runs the loop in a thread.
-- `loop`: `NodeLoop`, one turn: receive, visit, commit, apply; it judges each frame.  `loop_thread`: its thread.
+- `loop`: `NodeLoop`, its parts and `housekeeping`.  `turn`: receive, visit, commit, apply.  `loop_thread`: its thread.
+- `admission`, `handshake`: which frames are delivered.
 - `group_commit`: one transaction for all groups.  `deadlines`: which group is due.
 - `peers`: which nodes are reachable.  `incarnations`: which process of a node is the latest.
 - `campaigns`: how many elections at once.  `announcements`: the node's record in the directory.

@@ -134,8 +134,8 @@ class GroupCommit:
         self.state = COMMITTING
         writes, heard = [write for _, write in self.writes], None
         if self.includes_incarnations or self._incarnations.unkept:
-            self.includes_incarnations, self._incarnations.unkept = True, False
-            heard = self._incarnations.incarnations()
+            self.includes_incarnations = True
+            heard = self._incarnations.take_unkept()
         self._batch = writes, heard
         executor(self._write, committed)
 

@@ -117,6 +117,11 @@ class Incarnations:
             return verdict._replace(kind=0)
         return verdict
 
+    def take_unkept(self) -> list[PeerIncarnation]:
+        """`incarnations`, for a commit that begins now."""
+        self.unkept = False
+        return self.incarnations()
+
     def incarnations(self) -> list[PeerIncarnation]:
         """The nodes' latest incarnations, for the disk."""
         return [PeerIncarnation(*sender, boot, nonce) for sender, (boot, nonce) in self._nodes.items()]

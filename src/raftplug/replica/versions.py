@@ -18,7 +18,7 @@ if not cython.compiled:
     from raftplug.replica.applier import Applier
     from raftplug.replica.environment import Context, Send
 
-_BODY: Final = Struct("<I")
+_VERSION: Final = Struct("<I")
 _EVERY_US: Final = 1_000_000
 
 
@@ -91,9 +91,9 @@ class Versions:
             MalformedMessage: it is neither.
         """
         if not body:
-            self._send(source, MACHINE_VERSION, _BODY.pack(self._own))
-        elif len(body) == _BODY.size:
-            (self._known[source],) = _BODY.unpack(body)
+            self._send(source, MACHINE_VERSION, _VERSION.pack(self._own))
+        elif len(body) == _VERSION.size:
+            (self._known[source],) = _VERSION.unpack(body)
         else:
             raise MalformedMessage("the version of a state machine with a wrong length")
 
