@@ -490,7 +490,8 @@ class Requester:
                 self._send_ready()
             if self._reads or self._writes:
                 self._send_queued()
-        if len(self._timers) > 2 * _TIDY or len(self._writes) + len(self._reads) + len(self._ready) > _TIDY:
+        queued: cython.longlong = len(self._writes) + len(self._reads) + len(self._ready)
+        if len(self._timers) > 2 * _TIDY or queued > (_TIDY if self._calls else 0):
             self._tidy()
 
     @cython.ccall
@@ -790,7 +791,7 @@ class Requester:
                 self._timers.append((call.timer, call.number, call))
             heapify(self._timers)
         for waiting in (self._writes, self._reads, self._ready):
-            if len(waiting) > limit:
+            if len(waiting) > limit or not self._calls:
                 for _ in range(len(waiting)):
                     call = waiting.popleft()
                     if call.state != _ENDED:
