@@ -1192,6 +1192,7 @@ cdef void guard_attributes() except *:
 include "core/frames.pxi"
 include "transport/channel.pxi"
 include "core/journal.pxi"
+include "storage/tail.pxi"
 include "core/plain.pxi"
 include "core/configuration.py"
 include "core/raft.py"

@@ -15,6 +15,7 @@ SOURCES = (
     "core/frames.pxi",
     "core/future.py",
     "core/journal.pxi",
+    "storage/tail.pxi",
     "core/notices.py",
     "core/outbox.py",
     "core/pipeline.py",

@@ -12,7 +12,6 @@ from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed, Wron
 from raftplug.forks import follow
 from raftplug.storage.directory import PID_NAME, Directory, exists, os_errors, parts, path_of, room
 from raftplug.storage.files import Files
-from raftplug.storage.interface import PeerIncarnation, Write
 from raftplug.storage.journal import Journal
 from raftplug.storage.migration import DATABASE, WAL, clean_up, migrate, open_format_2
 from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
@@ -159,13 +158,6 @@ class DirectoryStorage(RecordStorage):
                 self._directory.tighten()
                 self._directory.tell_pid()
             self._failed = None
-
-    def commit(self, writes: Sequence[Write], heard: Sequence[PeerIncarnation] | None = None) -> None:
-        if heard is None and self._tail is not None and self._tail.commit(self, writes):
-            return  # As the methods of this class would.
-        if self._rows is not self._journal:
-            self.begin()
-        super().commit(writes, heard)
 
     def _make(self, changes: Sequence[Put | Delete]) -> Journal:
         directory = self._directory

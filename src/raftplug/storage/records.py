@@ -466,6 +466,7 @@ class RecordStorage(Storage):
                 if encoded is not None:
                     self._apply(encoded, self._rows.write_tail)
                     return
+            self.begin()
             self._end_tail()
             changes: list[Put | Delete] = []
             after: dict[str, _State] = {}
