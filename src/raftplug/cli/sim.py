@@ -72,6 +72,7 @@ def command(
     from raftplug.testing.simulation import EVENTS, FAULTS, Simulation
     from raftplug.testing.simulation.faults.table import CLOCKS, LEASED
     from raftplug.testing.simulation.plan import draw
+    from raftplug.testing.simulation.report import PATHS
 
     if trace is not None and seed is None:
         raise click.UsageError("--trace needs --seed: a trace covers a single run")
@@ -100,12 +101,15 @@ def command(
         fitting = (each for each in count(start) if draw(each, Random(each), nodes, 0, None).has_alarms)
         numbers = [*islice(fitting, seeds)]
     total, counted, failing, digest = 0, Counter[str](), [], hashlib.sha256()
+    has_tail = given["core"].name == cores.name == "cython"
+    paths = Counter({name: 0 for name in PATHS if has_tail or name != "tail_commit"})
     began = time.monotonic()
     with click.progressbar(numbers, file=sys.stderr, hidden=not sys.stderr.isatty(), label="seeds") as progress:
         for number in progress:
             report = run(number, chosen, limit, keep=trace is not None)
             total += report.events
             counted += report.faults
+            paths.update(report.paths)
             digest.update(report.trace_sha256.encode())
             if trace is not None:
                 trace.write_text("\n".join(report.trace) + "\n")
@@ -127,11 +131,13 @@ def command(
                 "events_per_s": rate,
                 "violations": failing,
                 "faults": {name: counted[name] for name in FAULTS},
+                "paths": dict(paths),
                 "trace_sha256": digest.hexdigest(),
             }
         )
     else:
         output.table(("fault", "times", "what"), [(name, counted[name], text) for name, text in FAULTS.items()])
+        output.table(("path", "times", "what"), [(name, times, PATHS[name]) for name, times in paths.items()])
         click.echo(f"{len(numbers):,} seeds, {total:,} events, {rate:,} a second; violations: {len(failing)}")
     if failing:
         raise click.exceptions.Exit(1)

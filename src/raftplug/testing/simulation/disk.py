@@ -6,7 +6,7 @@ They are kept in a dict.  Where the files matter, in a torn write and in a damag
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed
 from raftplug.storage.journal import Journal
@@ -30,17 +30,25 @@ class SimulatedRows(MemoryRows):
         self.failing = False
         self.tears: random.Random | None = None
         """Set to tear the next write: a crash keeps any part of its blocks."""
+        self.crashed: tuple[Image, Rows] | None = None
+        """The files that the last process with a journal left, and the rows in them."""
         self._refused = ""  # Why a journal with these rows does not open.
         self._damaged: dict[tuple[tuple[str, str], int], tuple[bytes, bytes | None]] = {}  # Before and after.
 
-    def apply(self, changes: Sequence[Put | Delete]) -> None:
-        """Make the changes, unless there is no space or the disk fails."""
+    def require_writable(self) -> None:
+        """Raise if there is no space or the disk fails."""
         if self.full:
             raise DiskFull(f"{self.where}: no space left")
         if self.failing:
             raise StorageFailed(f"{self.where}: input/output error")
-        if self.tears is not None and not self._survives(changes, self.tears):
-            raise StorageFailed(f"{self.where}: a crash lost the write")
+
+    def apply(self, changes: Sequence[Put | Delete]) -> None:
+        self.require_writable()
+        if self.tears is not None:
+            files, journal = self.in_journal(self.tears)
+            _, survives = self.tear(files, lambda: journal.apply(changes), changes, self.tears)
+            if not survives:
+                raise StorageFailed(f"{self.where}: a crash lost the write")
         super().apply(changes)
 
     def names(self, table: str) -> list[str]:
@@ -90,27 +98,29 @@ class SimulatedRows(MemoryRows):
             self._values[place][number] = before
         return bool(pieces)
 
-    def _survives(self, changes: Sequence[Put | Delete], chance: random.Random) -> bool:
-        """Whether a write is there after a crash that kept a random part of its blocks."""
+    def tear(
+        self, files: RecordedFiles, write: Callable[[], None], changes: Sequence[Put | Delete], chance: random.Random
+    ) -> tuple[Image, bool]:
+        """Crash during `write` to a journal with these rows; returns the files, and whether they hold the changes."""
         images: list[Image] = []
-        files, journal = self._in_journal(chance)
         files.on_event = lambda: images.extend(files.crashed(chance, 1))
-        journal.apply(changes)
+        write()
+        image = chance.choice(images)
         after = SimulatedRows(self.where)
         after.put_back(self.copy())
         after.apply(changes)
         try:
-            found = _rows_in(Journal(ReadFiles(chance.choice(images)), self.where), after)
+            found = rows_in(Journal(ReadFiles(image), self.where), after)
         except StorageError as error:
             raise Violation(f"durability: a torn write is taken for damage: {error}") from None
-        before, whole = self._filled(), after._filled()
+        before, whole = self.filled(), after.filled()
         if found not in (before, whole):
             raise Violation(f"durability: {self.where} holds a part of a torn write")
-        return found == whole
+        return image, found == whole
 
     def rot(self, chance: random.Random) -> bool:
         """Damage a block of a journal with these rows, and take over what it opens with; False if that is the same."""
-        files, _ = self._in_journal(chance)
+        files, _ = self.in_journal(chance)
         image = files.image
         name = chance.choice(sorted(image))
         blocks = [at for at in range(0, len(image[name]), BLOCK) if image[name][at : at + BLOCK].strip(b"\0")]
@@ -118,10 +128,10 @@ class SimulatedRows(MemoryRows):
         block = image[name][at : at + BLOCK]
         value = chance.choice((flipped(block, chance), bytes(len(block)), chance.randbytes(len(block))))
         image[name] = image[name][:at] + value + image[name][at + BLOCK :]
-        before = self._filled()
+        before = self.filled()
         try:
             journal = Journal(ReadFiles(image), self.where)
-            found, lost = _rows_in(journal, self), journal.lost
+            found, lost = rows_in(journal, self), journal.lost
         except Corrupt as error:
             self._refused = str(error)
             return True
@@ -129,7 +139,7 @@ class SimulatedRows(MemoryRows):
         self.lost = lost
         return found != before
 
-    def _in_journal(self, chance: random.Random) -> tuple[RecordedFiles, Journal]:
+    def in_journal(self, chance: random.Random) -> tuple[RecordedFiles, Journal]:
         """Write the rows into a new journal, in several transactions."""
         files = RecordedFiles()
         Journal.make(files, chance.randbytes)
@@ -141,12 +151,12 @@ class SimulatedRows(MemoryRows):
             journal.apply(rows[first : first + size])
         return files, journal
 
-    def _filled(self) -> Rows:
+    def filled(self) -> Rows:
         """A copy without the places that hold no row."""
         return {place: dict(rows) for place, rows in self._values.items() if rows}
 
 
-def _rows_in(journal: Journal, like: SimulatedRows) -> Rows:
+def rows_in(journal: Journal, like: SimulatedRows) -> Rows:
     """The rows of a journal, in the places that `like` has."""
     found = {place: dict(journal.scan(*place)) for place in like.copy()}
     return {place: rows for place, rows in found.items() if rows}

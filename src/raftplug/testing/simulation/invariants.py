@@ -16,6 +16,7 @@ from raftplug.constants import (
 from raftplug.core import Configuration, Log, Raft, Requester, Sessions
 from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
+from raftplug.protocol import Protocol
 from raftplug.replica import snapshots
 from raftplug.replica.driver import Driver
 from raftplug.testing.simulation.plan import GROUP
@@ -190,6 +191,8 @@ class Invariants(Component):
         if before is not None and before[0] == term:
             if last < before[1] or (before[1] >= base and log.checksum_at(before[1]) != before[2]):
                 raise Violation(f"leader append-only: {process.id} changed its log in term {term}")
+            if self.plan.old is not None and last > max(before[1], base):
+                self._check_protocol(process, raft, self.world.processes[self.plan.old], max(before[1], base) + 1)
         else:
             process.led_from = last
             self._elected(process, term, log, clock)
@@ -217,6 +220,19 @@ class Invariants(Component):
         oldest = clock - 2_000 * self.plan.settings.election_timeout_ms
         if process.elected_at < oldest and not is_quorum(configuration, process.heard_since(oldest)):
             raise Violation(f"check-quorum: {process.id} leads, and has not heard of a quorum for too long")
+
+    def _check_protocol(self, process: Process, raft: Raft, old: Process, first: int) -> None:
+        """A leader's entries from `first` on do not raise the protocol version beside a member that lacks it.
+
+        The old node only conceals its version from the others, so its own entries are not checked.
+        """
+        is_member = all(old.id in each.members() for each in (process.configuration, raft.configuration))
+        if not old.is_old or not is_member or old.id == process.id:
+            return
+        for kind, _, payload in raft.log.entries(first, raft.log.last_index + 1):
+            raised = Protocol.in_tick(payload) if kind == TICK else None
+            if raised is not None and not raised.epoch:  # A restore requires that all nodes are upgraded.
+                raise Violation(f"protocol: {process.id} raises it to {raised.version}, and {old.id} has version 1")
 
     def _check_quiet(self, process: Process, node: NodeLoop, group: str, clock: int) -> None:
         """A quiesced node hears its leader's process, and a quiesced leader hears a quorum whose logs equal its own."""

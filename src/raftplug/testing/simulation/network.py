@@ -52,6 +52,7 @@ class Link(Cluster):
         self.inbox: list[bytes] = []
         self.arrived: set[Id] = set()  # The senders of the frames since the owner's last turn.
         self.looking = False
+        self.before_receive: Callable[[], None] | None = None
 
     def read(self) -> None:
         """XREAD: take the entries after the cursor.  Without any, the idle check follows later."""
@@ -114,6 +115,8 @@ class Link(Cluster):
         world.after(delay, network.arrive, self.id, to_id, message, network.streams[to_id].epoch)
 
     def receive_messages(self) -> list[bytes]:
+        if self.before_receive is not None:
+            self.before_receive()
         messages, self.inbox = self.inbox, []
         return messages
 

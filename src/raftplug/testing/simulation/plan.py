@@ -72,6 +72,9 @@ class Plan:
         reluctant: the node that prefers not to lead, if that fault may happen.
         named: whether there is a client with a named session.
         breaks: whether one part stays broken in the end: see `broken`.
+        blocks: whether commits and state machines block the loop's thread, as in `Node`: see `threads`.
+        has_journal: whether the nodes write through the real journal: see `storage`.
+        old: the node that starts with protocol version 1, if any.
     """
 
     faults: frozenset[str]
@@ -90,6 +93,9 @@ class Plan:
     reluctant: str
     named: bool
     breaks: bool
+    blocks: bool
+    has_journal: bool
+    old: str | None
 
 
 def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: Sequence[str] | None) -> Plan:
@@ -180,4 +186,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
         reluctant=chance.choice(ids),
         named=chance.random() < 0.5,
         breaks=faults is not None or chance.random() < 0.3,
+        blocks=chance.random() < 0.75,
+        has_journal=chance.random() < 0.33,
+        old=chance.choice(ids) if "old_protocol" in may else None,
     )

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import copy
 import random
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
 from raftplug import codec
 from raftplug.core import Configuration, Log
-from raftplug.errors import Corrupt, DiskFull, RaftplugError, Removed, StorageFailed, WrongDirectory
+from raftplug.errors import Corrupt, DiskFull, Removed, StorageFailed, WrongDirectory
 from raftplug.ids import Id
-from raftplug.node.loop import Executors, NodeLoop
+from raftplug.node.loop import NodeLoop
+from raftplug.node.loop_thread import Superseded
 from raftplug.replica.driver import Driver
 from raftplug.storage.interface import Repair, Write
 from raftplug.storage.records import RecordStorage
@@ -25,8 +27,10 @@ from raftplug.testing.simulation.network import Link
 from raftplug.testing.simulation.observer import Observer
 from raftplug.testing.simulation.plan import GROUP, MS
 from raftplug.testing.simulation.report import Violation
+from raftplug.testing.simulation.storage import JournalRows, ReportingStorage
+from raftplug.testing.simulation.threads import Threads
 from raftplug.testing.simulation.world import Component, Process, World
-from raftplug.threads import Done, Job, run_here
+from raftplug.threads import Job
 
 _UPTIME_US: Final = 30 * 24 * 3_600 * 1_000_000  # The most that a machine's clock shows when a process starts on it.
 
@@ -46,7 +50,8 @@ class NodeProcess(Component, Process):
         *("incarnation", "job", "kept", "last_as_leader", "late_at", "led_from", "link", "lost", "mistaken"),
         *("node", "observer", "offset", "older", "outdated", "paused_until", "quiet_under", "rate", "rows"),
         *("started_at", "state", "struck", "term", "term_asked", "term_campaigned", "timers", "turned_at"),
-        *("waited", "wake_at", "wall_us", "_heartbeat_us"),
+        *("waited", "wake_at", "wall_us", "_heartbeat_us", "is_old", "pauses", "runs", "_journal", "_senders"),
+        "_turning",
     )
 
     def __init__(self, world: World, id: str, configuration: Configuration) -> None:
@@ -68,6 +73,10 @@ class NodeProcess(Component, Process):
         self.struck = self.waited = b""
         self._heartbeat_us = self.plan.settings.heartbeat_ms * MS
         self.rows = SimulatedRows(id)
+        self._journal: JournalRows | None = None
+        self._senders: set[Id] = set()  # Of the frames that this turn has read.
+        self._turning = 0  # The incarnation that is inside a turn.
+        self.is_old = id == self.plan.old
         self.good_rows = None
         self.older = None
         self.lost = []
@@ -153,6 +162,7 @@ class NodeProcess(Component, Process):
         other = copy.copy(self)
         other.rows = copy.copy(self.rows)
         other.node, other.link, other.applies = None, None, []
+        other._journal, other._senders = None, set()
         other.wake_at, other.timers = -1, []
         other.heard, other.quiet_under = {}, {}
         other.lost = list(self.lost)
@@ -192,7 +202,7 @@ class NodeProcess(Component, Process):
         self.started_at = self.world.now
         self.offset = self.random.randint(0, _UPTIME_US)
         self.rate = 1.0
-        self.paused_until = 0
+        self.paused_until, self.pauses, self.runs = 0, None, False
         self.job = None
         self.complete = _nothing
         self.rows.failing = False
@@ -243,25 +253,25 @@ class NodeProcess(Component, Process):
             machine.moments = self.world.timeline
         if isinstance(machine, DiskRegister):
             machine.open(self.disk.machine)
-        incarnation = self.incarnation
-        storage = RecordStorage(self.rows, self.id, entropy=self.random.randbytes)
+        threads = Threads(self.world, self, self._check)
+        journal = JournalRows(self.rows, self.world) if self.plan.has_journal else None
+        storage = ReportingStorage(journal or self.rows, self.id, entropy=self.random.randbytes)
         link = Link(self.world.network, self.id, self.wake)
+        link.before_receive = partial(self._before_receive, threads, link)
         node = NodeLoop(
             storage=storage,
             cluster=link,
             machines={GROUP: machine} | {group: Register() for group in self.plan.companions},
             settings=settings,
-            executors=Executors(
-                commit=lambda job, done: self._execute(incarnation, storage, job, done),
-                apply=lambda job, done: self._apply(incarnation, job, done),
-            ),
-            clock=self.clock,
+            executors=threads.executors(),
+            clock=threads.clock,
             generator=random.Random(self.random.getrandbits(32)),
             core=self.world.core,
             on_event=lambda name, **arguments: self.observer.observe(name, arguments),
             keys=self.world.keys.of(self.id),
             wall_ms=lambda: (self.wall_us + self.world.now) // MS,
         )
+        self._journal, storage.on_commit = journal, partial(self._committed, threads, storage)
         return storage, node, link
 
     def _begin_checks(self, storage: RecordStorage, node: NodeLoop) -> None:
@@ -333,8 +343,15 @@ class NodeProcess(Component, Process):
         else:
             self.world.network.links.pop(self.id, None)
         self.world.note("down", self.id)
+        self.close_journal()
         if restart_after is not None:
             self.world.after(restart_after, self.boot_if_down)
+
+    def close_journal(self) -> None:
+        """Check what a crash leaves of its journal, if it has one."""
+        journal, self._journal = self._journal, None
+        if journal is not None:
+            journal.close()
 
     def end(self, restart_after: int | None) -> None:
         """Stop as a node does on request or on an error: every waiting caller gets an answer first."""
@@ -367,32 +384,57 @@ class NodeProcess(Component, Process):
                 self.wake(later - now)
             return
         self.wake_at = -1
+        if self._turning == incarnation:
+            return  # It is blocked, and looks for work at the end of that turn.
         if now < self.paused_until:
             self.wake(self.paused_until - now)
             return
-        clock = self.clock()
-        link = self.link
-        if link is not None and link.arrived:
-            for id in link.arrived:
-                self.heard[id] = clock
-            link.arrived.clear()
-        if clock - self.turned_at > self._heartbeat_us:
-            self.late_at = clock
-        self.turned_at = clock
+        began = self.clock()
         try:
-            node.turn()
+            self._take_turn(node)
+        except Superseded:
+            if self.node is node:
+                self._check()
+                self.wake()
+            return
         except Violation:
             raise
         except Exception as error:
             self._stop(error)
             return
-        self.deadlines.check(clock)
-        self.world.invariants.check(self, clock)
-        due = node.due()
+        clock = self.clock()
+        self.deadlines.check(began if clock == began else began - 1)  # Not the calls that came during the turn.
+        self._check()
+        due = 0 if self.link is not None and self.link.inbox else node.due()
         if due and self.rate == 1.0:
             self.wake(due - clock + 1)
         else:
             self.wake(int((due - clock) / self.rate) + 1 if due else 0)
+
+    def _take_turn(self, node: NodeLoop) -> None:
+        self._turning, self.runs = self.incarnation, True
+        self.world.turning.append(self)
+        try:
+            self.world.report.paths["fast_turn" if node.turn() else "full_turn"] += 1
+        finally:
+            self._turning, self.runs = 0, False
+            self.world.turning.pop()
+
+    def _before_receive(self, threads: Threads, link: Link) -> None:
+        if self.pauses is not None:
+            threads.pause_at("input")
+        self._senders, link.arrived = link.arrived, set()
+
+    def _check(self) -> None:
+        """Check the invariants at the time of this turn: at its end, and before a job blocks it."""
+        assert self.node is not None
+        clock = self.node.now
+        for id in self._senders:
+            self.heard[id] = clock
+        if clock - self.turned_at > self._heartbeat_us:
+            self.late_at = clock
+        self.turned_at = clock
+        self.world.invariants.check(self, clock)
 
     def _stop(self, error: Exception) -> None:
         """End the process after an error of its loop, if a fault explains that error."""
@@ -413,60 +455,16 @@ class NodeProcess(Component, Process):
         else:
             raise Violation(f"no crash: {self.id} stops: {type(error).__name__}: {error}") from error
 
-    def _execute(self, incarnation: int, storage: RecordStorage, job: Job, done: Done) -> None:
-        """Run a commit of the node: it becomes durable after a while, and the node learns that then."""
-        heard = dict(self.heard_lives)
-
-        def durable() -> None:
-            job()
-            self.disk.kept_incarnations.update(heard)
-            for write in self.node.writing() if self.node is not None else ():
-                if write.group == GROUP:
-                    self.record(write, storage)
-                if write.repair is None and write.group in self.disk.repairing:
-                    self._repairs({write.group}, self.disk.repairing - {write.group})
-                if write.group == GROUP and write.pieces and self.world.may("snapshot_piece_rot"):
-                    self.world.faults.disks.rot_at_the_end(self)
-
-        def complete() -> None:
-            if self.incarnation != incarnation or self.node is None or self.job is not durable:
-                return
-            self.job = None
-            error: BaseException | None = None
-            try:
-                durable()
-            except RaftplugError as raised:
-                error = raised
-            self.world.note("synced", self.id, type(error).__name__ if error else "")
-            done(error)
-            self.wake()
-
-        self.job = durable
-        self.complete = complete
-        self.world.after(max(1, int(self.random.expovariate(1 / self.disk_us))), complete)
-
-    def _apply(self, incarnation: int, job: Job, done: Done) -> None:
-        """Run a job of a state machine: within the turn, or as a slow one in another thread."""
-        if not self.apply_us:
-            run_here(job, done)
-            return
-
-        def finish() -> None:
-            node = self.node
-            if self.incarnation != incarnation or node is None or finish not in self.applies:
-                return
-            if self.world.now < self.paused_until:
-                self.world.after(self.paused_until - self.world.now, finish)
-                return
-            self.applies.remove(finish)
-            run_here(job, lambda error: node.call(None, done, error))
-            self.wake()
-
-        self.applies.append(finish)
-        self.world.after(self.random.randint(1, self.apply_us), finish)
-        slow = self.apply_us >= 3_000 * MS
-        if slow and self.world.strikes("isolate"):  # So that a snapshot arrives while the machine is busy.
-            self.world.faults.network.isolate(self.id, 3_000 * MS)
+    def _committed(self, threads: Threads, storage: RecordStorage, writes: Sequence[Write]) -> None:
+        """Account for a commit that is durable now."""
+        self.disk.kept_incarnations.update(threads.heard)
+        for write in writes:
+            if write.group == GROUP:
+                self.record(write, storage)
+            if write.repair is None and write.group in self.disk.repairing:
+                self._repairs({write.group}, self.disk.repairing - {write.group})
+            if write.group == GROUP and write.pieces and self.world.may("snapshot_piece_rot"):
+                self.world.faults.disks.rot_at_the_end(self)
 
 
 def _nothing() -> None:

@@ -9,6 +9,21 @@ from typing import Any
 from raftplug.ids import Id
 from raftplug.testing import linearizability
 
+PATHS = {
+    "fast_turn": "a turn takes the fast path to its end",
+    "full_turn": "a turn takes the general path",
+    "commit_in_loop": "the loop's thread commits",
+    "commit_in_thread": "the storage's thread commits",
+    "job_in_loop": "the loop's thread runs a state machine",
+    "job_in_thread": "a slow state machine runs in its own thread",
+    "handover_in_commit": "another thread takes over the loop during a commit",
+    "handover_in_job": "another thread takes over the loop during a job of a state machine",
+    "pause_in_turn": "the loop's thread is suspended inside a turn",
+    "journal_commit": "the journal encodes and writes a transaction",
+    "tail_commit": "the compiled tail encodes a transaction",
+    "journal_reopened": "a node starts on the journal files that a crash left",
+}
+
 
 class Violation(Exception):
     """An invariant does not hold; the first word of the message names it."""
@@ -28,6 +43,7 @@ class Report:
         history: every client operation: see `raftplug.testing.linearizability`.
         trace_sha256: the checksum of the trace, which is the same on both cores.
         trace: its lines, with `keep_trace`.
+        paths: how often each code path of `PATHS` ran.
     """
 
     seed: int
@@ -40,6 +56,7 @@ class Report:
     history: list[Recorded] = field(default_factory=list)
     trace_sha256: str = ""
     trace: list[str] = field(default_factory=list)
+    paths: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(slots=True, eq=False)

@@ -77,7 +77,7 @@ class Simulation(World):
         self._liveness = Liveness(self)
         first, witnesses = self.plan.first_members, self.plan.witnesses
         self.cluster_id = names_digest(GROUP, first)
-        self.processes, self.originals, self.clients = {}, [], []
+        self.processes, self.originals, self.turning, self.clients = {}, [], [], []
         for id in self.plan.ids:
             configuration = self.core.Configuration(tuple(first) if id in first else (), witnesses=list(witnesses))
             process = self.processes[id] = NodeProcess(self, id, configuration)
@@ -96,6 +96,8 @@ class Simulation(World):
             if not self._liveness.is_bereft():
                 self._liveness.reach()
                 self.answers.check_counters()
+            for process in self.processes.values():
+                process.close_journal()
             self.ledger.check()
             self.answers.check_history()
         except Violation as violation:

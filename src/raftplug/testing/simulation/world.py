@@ -44,6 +44,9 @@ class Process(Protocol):
     incarnation: int  # Which start of the process this is.
     boots: int  # Starts on this disk.
     paused_until: int
+    pauses: tuple[str, int] | None  # Where its next turn is suspended, and for how long: see `Threads.pause_at`.
+    runs: bool  # It is inside a turn, and not blocked.
+    is_old: bool  # It runs a release of protocol version 1.
     offset: int  # The time of its clock at `started_at`, µs.
     wall_us: int  # Its wall clock's time when the run began.
     disk_us: int  # The mean time of a write.
@@ -98,6 +101,7 @@ class Process(Protocol):
     def boot_if_down(self) -> None: ...
     def kill(self, restart_after: int | None) -> None: ...
     def end(self, restart_after: int | None) -> None: ...
+    def close_journal(self) -> None: ...
     def wake(self, delay: int = 0) -> None: ...
 
 
@@ -260,6 +264,7 @@ class World(Run):
     faults: Faults
     processes: dict[Id, Process]
     originals: list[Process]  # Their directories were copied, and the copies were started.
+    turning: list[Process]  # Those inside a turn, the outermost first: see `threads`.
     clients: list[Client]
     cluster_id: bytes
     ended = False  # A fault may end the phase of faults.

@@ -266,7 +266,7 @@ class DirectoryFaults(Kind):
             return
         view = node.node.inspect()
         busy = node.job is not None or node.node.writing() or view.keeping or view.unwritten
-        if busy or node.rows.full or node.rows.failing:  # The copy would lack the write.
+        if busy or node in self.world.turning or node.rows.full or node.rows.failing:  # The copy would lack the write.
             return
         self.world.fault("start_twice", node.id)
         copied = self.world.processes[node.id] = node.copied()

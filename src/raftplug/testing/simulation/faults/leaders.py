@@ -55,6 +55,14 @@ class LeaderFaults(Kind):
                 self.world.after(delay, self.world.network.unclog, link)
         self.world.after(20 * MS, self.world.faults.moments.strike, "late_answers", leader, leader.incarnation)
 
+    def do_paused_lease(self) -> None:
+        leader = self.world.leading()
+        if leader is not None and not self.world.turning:
+            self.world.fault("paused_lease", leader.id)
+            leader.pauses = self.random.choice(("input", "clock")), 1_200 * MS
+            self.world.network.cut_off(leader.id, 1_300 * MS)
+            self.ask_deposed(leader, leader.incarnation)
+
     def do_early_rival(self) -> None:
         """No client writes meanwhile, so that the rival's log stays up to date."""
         leader = self.world.leading()

@@ -50,7 +50,7 @@ class ProcessFaults(Kind):
     def _stop(self, node: Process, incarnation: int, until: int) -> None:
         if self.world.quiet or node.node is None or node.incarnation != incarnation:
             return
-        if self.world.now < until and node.driver().leader in (None, node.id):
+        if node in self.world.turning or (self.world.now < until and node.driver().leader in (None, node.id)):
             self.world.after(2 * MS, self._stop, node, incarnation, until)
         else:
             node.end(self.down_for())
@@ -77,6 +77,27 @@ class ProcessFaults(Kind):
         if node is not None:
             self.world.fault("pause", node.id)
             node.paused_until = self.world.now + self.for_a_while()
+
+    def do_pause_in_turn(self) -> None:
+        node = self.world.some_node()
+        if node is not None:
+            self.world.fault("pause_in_turn", node.id)
+            node.pauses = self.random.choice(("input", "clock", "job")), self.for_a_while()
+
+    def do_old_protocol(self) -> None:
+        """End a client: closing its session needs protocol version 2.  Sometimes upgrade the old node first."""
+        node = self.world.processes[str(self.plan.old)]
+        if not node.is_old:
+            return
+        self.world.fault("old_protocol", node.id)
+        if node.node is not None and self.random.random() < 0.1:
+            node.kill(MS)
+            node.is_old = False
+        self.world.after(self.for_a_while(), self._end_client)
+
+    def _end_client(self) -> None:
+        if not self.world.quiet:
+            self.random.choice(self.world.clients).crash()
 
     def _set_rate(self, name: str, rate: float) -> None:
         node = self.world.some_node()

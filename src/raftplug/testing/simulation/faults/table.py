@@ -38,6 +38,8 @@ FAULTS: dict[str, str] = {
     "cut_off_new_leader": "a leader loses some of its links a moment after its election",
     "restart_all": "all processes are killed at once",
     "pause": "a process stands still for a while, then goes on",
+    "pause_in_turn": "a loop is suspended before it reads its input, after it reads its clock, or before a job",
+    "old_protocol": "a node runs protocol version 1 until it is upgraded, and clients close their sessions",
     "clock_fast": "a process's clock runs up to twice as fast",
     "clock_slow": "a process's clock runs two or ten times too slow",
     "clock_jump": "a process's monotonic clock leaps ahead",
@@ -82,6 +84,7 @@ FAULTS: dict[str, str] = {
     "deaf_leader": "a leader that hands over hears nobody any more once its successor campaigns, and is asked",
     "late_answers": "answers to a leader come up to a second late, and nothing else does; it is asked meanwhile",
     "early_rival": "all who hear a leader start anew while one who does not campaigns; the leader is asked meanwhile",
+    "paused_lease": "a leader with a lease is suspended inside a turn and replaced; reads arrive meanwhile",
     "slow_observer": "an observer of a node's events takes none for a while; it is told how many it missed",
     "raising_observer": "an observer of a node's events raises at each of them",
     "client_crash": "a client is gone, with everything that it waited for",
@@ -165,4 +168,4 @@ OF_DIRECTORIES = frozenset(
 )
 THEMED = frozenset({"diverge"})  # Faults that happen only with their theme.
 # Another node leads while a leader may believe that it holds a lease: only with leases.
-LEASED = ("deaf_leader", "late_answers", "early_rival")
+LEASED = ("deaf_leader", "late_answers", "early_rival", "paused_lease")
