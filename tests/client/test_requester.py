@@ -934,3 +934,15 @@ class TruthUnderFaults(RuleBasedStateMachine):
 def test_every_call_ends_once_and_truthfully_whatever_the_network_does() -> None:
     limits = hypothesis_settings(max_examples=200, stateful_step_count=60, deadline=None)
     run_state_machine_as_test(TruthUnderFaults, settings=limits)
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_calls_that_end_before_they_are_sent_leave_the_queues(is_aborted: bool) -> None:
+    wire = Wire(nodes=(), leader=None)
+    futures = wire.propose(), wire.read()
+    if is_aborted:
+        wire.requester.abort("no node has this cluster key")
+    else:
+        wire.take(11)
+    assert all(isinstance(error_of(each), Unavailable) for each in futures)
+    assert not any(wire.requester.inspect().held.values())

@@ -30,6 +30,7 @@ from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Delete, MemoryRows, Planned, Put, Transactional
 from raftplug.testing.simulation.files import BLOCK, Image, ReadFiles, RecordedFiles
+from raftplug.testing.simulation.storage import changes_in
 
 GROUPS = ("g", "h", "i")
 _HEADER = Struct("<QQBII")
@@ -88,13 +89,7 @@ class Mirrored(Journal):
         self._mirror(changes, lambda: Journal.apply(self, changes))
 
     def write_tail(self, encoded: tuple[int, int, int, bytes]) -> None:
-        _, start, end, data = encoded
-        record = segment.Record(0, segment.Stamp(0, 0, 0, 0, 0, 0), 0, 0, end - start)
-        rows = [
-            Put(segment.TABLES[table], name.decode(), number, data[low:high])
-            for _, table, name, number, _, low, high in segment.changes(data, record)
-        ]
-        self._mirror(rows, lambda: Journal.write_tail(self, encoded))
+        self._mirror(changes_in(encoded), lambda: Journal.write_tail(self, encoded))
 
     def _mirror(self, changes: Sequence[Put | Delete], apply: Callable[[], None]) -> None:
         after = MemoryRows()

@@ -11,6 +11,8 @@ first on the path (the child says where its modules came from, and that is check
 faults that the bug is about, if it names some; then its tests, if it names some, else seeds that choose their own
 faults.
 
+The mutants of the compiled core share one unoptimized build, in which a file beside the extension switches one on.
+
 Killed means that a named invariant or the liveness phase of the simulator failed, with a seed that finds nothing on the
 tree without the bug; or that a named test failed by an assertion, by `pytest.fail` or by an error of `raftplug.errors`,
 and passes on the tree without the bug.  An import error, a crash of the harness or a time-out is an error, and no kill.
@@ -26,15 +28,19 @@ import argparse
 import json
 import os
 import random
+import shlex
 import shutil
 import statistics
 import subprocess
 import sys
+import sysconfig
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -47,19 +53,23 @@ SOURCES = (ROOT / "src", *sorted(ROOT.glob("plugins/*/src")))
 SEEDS = 500
 FAULT_SEEDS = 100  # Of those with only the faults that a mutant names.
 PATIENCE_S = 900
+COMPILED = [mutant for mutant in MUTANTS if mutant.is_compiled]
+_BUILDING = threading.Lock()
+_SWITCH = """cimport cython
+cdef int MUTANT
+from raftplug._mutant import MUTANT
+"""
 
 SEEDS_CHILD = """
 import gc, json, sys
 import raftplug
-from raftplug import core
 from raftplug.testing import simulation
 import logging
 logging.disable(logging.CRITICAL)
 gc.set_threshold(50_000, 20, 100)
 first, count, faults = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:] or None
-namespace = core.load("python")
 for seed in range(first, first + count):
-    report = simulation.Simulation(seed, core=namespace, nodes=[5, 3][seed % 2], faults=faults).run()
+    report = simulation.Simulation(seed, nodes=[5, 3][seed % 2], faults=faults).run()
     if report.violation is not None:
         break
 print(json.dumps({"path": raftplug.__file__, "seeds": seed - first + 1, "violation": report.violation}))
@@ -101,7 +111,7 @@ class Judge:
         if report.failed:
             errors.append(f"{report.nodeid}: not collected")
 
-pytest.main(["-q", "-p", "no:cacheprovider", "-k", f"not {other}", *sys.argv[1:]], plugins=[Judge()])
+pytest.main(["-q", "-p", "no:cacheprovider", "-m", "", "-k", f"not {other}", *sys.argv[1:]], plugins=[Judge()])
 print(json.dumps({"path": raftplug.__file__, "passed": passed, "failed": failed, "errors": errors}))
 """
 
@@ -121,11 +131,11 @@ def run(mutant: Mutant, seeds: int = SEEDS) -> dict[str, Any]:
     try:
         with _planted(mutant, mutant.core) as tree:
             if mutant.faults:
-                _run_seeds(tree, min(seeds, FAULT_SEEDS), mutant.faults, result)
+                _run_seeds(tree, min(seeds, FAULT_SEEDS), mutant.faults, mutant.core, result)
             if result["outcome"] == "survived" and mutant.tests:
                 _run_tests(tree, mutant.tests, mutant.core, result)
             elif result["outcome"] == "survived":
-                _run_seeds(tree, seeds, (), result)
+                _run_seeds(tree, seeds, (), mutant.core, result)
     except (_Failed, LookupError) as error:
         result |= {"outcome": "error", "why": str(error)}
     return result | {"took_s": round(time.monotonic() - began, 1)}
@@ -143,20 +153,45 @@ def _planted(mutant: Mutant | None, core: str = "python") -> Iterator[Path]:
         for source in SOURCES:
             ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", *(["*.so"] if core == "python" else []))
             shutil.copytree(source, tree, ignore=ignored, dirs_exist_ok=True)
-        if mutant is not None:
+        if mutant is not None and mutant.is_compiled:
+            with _BUILDING:
+                (tree / f"raftplug/_core{sysconfig.get_config_var('EXT_SUFFIX')}").write_bytes(_switched_core())
+            (tree / "raftplug/_mutant.py").write_text(f"MUTANT = {1 + COMPILED.index(mutant)}\n")
+            (tree / "raftplug/_core.pyx").unlink()  # As in an installed package, whose core is never stale.
+        elif mutant is not None:
             path = tree / mutant.file
             path.write_text(mutant.plant(path.read_text()))
         yield tree
 
 
-def _run_seeds(tree: Path, count: int, faults: Sequence[str], result: dict[str, Any]) -> None:
+@cache
+def _switched_core() -> bytes:
+    """The extension module with all of `COMPILED` in it, each behind its number."""
+    with _planted(None) as tree:
+        for number, mutant in enumerate(COMPILED, 1):
+            switched = replace(mutant, new=f"(({mutant.new}) if MUTANT == {number} else ({mutant.old}))")
+            (tree / mutant.file).write_text(switched.plant((tree / mutant.file).read_text()))
+        source = tree / "raftplug/_core.pyx"
+        source.write_text(source.read_text().replace("cimport cython\n", _SWITCH, 1))
+        compiler = shlex.split(" ".join(sysconfig.get_config_vars("LDSHARED", "CCSHARED")))
+        for command in (
+            [sys.executable, "-m", "cython", str(source), "-o", "core.c"],
+            [*compiler, "-O0", "-w", "-fwrapv", "-DNDEBUG", "-I", sysconfig.get_path("include"), "core.c", "-o", "so"],
+        ):
+            done = subprocess.run(command, cwd=tree, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+            if done.returncode:
+                raise SystemExit(f"the mutants of the compiled core do not build: {done.stderr[-2000:]}")
+        return (tree / "so").read_bytes()
+
+
+def _run_seeds(tree: Path, count: int, faults: Sequence[str], core: str, result: dict[str, Any]) -> None:
     """Run seeds until one finds something, which it must not find without the bug."""
-    found = _child(tree, SEEDS_CHILD, ["0", str(count), *faults])
+    found = _child(tree, SEEDS_CHILD, ["0", str(count), *faults], core)
     result["seeds"] += found["seeds"]
     if found["violation"]:
         seed = found["seeds"] - 1
-        with _planted(None) as clean:
-            violation = _child(clean, SEEDS_CHILD, [str(seed), "1", *faults])["violation"]
+        with _planted(None, core) as clean:
+            violation = _child(clean, SEEDS_CHILD, [str(seed), "1", *faults], core)["violation"]
         if violation is not None:
             raise _Failed(f"without the bug, seed {seed}, faults {','.join(faults) or 'its own'}: {violation}")
         result |= {"outcome": "killed", "by": "simulator", "why": found["violation"]}

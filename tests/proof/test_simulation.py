@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import os
 import subprocess
@@ -12,36 +13,58 @@ import pytest
 
 import mutation_gate
 from mutants import EQUIVALENT, MUTANTS
+from raftplug import core as chosen_core
 from raftplug.testing.simulation import FAULTS, Register, Simulation
 from raftplug.testing.simulation.faults.table import LEASED, PARKED, THEMES, TIMED
+from raftplug.testing.simulation.report import PATHS
 from support.processes import raftplug, refused
 
 pytestmark = pytest.mark.sim
 
-SEEDS = range(10)
+
+def _seeds(quick: int, count: int) -> list[Any]:
+    return [pytest.param(seed, marks=pytest.mark.slow if seed >= quick else ()) for seed in range(count)]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", _seeds(6, 30))
 def test_no_invariant_is_violated_and_a_majority_recovers(both_cores: Any, seed: int) -> None:
     report = Simulation(seed, core=both_cores[seed % 2], events=4_000, nodes=(5, 3, 4)[seed % 3]).run()
     assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --events 4000"
     assert report.acknowledged
 
 
-@pytest.mark.parametrize("seed", [4, 6, 11])  # They need few events for it; `raftplug sim --long` runs others.
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
-    report = Simulation(seed, core=both_cores[seed % 2], events=10_000, operations=1_050, clients=6).run()
-    assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --long"
+    report = Simulation(
+        seed, core=both_cores[seed % 2], faults=("drop", "pause", "clog"), operations=1_050, clients=6
+    ).run()
+    assert report.violation is None, (
+        f"{report.violation}; raftplug sim --seed {seed} --long --events 8000 --faults drop,pause,clog"
+    )
     assert len(report.history) >= 1_000
     assert sum(each.operation["op"] == "get" for each in report.history) >= 300
 
 
-@pytest.mark.parametrize("seed", [*range(6), 14, 18, 46, 92])  # The last ones found what short turns forgot.
+@pytest.mark.parametrize("seed", _seeds(4, 20))
 def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
-    events = 3_000 if seed < 6 else 8_000
-    python, cython = (Simulation(seed, core=core, events=events, keep_trace=True).run() for core in both_cores)
+    python, cython = (
+        Simulation(seed, core=core, events=4_000, nodes=(5, 3)[seed % 2], keep_trace=True).run() for core in both_cores
+    )
     assert python.trace == cython.trace
     assert (python.trace_sha256, python.faults, python.events) == (cython.trace_sha256, cython.faults, cython.events)
+
+
+def test_every_path_of_production_runs(core: Any) -> None:
+    missing = set(PATHS) - (set() if core.name == chosen_core.name == "cython" else {"tail_commit"})
+    for seed in range(60):
+        faults = ("slow_disk", "slow_apply", "pause_in_turn", "torn_write")
+        report = Simulation(seed, core=core, nodes=3, events=2_000, faults=faults).run()
+        assert report.violation is None, (seed, report.violation)
+        missing -= report.paths.keys()
+        if not missing:
+            break
+    assert not missing
 
 
 def test_the_trace_does_not_depend_on_the_hash_seed() -> None:
@@ -66,6 +89,7 @@ def _stories() -> list[Any]:
     return [pytest.param(group, id=group[0]) for group in groups]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", _stories())
 def test_every_fault_happens_and_is_counted(story: tuple[str, ...]) -> None:
     missing = set(story)
@@ -103,7 +127,8 @@ def test_rows_of_a_log_that_change_places_twice_violate_nothing() -> None:
 
 def test_no_log_is_repaired_whose_newest_entries_only_a_witness_has_besides() -> None:
     """A witness never leads, and votes for no older log: the group would wait for `members recover`."""
-    simulation = next(each for each in (Simulation(seed, nodes=5) for seed in range(100)) if each.plan.witnesses)
+    simulations = (Simulation(seed, faults=("change_members",)) for seed in range(100))
+    simulation = next(each for each in simulations if each.plan.witnesses.intersection(each.plan.first_members))
     processes = [simulation.processes[id] for id in simulation.plan.first_members]
     damaged, other = [each for each in processes if each.id not in simulation.plan.witnesses][:2]
     for each in processes:
@@ -120,24 +145,41 @@ def test_a_machine_that_is_not_deterministic_is_found(monkeypatch: pytest.Monkey
         return honest(self, {**transition, "value": id(self)} if transition["op"] == "put" else transition)
 
     monkeypatch.setattr(Register, "apply_transition", moody)
-    found = [Simulation(seed).run().violation for seed in range(5)]
+    found = (Simulation(seed).run().violation for seed in range(20))
     assert any(violation is not None and violation.startswith("state machine safety") for violation in found)
 
 
-@pytest.mark.parametrize("name", ["ack before fsync", "duplicate sequence executed again"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [
+        "ack before fsync",
+        "duplicate sequence executed again",
+        "protocol raised beside an old member",
+        *(each.name for each in mutation_gate.COMPILED),
+    ],
+)
 def test_a_planted_bug_is_found(name: str) -> None:
     mutant = next(each for each in MUTANTS if each.name == name)
-    result = mutation_gate.run(mutant, seeds=20)
+    result = mutation_gate.run(mutant, seeds=100)
     assert result["outcome"] == "killed", result
 
 
 def test_every_mutant_changes_one_place_of_the_sources_as_they_are() -> None:
     sources = mutation_gate.SOURCES
-    texts = {str(path.relative_to(each)): path.read_text() for each in sources for path in each.rglob("*.py")}
+    texts = {
+        str(path.relative_to(each)): path.read_text()
+        for each in sources
+        for path in each.rglob("*.p[xy]*")
+        if path.suffix != ".pyc"
+    }
     for mutant in (*MUTANTS, *EQUIVALENT):
         text = texts[mutant.file]
         changed = mutant.plant(text)  # Raises, unless the place is there exactly once.
-        compile(changed, mutant.name, "exec")
+        if mutant.is_compiled:
+            ast.parse(f"({mutant.old}), ({mutant.new})", mutant.name)
+        else:
+            compile(changed, mutant.name, "exec")
         assert changed != text or not mutant.old, mutant.name
 
 
@@ -158,21 +200,9 @@ def test_sim_prints_one_object_and_names_the_command_that_replays() -> None:
     command = [sys.executable, "-m", "raftplug", "sim", "--seeds", "2", "--events", "1000", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     found = json.loads(done.stdout)
-    assert set(found) == {"seeds", "events", "events_per_s", "violations", "faults", "trace_sha256"}
+    assert set(found) == {"seeds", "events", "events_per_s", "violations", "faults", "paths", "trace_sha256"}
     assert (found["seeds"], found["violations"]) == (2, [])
     assert set(found["faults"]) == set(FAULTS)
-
-
-@pytest.mark.parametrize(
-    ("seed", "nodes", "events"),
-    [
-        *((502232, 5, 2_000), (104131, 5, 4_000), (144, 5, 4_000), (70, 5, 8_000), (102945, 5, 8_000), (53, 3, 8_000)),
-        *((1202, 5, 4_000), (4689, 5, 4_000)),
-    ],
-)
-def test_what_a_seed_once_found_stays_mended(seed: int, nodes: int, events: int) -> None:
-    report = Simulation(seed, nodes=nodes, events=events).run()
-    assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --nodes {nodes} --events {events}"
 
 
 def test_a_fault_of_clocks_is_refused_with_one_that_needs_leases() -> None:

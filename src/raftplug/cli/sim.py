@@ -70,7 +70,6 @@ def command(
     """
     from raftplug import core as cores
     from raftplug.testing.simulation import EVENTS, FAULTS, Simulation
-    from raftplug.testing.simulation.faults.table import CLOCKS, LEASED
     from raftplug.testing.simulation.plan import draw
     from raftplug.testing.simulation.report import PATHS
 
@@ -78,13 +77,7 @@ def command(
         raise click.UsageError("--trace needs --seed: a trace covers a single run")
     if alarms and (seed is not None or faults is not None):
         raise click.UsageError("--alarms cannot be combined with --seed or --faults")
-    chosen = None if faults is None else tuple(faults.replace(",", " ").split())
-    unknown = sorted(set(chosen or ()) - set(FAULTS))
-    if unknown:
-        raise click.UsageError(f"no fault {unknown[0]!r}: choose among {', '.join(FAULTS)}")
-    leased, clocks = (sorted(set(chosen or ()).intersection(each)) for each in (LEASED, CLOCKS))
-    if leased and clocks:
-        raise click.UsageError(f"{leased[0]} needs leases, and {clocks[0]} violates their bound on clock drift")
+    chosen = None if faults is None else _faults_in(faults)
     limit = events or (30_000 if long_profile else EVENTS)
     given: dict[str, Any] = {"core": cores.load(core or cores.name), "nodes": nodes}
     if long_profile:
@@ -141,6 +134,19 @@ def command(
         click.echo(f"{len(numbers):,} seeds, {total:,} events, {rate:,} a second; violations: {len(failing)}")
     if failing:
         raise click.exceptions.Exit(1)
+
+
+def _faults_in(text: str) -> tuple[str, ...]:
+    from raftplug.testing.simulation.faults.table import CLOCKS, FAULTS, LEASED
+
+    chosen = tuple(text.replace(",", " ").split())
+    unknown = sorted(set(chosen) - set(FAULTS))
+    if unknown:
+        raise click.UsageError(f"no fault {unknown[0]!r}: choose among {', '.join(FAULTS)}")
+    leased, clocks = (sorted(set(chosen).intersection(each)) for each in (LEASED, CLOCKS))
+    if leased and clocks:
+        raise click.UsageError(f"{leased[0]} needs leases, and {clocks[0]} violates their bound on clock drift")
+    return chosen
 
 
 def _shrink(

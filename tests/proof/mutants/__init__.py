@@ -5,6 +5,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 
 from mutants import (
     client,
+    compiled,
     directory,
     driver,
     identity,
@@ -24,6 +25,7 @@ from mutants.mutant import Mutant
 
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "rules": rules.MUTANTS,
+    "compiled": compiled.MUTANTS,
     "driver": driver.MUTANTS,
     "node": node.MUTANTS,
     "identity": identity.MUTANTS,

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ast
+import re
 from dataclasses import dataclass
 from functools import lru_cache
+
+from raftplug.core._source import SOURCES
 
 
 @dataclass(frozen=True)
@@ -20,7 +23,8 @@ class Mutant:
         faults: those that the bug is about; seeds with only these run before seeds that choose their own.
         tests: those that must fail on the mutated tree and pass without the bug, as pytest names them. They stand for
             the seeds that choose their own faults: for what needs sockets, threads or a real disk.
-        core: the core that the tests run on; "cython" for what only the compiled core uses.
+        core: the core that the seeds and tests run on.  With "cython" in compiled source, `old` and `new` must be
+            whole expressions: one build holds all such mutants, and chooses among them at run time.
     """
 
     name: str
@@ -37,6 +41,11 @@ class Mutant:
         """Its file, as a path of imports has it."""
         return self.module if self.module.startswith("raftplug_") else f"raftplug/{self.module}"
 
+    @property
+    def is_compiled(self) -> bool:
+        """Whether it is planted in the compiled core."""
+        return self.core == "cython" and self.module in SOURCES
+
     def plant(self, text: str) -> str:
         """The text of the module with the bug in it.
 
@@ -45,7 +54,7 @@ class Mutant:
         """
         if not self.old:
             return text
-        start, end = _span(text, self.function)
+        start, end = (_span if self.module.endswith(".py") else _cython_span)(text, self.function)
         body = text[start:end]
         if body.count(self.old) != 1:
             raise LookupError(f"{self.name}: {self.old!r} stands {body.count(self.old)} times in {self.function!r}")
@@ -60,6 +69,19 @@ def _span(text: str, function: str) -> tuple[int, int]:
     if len(found) != 1:
         raise LookupError(f"{function!r} is defined {len(found)} times")
     return found[0]
+
+
+def _cython_span(text: str, function: str) -> tuple[int, int]:
+    """As `_span`, by indentation: `ast` does not parse Cython."""
+    start, end = 0, len(text)
+    for depth, name in enumerate(function.split(".") if function else ()):
+        indent = "    " * depth
+        definition = re.compile(rf"^{indent}c?p?def [^=\n]*?\b{name}[(:].*\n(?:(?:{indent}[ )].*)?\n)*", re.MULTILINE)
+        found = [*definition.finditer(text, start, end)]
+        if len(found) != 1:
+            raise LookupError(f"{function!r} is defined {len(found)} times")
+        start, end = found[0].span()
+    return start, end
 
 
 @lru_cache(maxsize=64)

@@ -15,6 +15,7 @@ MUTANTS = (
         "Upgrades.reach",
         "if any(",
         "if all(",
+        faults=("old_protocol",),
         tests=GATE,
     ),
     Mutant(

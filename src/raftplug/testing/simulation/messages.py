@@ -2,83 +2,93 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 
-from raftplug.constants import PIECE, PIECE_REQUEST, REQUEST, SNAPSHOT, VOTE, VOTE_RESPONSE
-from raftplug.ids import Id, is_client
+from raftplug.constants import NO_GROUP, NODE_HEARTBEAT, PIECE, PIECE_REQUEST, REQUEST, SNAPSHOT, VOTE, VOTE_RESPONSE
+from raftplug.ids import Id, group_number, is_client
+from raftplug.node.loop import NodeLoop
 from raftplug.testing.simulation.disk import flipped
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import Component, Process, World
 
 _FAULTS = {"resend", "late_vote", "lose_snapshot", "snapshot_piece_lost", "snapshot_piece_damaged"}
-_Send = Callable[[Id, int, bytes], None]
+_Item = tuple[int, int, bytes]
 
 
 class Messages(Component):
-    """Stands between each driver and its transport."""
+    """Stands between each node and its frames."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.boots: dict[int, int] = {}  # By nonce of an incarnation: its boot.
         self.false: set[int] = set()  # The nonces of copied or older directories, and of clusters before a restore.
+        self._has_faults = bool(self.plan.faults & _FAULTS)
 
-    def speech(self, process: Process, send: _Send) -> _Send:
-        """Wrap the function with which a node sends items: some are sent late, twice or not at all.
+    def tap(self, process: Process, node: NodeLoop) -> None:
+        """Pass all items of a node that has just started through here."""
+        node.tap(partial(self._sent, process, []), partial(self._admitted, process))
 
-        Receivers drop repeated and overtaken frames by their numbers.  The rules must be correct without that, so
-        these faults act on items, before they get a frame.
+    def _sent(self, process: Process, late: list[tuple[Id, _Item]], target: Id, items: list[_Item]) -> list[_Item]:
+        """The items to send now: some are sent late, twice or not at all.
+
+        Receivers drop repeated frames by their numbers.  The rules must be correct without that, so these faults act on
+        items, before they get a frame.
         """
-        incarnation, has_faults = process.incarnation, bool(self.plan.faults & _FAULTS)
+        sent = []
+        for item in items:
+            group, kind, body = item
+            if kind == NODE_HEARTBEAT and process.is_old:  # It neither asks for a protocol version nor answers.
+                item = group, kind, b""
+            elif late and (target, item) in late:
+                late.remove((target, item))
+            elif group != NO_GROUP:
+                if kind == PIECE:
+                    self.world.invariants.check_given(process, body)
+                # The numbers of frames guarantee that a request arrives once, so that a refused one is never executed.
+                if self._has_faults and not self.world.quiet and kind != REQUEST:
+                    sent += self._with_faults(process, late, target, item)
+                    continue
+            sent.append(item)
+        return sent
 
-        def later(target: Id, kind: int, body: bytes) -> None:
-            if process.incarnation == incarnation and process.node is not None:
-                send(target, kind, body)
-                process.wake()
+    def _with_faults(self, process: Process, late: list[tuple[Id, _Item]], target: Id, item: _Item) -> list[_Item]:
+        (group, kind, body), chance, node = item, self.random, process.node
 
-        def say(target: Id, kind: int, body: bytes) -> None:
-            if kind == PIECE:
-                self.world.invariants.check_given(process, body)
-            # The numbers of frames guarantee that a request arrives once, so that a refused one is never executed.
-            if not has_faults or self.world.quiet or kind == REQUEST:
-                send(target, kind, body)
-                return
-            chance, faults, election = self.random, self.plan.faults, kind in (VOTE, VOTE_RESPONSE, SNAPSHOT)
-            if kind in (PIECE, PIECE_REQUEST):
-                if "snapshot_piece_lost" in faults and chance.random() < 0.2:
-                    self.world.fault("snapshot_piece_lost", process.id, target)
-                    return
-                if kind == PIECE and "snapshot_piece_damaged" in faults and chance.random() < 0.2:
-                    self.world.fault("snapshot_piece_damaged", process.id, target)
-                    body = flipped(body, chance)
-            if "resend" in faults and chance.random() < (0.2 if election else 0.05):
-                self.world.fault("resend", process.id, target)
-                self.world.after(chance.choice((1, 100, 700, 2_000)) * MS, later, target, kind, body)
-            if "late_vote" in faults and kind == VOTE_RESPONSE and chance.random() < 0.3:
-                self.world.fault("late_vote", process.id, target)
-                self.world.after(chance.randint(1, 2_000) * MS, later, target, kind, body)
-            elif "lose_snapshot" in faults and kind == SNAPSHOT and chance.random() < 0.5:
-                self.world.fault("lose_snapshot", process.id, target)
-            else:
-                send(target, kind, body)
+        def happens(name: str, probability: float) -> bool:
+            if name not in self.plan.faults or chance.random() >= probability:
+                return False
+            self.world.fault(name, process.id, target)
+            return True
 
-        return say
+        def later() -> None:
+            for name, driver in node.drivers.items() if node is not None and process.node is node else ():
+                if group_number(name) == group:
+                    late.append((target, (group, kind, body)))
+                    driver.send(target, kind, body)
+                    process.wake()
 
-    def hearing(self, process: Process, receive: Callable[..., None]) -> Callable[..., None]:
-        """Wrap the function that receives items: none may come from an incarnation older than one accepted before."""
+        if kind in (PIECE, PIECE_REQUEST) and happens("snapshot_piece_lost", 0.2):
+            return []
+        if kind == PIECE and happens("snapshot_piece_damaged", 0.2):
+            body = flipped(body, chance)
+        if happens("resend", 0.2 if kind in (VOTE, VOTE_RESPONSE, SNAPSHOT) else 0.05):
+            self.world.after(chance.choice((1, 100, 700, 2_000)) * MS, later)
+        if kind == VOTE_RESPONSE and happens("late_vote", 0.3):
+            self.world.after(chance.randint(1, 2_000) * MS, later)
+            return []
+        return [] if kind == SNAPSHOT and happens("lose_snapshot", 0.5) else [(group, kind, body)]
 
-        def hear(source: Id, nonce: int, kind: int, body: bytes, directory_id: bytes) -> None:
-            boot = self.boots.get(nonce)
-            if boot is None and not is_client(source):
-                raise Violation(f"identity: {process.id} takes what {source} of another cluster says")
-            if boot is not None and source != process.id:
-                last, known = process.heard_lives.get((source, directory_id), (0, 0))
-                if boot < last or (boot == last and nonce != known):
-                    raise Violation(f"identity: {process.id} takes what boot {boot} of {source} says, after {last}")
-                if nonce in self.false:
-                    raise Violation(f"identity: {process.id} takes what {source} says in a life that counts no more")
-                if nonce != known:
-                    process.heard_lives[source, directory_id] = (boot, nonce)
-            receive(source, nonce, kind, body, directory_id)
-
-        return hear
+    def _admitted(self, process: Process, source: Id, nonce: int, directory_id: bytes) -> None:
+        """No item may come from an incarnation older than one accepted before."""
+        boot = self.boots.get(nonce)
+        if boot is None and not is_client(source):
+            raise Violation(f"identity: {process.id} takes what {source} of another cluster says")
+        if boot is not None and source != process.id:
+            last, known = process.heard_lives.get((source, directory_id), (0, 0))
+            if boot < last or (boot == last and nonce != known):
+                raise Violation(f"identity: {process.id} takes what boot {boot} of {source} says, after {last}")
+            if nonce in self.false:
+                raise Violation(f"identity: {process.id} takes what {source} says in a life that counts no more")
+            if nonce != known:
+                process.heard_lives[source, directory_id] = (boot, nonce)

@@ -281,8 +281,7 @@ class NodeProcess(Component, Process):
         if self.outdated:
             messages.false.add(identity.nonce)
         self.heard_lives = dict(self.disk.kept_incarnations)
-        for each in node.drivers.values():
-            each.tap(partial(messages.speech, self), partial(messages.hearing, self))
+        messages.tap(self, node)
         self.quiet_under, self.given = {}, {}
         driver = self.driver()
         before, now = self.disk.repairing, {group for group, each in node.drivers.items() if each.raft.repairing}

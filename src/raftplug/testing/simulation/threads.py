@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 
 from raftplug.node.loop import Executors
 from raftplug.node.loop_thread import Superseded
@@ -15,6 +16,8 @@ from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import Component, Process, World
 from raftplug.threads import Done, Job, outcome_of, run_here
+
+_STALLS = 0.01
 
 
 class Threads(Component):
@@ -43,11 +46,13 @@ class Threads(Component):
         """Those of `Node`, or by the seed those that never block the loop."""
         if not self.plan.blocks:
             return Executors(commit=self._commit_beside, apply=self._apply_without_blocking)
+        waits = count()
         return Executors(
             commit=self._commit_beside,
             commit_here=self._commit_here,
             apply=self._apply_here,
             own_thread=lambda group: self._apply_on_own_thread,
+            used=lambda is_exact: (0, next(waits), 0),  # A slow job waits, and uses no CPU time.
         )
 
     def clock(self) -> int:
@@ -85,6 +90,11 @@ class Threads(Component):
             if not self._is_alive():
                 raise Superseded
         self._process.runs = True
+
+    def _stall_time(self) -> int:
+        """Mostly 0; the time by which a busy host delays a job in the loop, µs."""
+        stalls = not self.world.quiet and self.random.random() < _STALLS
+        return self.random.randint(1, 4 * self._patience_us) if stalls else 0
 
     def _hand_over(self, path: str) -> None:
         """End the turn; the watching thread takes the next one when its patience is over."""
@@ -143,7 +153,7 @@ class Threads(Component):
         self._end_commit_after(self._begin_commit(job), done)
 
     def _commit_here(self, job: Job, done: Done) -> None:
-        time = self._begin_commit(job)
+        time = self._begin_commit(job) + self._stall_time()
         self.pause_at("job")
         if time > self._patience_us:
             self._end_commit_after(time, partial(self._hand_back, done))
@@ -159,7 +169,7 @@ class Threads(Component):
         return self.random.randint(1, self._process.apply_us) if self._process.apply_us else 0
 
     def _apply_here(self, job: Job, done: Done) -> None:
-        job, time = self._timed(job), self._apply_time()
+        job, time = self._timed(job), self._apply_time() + self._stall_time()
         self.pause_at("job")
         if time > self._patience_us:
             self._apply_after(time, job, partial(self._hand_back, done))

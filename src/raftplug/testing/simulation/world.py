@@ -125,8 +125,7 @@ class Messages(Protocol):
     boots: dict[int, int]
     false: set[int]
 
-    def speech(self, process: Process, send: Callable[[Id, int, bytes], None]) -> Callable[[Id, int, bytes], None]: ...
-    def hearing(self, process: Process, receive: Callable[..., None]) -> Callable[..., None]: ...
+    def tap(self, process: Process, node: NodeLoop) -> None: ...
 
 
 class Invariants(Protocol):

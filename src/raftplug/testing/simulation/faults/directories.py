@@ -259,7 +259,7 @@ class DirectoryFaults(Kind):
         """Start a copy of a running node's directory.  The original is paused until the disks of all others know it.
 
         Until then the others accept the original, whose acknowledged entries the copy may lack.  The lock that prevents
-        two processes on one directory is below the simulation (tests/test_storage.py).
+        two processes on one directory is below the simulation (tests/storage/).
         """
         node = self.world.some_node()
         if node is None or node.node is None or not node.is_whole() or not self._is_expendable(node):
