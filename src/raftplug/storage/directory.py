@@ -332,7 +332,7 @@ class Directory:
         mode = stat.S_IMODE(os.fstat(self._place).st_mode)
         if not mode & _OTHERS:
             return
-        if set(os.listdir(self._place)) == self.parts():
+        if set(os.listdir(self._place)) - {"machines"} == self.parts():
             with contextlib.suppress(PermissionError):
                 os.fchmod(self._place, 0o700)
                 _logger.warning("%s: other users could open it (mode %o); its mode is 700 now", self.path, mode)
