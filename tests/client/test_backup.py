@@ -21,7 +21,7 @@ from raftplug.settings import Settings
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.records import MemoryStorage
 from support.backups import DATA, written
-from support.processes import PEERS, Cluster, cluster, raftplug, refused, server, succeeded
+from support.processes import PEERS, Cluster, cluster, invoke, raftplug, refused, server, succeeded
 from support.waiting import wait_until
 from support.world import Counter
 
@@ -237,13 +237,13 @@ def test_a_restore_into_a_used_directory_or_from_no_backup_is_one_line(three: Cl
     file = tmp_path / "g.backup"
     succeeded(three.run("backup", str(file)))
     arguments = ("--id", "n1", "--peers", "n1", "--data-dir")
-    refused(raftplug("restore", str(file), *arguments, str(tmp_path / "n1")), 2, "is not empty")
+    refused(invoke("restore", str(file), *arguments, str(tmp_path / "n1")), 2, "is not empty")
     file.write_bytes(b"something else")
-    refused(raftplug("restore", str(file), *arguments, str(tmp_path / "new")), 1, "no backup")
+    refused(invoke("restore", str(file), *arguments, str(tmp_path / "new")), 1, "no backup")
     assert not (tmp_path / "new").exists()
 
 
 def test_the_help_of_restore_says_that_clients_do_not_follow() -> None:
     """Why: see test_client.py::test_a_client_stays_with_the_cluster_that_it_found."""
-    text = " ".join(succeeded(raftplug("restore", "--help")).stdout.split())
-    assert "has its own id" in text and "restart every client that ran before" in text
+    text = " ".join(succeeded(invoke("restore", "--help")).stdout.split())
+    assert "has a new cluster ID" in text and "restart every client" in text

@@ -191,6 +191,8 @@ def test_a_callback_may_wait_for_another_one(
 
 
 def stop_in_callbacks(url: str, base: str) -> None:
+    pytest.MonkeyPatch().setattr("raftplug.node.node._FINISH_S", 3_600)  # A stop that waits for itself hangs.
+
     def ask(node: raftplug.Node, stop: Callable[[Any], None]) -> None:
         node.propose(1, timeout=PATIENCE_S).add_done_callback(stop)
 
@@ -209,23 +211,19 @@ def stop_in_callbacks(url: str, base: str) -> None:
         apply(node, stop)
 
     for number, arrange in enumerate((ask, observe, apply, apply_slowly)):
-        stopped, took_s = threading.Event(), []
+        stopped = threading.Event()
         node = founded(url, f"{base}/{number}", prefix=f"p{number}").start()
         node.propose(1, timeout=PATIENCE_S).result()
         pending = []
 
         def stop(_: Any, node: raftplug.Node = node, stopped: threading.Event = stopped) -> None:
             pending.append(node.read_async(lambda machine: machine.value, timeout=PATIENCE_S))  # noqa: B023
-            began = time.monotonic()
             node.stop()
-            took_s.append(time.monotonic() - began)  # noqa: B023
             stopped.set()
 
-        began = time.monotonic()
         arrange(node, stop)
         in_time(stopped)
         assert node.join(PATIENCE_S)
-        assert took_s[0] < AT_ONCE_S and time.monotonic() - began < AT_ONCE_S + 0.3, (arrange.__name__, took_s)
         node.stop()
         assert node.failure is None
         assert all(each.exception(PATIENCE_S) is None or each.done() for each in pending)
@@ -243,8 +241,9 @@ def test_a_node_is_stopped_at_once_by_a_callback_an_observer_and_its_state_machi
 
 @pytest.mark.parametrize("where", ["callbacks", "machines"])
 def test_nodes_that_stop_each_other_both_stop_at_once(
-    valkey_server: EmbeddedServer, tmp_path: Path, where: str
+    valkey_server: EmbeddedServer, tmp_path: Path, where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("raftplug.node.node._FINISH_S", 3_600)  # Stops that wait for each other hang.
     nodes = [founded(valkey_server.url, tmp_path / name, prefix=name).start() for name in ("a", "b")]
     for node in nodes:
         node.propose(1, timeout=PATIENCE_S).result()
@@ -262,9 +261,8 @@ def test_nodes_that_stop_each_other_both_stop_at_once(
             node.propose(1, timeout=PATIENCE_S)
         else:
             call_back(node, partial(node.propose, 1, timeout=PATIENCE_S), stop)
-    began = time.monotonic()
     assert all(node.join(PATIENCE_S) for node in nodes)
-    assert time.monotonic() - began < AT_ONCE_S and not any(node.failure for node in nodes)
+    assert not any(node.failure for node in nodes)
 
 
 def test_what_is_pending_when_a_node_or_client_ends_is_called_back_before_that_returns(

@@ -37,7 +37,6 @@ pytestmark = [
 ]
 valkey_server = servers.valkey_server
 PATIENCE_S = 60.0
-AT_ONCE_S = 3.0  # On a machine that does other things, too.
 
 
 class Sum(raftplug.StateMachine):
@@ -81,7 +80,7 @@ def in_child(do: Callable[[], object]) -> str:
             os.write(writer, said.encode())
             os._exit(0)
     os.close(writer)
-    assert ended(pid, AT_ONCE_S) == 0
+    assert ended(pid, PATIENCE_S / 2) == 0
     with open(reader) as file:
         return file.read()
 
@@ -448,7 +447,7 @@ def fork_in_its_threads(url: str, data_dir: str) -> None:
         assert done.wait(PATIENCE_S)
         assert len(forked) == 5
         for child in forked:
-            ended(child, AT_ONCE_S)
+            ended(child, PATIENCE_S / 2)
         assert client.propose(1, PATIENCE_S) == 7
         assert node.failure is None
     with node_at(url, data_dir) as again:

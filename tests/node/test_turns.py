@@ -167,15 +167,15 @@ def test_a_leader_whose_disk_hangs_gives_up_the_lead_and_not_before_a_slow_one_w
 
 
 def test_a_leader_whose_machine_is_stuck_hands_over_and_waits_longer_each_time(core: Any) -> None:
-    world = World(core)
+    world = World(core, settings=Settings(election_timeout_ms=100, heartbeat_ms=10))
     jobs: list[Any] = []
     for id in IDS:
         world.boot(id, apply=lambda job, done: jobs.append((job, done)))
     old = world.elect()
     patience = TIMEOUTS * world.settings.election_timeout_ms
     led = [old]
-    for _ in range(20 * patience // 50):
-        world.run(50)
+    for _ in range(20 * patience // 10):
+        world.run(10)
         leader = world.leader()
         if leader is not None:
             world.propose(leader, {"add": 1})  # It is not quiet.

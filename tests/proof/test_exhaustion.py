@@ -34,6 +34,7 @@ def test_no_interleaving_of_a_first_term_breaks_safety() -> None:
     assert search.exhausted and search.report(1)["committed"] == 1
 
 
+@pytest.mark.slow
 def test_no_interleaving_with_a_snapshot_breaks_safety_to_a_small_bound() -> None:
     search = Exhaustion(compactions=2, crashes=0, faults=0, quick=True)
     search.run(30_000)
@@ -117,6 +118,7 @@ class LeadsWithoutAQuorum(Raft):
         (LeadsWithoutAQuorum, {}),
     ],
 )
+@pytest.mark.slow
 def test_wrong_rules_are_found(rules: Any, bound: dict[str, Any]) -> None:
     search = Exhaustion(rules=rules, **bound)
     with pytest.raises(Violation) as found:

@@ -682,7 +682,7 @@ def test_strangers_count_for_nothing(core: Any) -> None:
 
 # ---------------------------------------------------------------------- storm
 
-BLOCKS = [range(start, start + 10) for start in range(0, 100, 10)]
+BLOCKS = [range(10), *(pytest.param(range(start, start + 10), marks=pytest.mark.slow) for start in range(10, 100, 10))]
 
 
 @pytest.mark.sim

@@ -19,9 +19,8 @@ from raftplug.node.recovery import recover
 from raftplug.operations import ChangeMembers
 from raftplug.replica import snapshots
 from raftplug.settings import Settings
-from support.processes import PEERS, Cluster, refused, succeeded
+from support.processes import PEERS, Cluster, invoke, refused, succeeded
 from support.processes import cluster as cluster
-from support.processes import raftplug as run
 from support.processes import server as server
 from support.world import GROUP, Counter, World
 
@@ -203,5 +202,5 @@ def test_writes_go_on_with_one_full_node_and_a_witness(witnessed: tuple[Cluster,
     node.stop()
     with pytest.raises(InvalidArgument, match="w is a witness of group 'g'"):
         recover(tmp_path / "w", "w")
-    told = run("members", "recover", "--id", "w", "--data-dir", str(tmp_path / "w"), "--unsafe")
+    told = invoke("members", "recover", "--id", "w", "--data-dir", str(tmp_path / "w"), "--unsafe")
     assert told.returncode == 2 and "it has no state; take another node's directory" in told.stderr

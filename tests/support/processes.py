@@ -14,8 +14,10 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 import pytest
+from click.testing import CliRunner
 
 from raftplug import Client
+from raftplug.cli import main
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.waiting import wait_until
 
@@ -43,6 +45,12 @@ def raftplug(
         env=_environment(environment),
         check=False,
     )
+
+
+def invoke(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run a command in this process, which saves the imports.  Not for `node`, which takes over signals and logging."""
+    result = CliRunner().invoke(main, arguments, env=environment, catch_exceptions=False)
+    return subprocess.CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)
 
 
 def story(core: SimpleNamespace, tell: Callable[..., None], *arguments: object) -> None:
@@ -182,7 +190,8 @@ class Cluster:
 
     def run(self, command: str, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         words = command.split()  # "members list": the options follow both.
-        return raftplug(*words, *self.options, *arguments, stdin=stdin)
+        words += [*self.options, *arguments]
+        return raftplug(*words, stdin=stdin) if stdin or "-" in words or command == "node" else invoke(*words)
 
     def begin(self, command: str, *arguments: str, **more: Any) -> Running:
         running = Running(self.directory / "others", command, *self.options, *arguments, **more)

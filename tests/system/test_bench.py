@@ -24,7 +24,7 @@ from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
 from raftplug.errors import InvalidArgument
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.processes import Running, raftplug, refused, succeeded
+from support.processes import Running, invoke, raftplug, refused, succeeded
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -152,11 +152,12 @@ def test_the_table_shows_the_range(made: tuple[dict[str, Any], str]) -> None:
     ids=lambda value: " ".join(value),
 )
 def test_a_wrong_option_is_one_clear_error(arguments: tuple[str, ...], words: tuple[str, ...]) -> None:
-    refused(raftplug("bench", *arguments), 2, *words)
+    refused(invoke("bench", *arguments), 2, *words)
 
 
 @pytest.mark.parametrize("level", ["e2e", "peers"])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+@pytest.mark.slow
 def test_nothing_is_left_when_it_is_killed(number: signal.Signals, level: str, bare_path: str, tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
@@ -197,6 +198,7 @@ def test_a_transition_of_the_wanted_size_is_made(size: int) -> None:
         assert len(codec.encode(transition_of(size))) == size
 
 
+@pytest.mark.slow
 def test_growth_measures_every_curve(scripts: Path, tmp_path: Path) -> None:
     options = ("--longest", "1000", "--groups", "1", "--runs", "1", "--json", str(tmp_path / "g.json"))
     succeeded(_run(scripts / "growth.py", *options))
@@ -206,6 +208,7 @@ def test_growth_measures_every_curve(scripts: Path, tmp_path: Path) -> None:
     assert all(set(record) == FIELDS and record["suite"] == "growth" for record in records)
 
 
+@pytest.mark.slow
 def test_a_peer_that_is_not_installed_is_skipped_with_a_line(bare_path: str, tmp_path: Path) -> None:
     """One line each, which says how to install it; raftplug's own figures of that level are there."""
     (tmp_path / "hidden").mkdir()
@@ -224,6 +227,7 @@ def test_a_peer_that_is_not_installed_is_skipped_with_a_line(bare_path: str, tmp
     assert len(data["skipped"]) == 3 and data["promises"].keys() == {"raftplug"} and not data["ratios"]
 
 
+@pytest.mark.slow
 def test_each_peer_that_is_installed_stands_beside_raftplug(bare_path: str, tmp_path: Path) -> None:
     """PySyncObj, if it is there; what is built in Go takes too long for this suite."""
     pytest.importorskip("pysyncobj")
@@ -271,6 +275,7 @@ def texts_of(picture: Path) -> str:
     return picture.read_text()
 
 
+@pytest.mark.slow
 def test_only_measures_only_that_level_and_the_plot_shows_it(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     files = "--json", str(tmp_path / "b.json"), "--plot", str(tmp_path / "b.svg")

@@ -473,6 +473,7 @@ def test_the_demo_loses_nothing_and_leaves_nothing_behind(demo: Demo) -> None:
         (signal.SIGTERM, "YCSB-A", 143),
     ],
 )
+@pytest.mark.slow
 def test_a_demo_that_is_told_to_end_leaves_nothing_behind(demo: Demo, number: int, moment: str, code: int) -> None:
     demo.start("--seconds", "12")
     demo.wait_for(moment)
@@ -534,6 +535,7 @@ def test_a_demo_that_is_killed_leaves_nothing_behind_for_long(demo: Demo) -> Non
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.slow
 def test_a_server_of_the_users_is_not_killed_and_its_other_keys_stay(demo: Demo) -> None:
     with EmbeddedServer() as server:
         store = redis_py.Redis.from_url(server.url)
@@ -557,6 +559,7 @@ def test_a_server_of_the_users_is_not_killed_and_its_other_keys_stay(demo: Demo)
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.slow
 def test_an_interrupted_demo_takes_its_keys_along_also_a_dead_nodes(demo: Demo) -> None:
     with EmbeddedServer() as server:
         demo.start("--seconds", "12", "--redis", server.url)

@@ -16,7 +16,7 @@ from raftplug.ids import as_known, check_group, check_id, check_ids, parse_id
 from raftplug.state_machine import StateMachine
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.processes import Cluster, Running, server, succeeded
+from support.processes import Cluster, Running, invoke, server, succeeded
 from support.waiting import wait_until
 
 __all__ = ["server"]
@@ -116,7 +116,6 @@ def test_members_whose_ids_are_numbers_can_be_listed_removed_and_led(server: Emb
 
 
 def raftplug_restore(directory: Path) -> str:
-    from support.processes import raftplug as command
 
     words = (str(directory / "backup"), "--id", "7", "--peers", "7,8", "--data-dir", str(directory / "7"))
-    return succeeded(command("restore", *words)).stdout
+    return succeeded(invoke("restore", *words)).stdout

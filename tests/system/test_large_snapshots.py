@@ -187,6 +187,7 @@ def one_behind(large: Large) -> tuple[str, str]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.slow
 def test_a_large_snapshot_is_made_and_installed_while_writes_go_on_in_little_memory(large: Large) -> None:
     leader, behind = one_behind(large)
     term = large.term()

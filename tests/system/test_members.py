@@ -14,7 +14,7 @@ import pytest
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Unavailable
-from support.processes import PEERS, Cluster, Running, raftplug, refused, succeeded
+from support.processes import PEERS, Cluster, Running, invoke, raftplug, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
 from support.waiting import wait_until
@@ -237,7 +237,7 @@ def test_one_directory_goes_on_after_a_quorum_is_lost_for_good(three: Cluster) -
 
 
 def test_an_empty_directory_holds_nothing_to_recover(tmp_path: Path) -> None:
-    told = raftplug("members", "recover", "--id", "n1", "--data-dir", str(tmp_path), "--unsafe")
+    told = invoke("members", "recover", "--id", "n1", "--data-dir", str(tmp_path), "--unsafe")
     assert told.returncode == 2
     assert told.stderr.splitlines()[-1].startswith(f"Error: there is nothing to recover in {tmp_path}")
     assert "--bootstrap" not in told.stderr and not list(tmp_path.iterdir())

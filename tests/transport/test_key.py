@@ -24,8 +24,8 @@ from raftplug.transport.frames import Sender, decode_frame
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from support import servers
 from support.ports import REFUSED_URL
+from support.processes import invoke, refused, succeeded
 from support.processes import raftplug as run
-from support.processes import refused, succeeded
 from support.servers import Sum
 from support.waiting import wait_until
 from support.world import IDS, World
@@ -188,7 +188,7 @@ def test_two_keys_with_a_wrong_separator_are_refused_at_once_wherever_they_stand
     (tmp_path / "key").write_text(both)
     options = ("--redis", REFUSED_URL)
     for more, environment in ((("--key-file", str(tmp_path / "key")), {}), ((), {VARIABLE: both})):
-        text = refused(run("status", *options, *more, **environment), 2, "must not contain", "comma")
+        text = refused(invoke("status", *options, *more, **environment), 2, "must not contain", "comma")
         assert OLD not in text and other not in text
 
 
@@ -206,11 +206,11 @@ def test_a_file_without_a_key_is_named(tmp_path: Path, content: bytes | None, wh
     if content is not None:
         (tmp_path / "key").write_bytes(content)
     options = ("--redis", REFUSED_URL, "--key-file", str(tmp_path / "key"))
-    refused(run("read", *options, "{}"), 2, str(tmp_path / "key"), why)
+    refused(invoke("read", *options, "{}"), 2, str(tmp_path / "key"), why)
 
 
 def test_an_empty_variable_is_refused_rather_than_taken_for_no_key() -> None:
-    refused(run("read", "--redis", REFUSED_URL, "{}", RAFTPLUG_CLUSTER_KEY=""), 2, VARIABLE, "token_hex")
+    refused(invoke("read", "--redis", REFUSED_URL, "{}", RAFTPLUG_CLUSTER_KEY=""), 2, VARIABLE, "token_hex")
 
 
 # -- when there must be one ------------------------------------------------------------------------------------------
@@ -403,10 +403,10 @@ def test_a_client_that_has_not_the_key_is_told_at_once(
                 ask(timeout=3_600)  # Longer than a test may run.
     assert node.read(lambda machine: machine.value) == 1
     options = ("--redis", valkey_server.url)
-    refused(run("read", *options, "null"), 2, "none was given here", VARIABLE, "--key-file")
+    refused(invoke("read", *options, "null"), 2, "none was given here", VARIABLE, "--key-file")
     key_file = tmp_path / "key"
     key_file.write_text(f"not-{OLD}")
-    refused(run("status", *options, "--key-file", str(key_file)), 2, "another cluster key")
+    refused(invoke("status", *options, "--key-file", str(key_file)), 2, "another cluster key")
 
 
 def test_a_client_with_a_key_is_told_that_the_nodes_have_none(
@@ -445,9 +445,9 @@ def test_the_commands_take_the_key_from_a_file(start: Start, valkey_server: Embe
     options = ("--redis", valkey_server.url, "--key-file", str(key_file))
     assert succeeded(run("propose", *options, "1")).stdout == "1\n"
     assert succeeded(run("propose", *options, "--session", "s", "-", stdin="1\n1\n")).stdout.startswith("2 ack")
-    assert succeeded(run("read", *options, "null")).stdout == "3\n"
-    assert "leader n1" in succeeded(run("status", *options)).stdout
-    assert "n1" in succeeded(run("members", "list", *options)).stdout
+    assert succeeded(invoke("read", *options, "null")).stdout == "3\n"
+    assert "leader n1" in succeeded(invoke("status", *options)).stdout
+    assert "n1" in succeeded(invoke("members", "list", *options)).stdout
     assert "given" in succeeded(run("doctor", *options)).stdout
 
 
