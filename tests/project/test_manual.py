@@ -48,6 +48,7 @@ def test_the_quick_start_of_the_readme_runs(tmp_path):
 
 
 @pytest.mark.timeout(230)  # About thirty processes, one after another.
+@pytest.mark.slow
 def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
     text = (DOCS / "tutorial.md").read_text()
     files = {tmp_path / block.split()[1]: block for block in blocks(text, "python|toml")}

@@ -26,8 +26,11 @@ PEERS = ("n1", "n2", "n3")
 
 
 _OFFLINE = """
-import os, runpy, socket
-socket.getaddrinfo = socket.gethostbyname = socket.socket.connect = lambda *_, **__: os._exit(99)
+import runpy, socket, sys
+def unreachable(*_, **__):
+    print("the network was used", file=sys.stderr)
+    raise OSError("offline")
+socket.getaddrinfo = socket.gethostbyname = socket.socket.connect = unreachable
 runpy.run_module("raftplug", run_name="__main__", alter_sys=True)
 """
 
@@ -35,7 +38,7 @@ runpy.run_module("raftplug", run_name="__main__", alter_sys=True)
 def raftplug(
     *arguments: str, stdin: str = "", offline: bool = False, **environment: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run `raftplug` to its end.  If `offline`, it exits with code 99 instead of resolving a name or connecting."""
+    """Run `raftplug` to its end.  If `offline`, name lookups and connections fail, with a line on stderr."""
     return subprocess.run(
         [sys.executable, *(("-c", _OFFLINE) if offline else ("-m", "raftplug")), *arguments],
         input=stdin,
