@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftplug import hookimpl
+from raftplug import Cluster, hookimpl
 from raftplug.ids import Id
 from raftplug.plugins import Plugins
 from raftplug.testing.kits import FAILED, PASSED, Check, run
@@ -41,14 +41,54 @@ def test_redis_streams_keep_the_contract(redis_server: EmbeddedServer) -> None:
     assert [outcome for outcome in run(kit.checks(redis_server.url)) if outcome.result == FAILED] == []
 
 
-class Repeats(MemoryCluster):
+class DuckTyped:
+    """The two required methods only, which repeat and reorder; and its own attributes under likely names."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self.channel = MemoryCluster(*arguments)
+        self.directory = self.messages = self.waited = self._woken = "its own"
+
+    def check(self) -> None:
+        raise AssertionError("not a method of Cluster")
+
+    def send_message(self, to_id: Id, message: bytes) -> None:
+        self.channel.send_message(to_id, message)
+
     def receive_messages(self) -> list[bytes]:
-        return [each for message in super().receive_messages() for each in (message, message)]
+        return 2 * self.channel.receive_messages()[::-1]
 
 
-class Reorders(MemoryCluster):
+class Subclass(DuckTyped, Cluster):
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        del self.directory
+
+
+def checks_of(kind: Any) -> list[Check]:
+    class Plugin:
+        @hookimpl
+        def raftplug_clusters(self) -> Any:
+            return {"other": lambda url, *, own_id, cluster, **options: kind(hub, own_id, cluster)}
+
+    hub, plugins = MemoryHub(), Plugins()
+    plugins.register(Plugin())
+    return kit.checks("other://x", plugins)
+
+
+@pytest.mark.parametrize("kind", [DuckTyped, Subclass])
+def test_a_transport_may_use_any_other_name_and_repeat_and_reorder_messages(kind: Any) -> None:
+    for outcome in run(checks_of(kind)):
+        assert outcome.result == PASSED or "it has no directory" in outcome.why, outcome
+
+
+class Loses(MemoryCluster):
     def receive_messages(self) -> list[bytes]:
-        return super().receive_messages()[::-1]
+        return super().receive_messages()[:10]
+
+
+class FailsUnderANode(MemoryCluster):
+    def register_leader(self, leader_id: Id | None) -> None:
+        raise ConnectionError
 
 
 class Strips(MemoryCluster):
@@ -94,8 +134,8 @@ class ClosesSlowly(MemoryCluster):
 @pytest.mark.parametrize(
     ("kind", "check"),
     [
-        (Repeats, "messages arrive in their order and once"),
-        (Reorders, "messages arrive in their order and once"),
+        (Loses, "all messages arrive"),
+        (FailsUnderANode, "nodes commit and a restarted one catches up"),
         (Strips, "any bytes arrive unchanged"),
         (CutsOff, "a message that is too large holds up no other"),
         (Raises, "an absent process is no error"),
@@ -108,13 +148,6 @@ class ClosesSlowly(MemoryCluster):
 def test_a_wrong_transport_fails_the_check_that_is_meant_for_it(
     kind: Any, check: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Plugin:
-        @hookimpl
-        def raftplug_clusters(self) -> Any:
-            return {"wrong": lambda url, *, own_id, cluster, **options: kind(hub, own_id, cluster)}
-
     monkeypatch.setattr(kit, "_PATIENCE_S", 2.0)
-    hub, plugins = MemoryHub(), Plugins()
-    plugins.register(Plugin())
-    (found,) = run([each for each in kit.checks("wrong://x", plugins) if each.name == check])
+    (found,) = run([each for each in checks_of(kind) if each.name == check])
     assert found.result == FAILED, found

@@ -18,7 +18,7 @@ from raftplug.client.download import Download
 from raftplug.client.status import info_in
 from raftplug.client.status_request import StatusRequest
 from raftplug.client.waiting import Waiting
-from raftplug.constants import LINEARIZABLE, PIECE, PIECE_REQUEST, RENEW, REPLY, REQUEST
+from raftplug.constants import LINEARIZABLE, PIECE, PIECE_REQUEST, RENEW, REPLY, REQUEST, UNKNOWN
 from raftplug.core import Future, Requester, decode
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
 from raftplug.foreign import described
@@ -30,7 +30,7 @@ from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.cluster_key import Key
 from raftplug.transport.directory_record import is_authentic
-from raftplug.transport.frames import Sender, address, decode_frame
+from raftplug.transport.frames import Frame, Sender, address, decode_frame
 from raftplug.transport.renewal import boot_to_use
 
 _logger = logging.getLogger("raftplug")
@@ -108,6 +108,7 @@ class ClientLoop:
         self._hint: Id | None = None  # The leader that the directory named last.
         self._refused: str | None = None  # Why the newest frame was refused.
         self._nonces: dict[Id, int] = {}  # Of each node's process; 0 where it is not known.
+        self._boots: dict[Id, int] = {}  # Of those processes, once they were heard.
         self._look_at = 0
         self._gone_since: int | None = None
         self.now = 0
@@ -324,6 +325,7 @@ class ClientLoop:
         if cluster_id and found.cluster_id != cluster_id:
             self.requester.forget_session("the cluster was recovered")
             self._nonces.clear()
+            self._boots.clear()
         if found.names != names:
             self.cluster.set_cluster(found.names)
         if found.names != NO_CLUSTER:
@@ -332,6 +334,7 @@ class ClientLoop:
             return
         records = found.nodes
         self._nonces = {id: self._nonces.get(id) or record.nonce for id, record in records.items()}
+        self._boots = {id: boot for id, boot in self._boots.items() if id in records}
         nodes = sorted(records, key=lambda id: (isinstance(id, str), id))
         if nodes != self._nodes:
             self._nodes = nodes
@@ -385,25 +388,31 @@ class ClientLoop:
             self._look(self.now)  # The cluster may have got its id since the last look.
         if frame.cluster_id != self._sender.cluster_id:
             return
-        self._nonces[frame.source] = frame.nonce
+        if frame.boot >= self._boots.get(frame.source, 0):  # Else it is a late frame from before a restart.
+            self._address_sender_of(frame)
         for group, kind, body in frame.items:
             if kind == RENEW:
                 self._sender.boot = boot_to_use(body, self._sender)
             elif group != self._number:
                 continue
             elif kind == REPLY:
-                self._take_reply(frame.source, body)
+                self._take_reply(frame, body)
             elif kind == PIECE:
                 for download in self._downloads:
                     download.take(frame.source, body, self.now)
 
-    def _take_reply(self, source: Id, body: bytes) -> None:
+    def _address_sender_of(self, frame: Frame) -> None:
+        self._nonces[frame.source], self._boots[frame.source] = frame.nonce, frame.boot
+
+    def _take_reply(self, frame: Frame, body: bytes) -> None:
         try:
             nonce, counter, code, value = decode_reply(body)
         except MalformedMessage:
             return  # The request is repeated.
         if nonce == self._sender.nonce:
-            self.requester.on_reply(source, counter, code, value)
+            if code == UNKNOWN:  # We may address the wrong process: a replaced node counts its boots anew.
+                self._address_sender_of(frame)
+            self.requester.on_reply(frame.source, counter, code, value)
 
     def _queue(self, target: Id, body: bytes) -> bool:
         """Add a request to the outbox.  Returns: whether only the target's present process can take it."""

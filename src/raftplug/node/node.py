@@ -232,10 +232,8 @@ class Node(forks.OfOneProcess):
                         settings=self._settings,
                     )
                 )
-                check = getattr(cluster, "check", None)
-                if check is not None:
-                    for problem in check()["problems"]:
-                        _logger.warning("%s", problem)
+                for problem in (cluster.examine_server() or {}).get("problems", ()):
+                    _logger.warning("%s", problem)
             store.start()
             thread.prepare()
             if self._services is not None:

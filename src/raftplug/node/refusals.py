@@ -7,10 +7,11 @@ from collections.abc import Callable
 from typing import Final
 
 from raftplug.ids import Id
+from raftplug.problems import LASTS_S, Problem
 
 _logger = logging.getLogger("raftplug")
 _MOST_REASONS: Final = 100
-_SHOWN_US: Final = 8_000_000
+_SHOWN_US: Final = 1_000_000 * LASTS_S
 
 
 class Refusals:
@@ -44,4 +45,5 @@ class Refusals:
 
     def problems(self, now: int) -> list[str]:
         """One line for each reason of the last few seconds."""
-        return [f"{reason} ({self.counts[reason]} times)" for reason, until in self._shown_until.items() if now < until]
+        recent = [reason for reason, until in self._shown_until.items() if now < until]
+        return [Problem("frames_refused", f"{reason} ({self.counts[reason]} times)") for reason in recent]

@@ -12,12 +12,13 @@ from struct import Struct
 from typing import Final
 
 from raftplug.ids import Id, is_client
+from raftplug.problems import LASTS_S, coded
 from raftplug.protocol import SUPPORTED
 
 _logger = logging.getLogger("raftplug")
 _BODY: Final = Struct("<I?")  # The sender's protocol version, and whether it asks for the receiver's.
 _PATIENCE: Final = 30  # Questions without an answer, after which a process counts as old.
-_SHOWN_US: Final = 8_000_000  # How long `status` names a refused process after its last frame.
+_SHOWN_US: Final = 1_000_000 * LASTS_S  # How long `status` names a refused process after its last frame.
 _LEARNS_US: Final = 3_000_000
 _MOST: Final = 100
 
@@ -84,7 +85,7 @@ class Releases:
                 problems.append(f"{_older(id, version)}; the group uses protocol version {protocol}, so it is too old")
             elif 0 < version < SUPPORTED:
                 notes.append(_older(id, version))
-        return problems, notes
+        return [*coded("release_too_old", problems)], notes
 
     def _refuse(self, text: str, now: int) -> None:
         if self._refused.get(text, 0) <= now:

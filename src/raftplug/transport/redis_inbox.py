@@ -7,6 +7,7 @@ import os
 from typing import Any, Final
 
 from raftplug.ids import Id
+from raftplug.problems import LASTS_S
 from raftplug.transport.redis_link import LARGE_ENTRIES, TTL_S, Link, Problems, Reply
 from raftplug.transport.stream_ids import START, Cursor, FarFuture, last_id_of
 
@@ -122,6 +123,8 @@ class Inbox:
         """Handle an error reply: try again later."""
         if kind == Reply.READ:
             self.read_at = now + _RETRY_S
+        elif kind == Reply.KEPT:
+            self.refresh_at = now + LASTS_S / 2  # So its problem lasts as long as its cause, and no longer.
         elif kind == Reply.CREATED:
             if self.cursor.id is None:
                 self.state = State.UNKNOWN

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from raftplug.constants import COMMAND_BYTES, SMALL_BYTES
+from raftplug.problems import LASTS_S, Problem
 from raftplug.transport.redis_connection import Wire, pack, pack_beginning
 
 FIRST_BACKOFF_S: Final = 0.05
@@ -23,7 +24,12 @@ _INBOX_BYTES: Final = 16 << 20
 _SMALL_ENTRIES: Final = _INBOX_BYTES // SMALL_BYTES
 LARGE_ENTRIES: Final = _INBOX_BYTES // (64 << 10)
 
-_PROBLEM_S: Final = 10.0
+_CODES: Final[dict[str | int, str]] = {
+    "connection": "redis_unreachable",
+    "size": "messages_dropped",
+    "full": "messages_dropped",
+    "twin": "duplicate_id",
+}
 
 
 class Reply(enum.IntEnum):
@@ -182,9 +188,9 @@ class Problems:
         self._clock = clock
         self.causes: dict[tuple[str | int, Any], tuple[str, float]] = {}
 
-    def add(self, kind: str | int, about: Any, text: str, lasting_s: float = _PROBLEM_S) -> None:
+    def add(self, kind: str | int, about: Any, text: str) -> None:
         """Note a problem; it replaces an earlier one of the same `kind` and `about`."""
-        self.causes[(kind, about)] = (text, self._clock() + lasting_s)
+        self.causes[(kind, about)] = (Problem(_CODES.get(kind, "redis_error"), text), self._clock() + LASTS_S)
 
     def solved(self, kind: str | int, about: Any) -> None:
         """Drop the problem of this `kind` and `about`, if there is one."""

@@ -44,6 +44,7 @@ from raftplug.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES, TEND
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.forks import follow
 from raftplug.ids import Id, is_client
+from raftplug.problems import Problem
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.redis_check import examine
@@ -73,7 +74,6 @@ _ANSWER_S: Final = 3.0  # A connection that owes a reply for longer is closed.
 _SLOW_S: Final = 0.25  # A first connection that takes longer is reported as a problem.
 _LONGEST_BACKOFF_S: Final = 0.2  # Below an election timeout, so that a restart of the server costs no election.
 _CLOSE_S: Final = 0.5
-_KEPT_PROBLEM_S: Final = 70.0  # EXPIRE is sent once a minute, so its problem lasts until the next one.
 _FRAME_BYTES: Final = LARGEST_MESSAGE + 256  # And a command.
 _UNANSWERED_BYTES: Final = 16 << 20  # Sent or queued; frames beyond it are dropped, which Raft tolerates.
 # No caller waits for the reply to a frame.  Such replies are read when the frames were so large, or are so old.
@@ -269,7 +269,7 @@ class RedisStreams(RedisFastPath, Cluster):
         texts = self._problems.texts()
         reader = self._reader
         if not texts and self._inbox.cursor.id is None and reader.connecting and now - reader.since > _SLOW_S:
-            texts.add(self._at(reader.address, "no answer yet: does the server run?"))
+            texts.add(Problem("redis_unreachable", self._at(reader.address, "no answer yet: does the server run?")))
         return sorted(texts)
 
     def examine_server(self) -> dict[str, Any]:
@@ -607,10 +607,7 @@ class RedisStreams(RedisFastPath, Cluster):
             if kind == Reply.CREATED and self._inbox.exhausted(link, now):
                 return
         line = self._at(link.address, reply_text(text, key))
-        if kind == Reply.KEPT:
-            self._problems.add(kind, key, line, _KEPT_PROBLEM_S)
-        else:
-            self._problems.add(kind, key, line)
+        self._problems.add(kind, key, line)
         if word in _RECONNECT:
             self._route.failed(link.address)
             self._lose(link, line.partition(": ")[2], now)

@@ -4,6 +4,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 """
 
 from mutants import (
+    admission,
     client,
     compiled,
     directory,
@@ -28,6 +29,7 @@ AREAS: dict[str, tuple[Mutant, ...]] = {
     "compiled": compiled.MUTANTS,
     "driver": driver.MUTANTS,
     "node": node.MUTANTS,
+    "admission": admission.MUTANTS,
     "identity": identity.MUTANTS,
     "sessions": sessions.MUTANTS,
     "snapshots": snapshots.MUTANTS,

@@ -86,8 +86,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "frames of another cluster are taken",
         LOOP,
         "ClientLoop._receive",
-        "        if frame.cluster_id != self._sender.cluster_id:\n            return\n        self._nonces",
-        "        self._nonces",
+        "        if frame.cluster_id != self._sender.cluster_id:\n            return\n        if frame.boot",
+        "        if frame.boot",
         tests=("tests/client/test_client.py::test_frames_and_replies_that_are_not_for_us_change_nothing",),
     ),
     Mutant(

@@ -5,6 +5,7 @@ Each check opens transports as nodes and clients do, by a URL, for a cluster of 
     def test_my_transport_keeps_its_contract(server):
         assert [outcome for outcome in run(transport.checks(server.url)) if outcome.result == FAILED] == []
 
+Messages may be duplicated and reordered.  The last checks run three real nodes, in a temporary directory.
 No check cuts the network: messages may be lost then, and must flow again by themselves.
 """
 
@@ -12,17 +13,22 @@ from __future__ import annotations
 
 import contextlib
 import os
+import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 from unittest import SkipTest
 
-from raftplug.foreign import short
+from raftplug.client.client import Client
+from raftplug.errors import RaftplugError
+from raftplug.foreign import described, short
 from raftplug.ids import Id
+from raftplug.node.node import Node
 from raftplug.plugins import Plugins, default
 from raftplug.settings import Settings
+from raftplug.state_machine import StateMachine
 from raftplug.testing.kits import Check, CheckFailed
 from raftplug.transport.cluster import Cluster
 
@@ -32,6 +38,8 @@ _PATIENCE_S: Final = 60.0
 _TURN_S: Final = 0.002
 _MESSAGES: Final = 2_000
 _WINDOW: Final = 100  # Messages that are on their way at a time.
+_NODES: Final = ("n1", "n2", "n3")
+_PROPOSALS: Final = 100
 _CLOSE_S: Final = 5.0  # Ten times what the contract allows, since the host may be busy.
 
 
@@ -50,6 +58,18 @@ def _run(url: str, plugins: Plugins | None, check: Callable[[_Network], None]) -
         check(network)
 
 
+class _Counter(StateMachine):
+    def __init__(self) -> None:
+        self.count = 0
+
+    def apply_transition(self, transition: Any) -> int:
+        self.count += 1
+        return self.count
+
+    def query(self, request: Any) -> int:
+        return self.count
+
+
 class _Network:
     """The transports of one check, for one new cluster."""
 
@@ -58,6 +78,8 @@ class _Network:
         self._url = url
         self._plugins = plugins
         self._prefix = f"kit-{os.urandom(4).hex()}"
+        self._key = os.urandom(32).hex()
+        self._seen: set[bytes] = set()
         self._open: list[Cluster] = []
 
     def open(self, own_id: Id, cluster: bytes | None = None) -> Cluster:
@@ -67,6 +89,50 @@ class _Network:
         )
         self._open.append(made)
         return made
+
+    @contextlib.contextmanager
+    def nodes(self) -> Iterator[Callable[[Id], Node]]:
+        """Yield a function that starts or restarts a node; a node that fails is a failure of the check."""
+        started: list[Node] = []
+        with tempfile.TemporaryDirectory(prefix="raftplug-kit-") as top, contextlib.ExitStack() as stack:
+
+            def start(id: Id) -> Node:
+                node = Node(
+                    id,
+                    peers=_NODES,
+                    url=self._url,
+                    data_dir=f"{top}/{id}",
+                    state_machine=_Counter(),
+                    group=self._prefix,
+                    bootstrap=all(each.id != id for each in started),
+                    prefix=self._prefix,
+                    key=self._key,
+                    plugins=self._plugins,
+                )
+                started.append(stack.enter_context(node))
+                return node
+
+            failure: BaseException | None = None
+            try:
+                yield start
+            except RaftplugError as error:
+                failure = error
+            if failure := next((node.failure for node in started if node.failure), failure):
+                raise CheckFailed(f"nodes fail on this transport: {described(failure)}") from failure
+
+    def open_for_client(self, id: Id) -> Cluster:
+        """Open the transport of a client; skip the check if it cannot find nodes."""
+        cluster = self.open(id, bytes(16))
+        if getattr(cluster.directory, "__func__", None) is Cluster.directory:
+            raise SkipTest("it has no directory: clients find no nodes, and no node can join")
+        return cluster
+
+    def client(self) -> Client:
+        """Open a client of the `nodes`."""
+        id = f"~{os.urandom(8).hex()}"
+        cluster = self.open_for_client(id)
+        self._open.remove(cluster)  # The client closes it.
+        return Client(cluster=cluster, id=id, group=self._prefix, key=self._key)
 
     def close_one(self, cluster: Cluster) -> None:
         self._open.remove(cluster)
@@ -96,6 +162,7 @@ class _Network:
         """Wait until messages go from `source` to `target`: the first ones may be lost."""
         for name in (b"first ", b"last "):
             mark = name + os.urandom(8)
+            self._seen.add(mark)
 
             def arrives(mark: bytes = mark) -> bool:
                 source.send_message(to_id, mark)
@@ -103,6 +170,12 @@ class _Network:
 
             self.until(arrives, f"no message arrives at {to_id}")
         self.settle(target)
+
+    def news(self, target: Cluster) -> set[bytes]:
+        """Receive messages, without the duplicates of earlier ones."""
+        found = set(target.receive_messages()) - self._seen
+        self._seen |= found
+        return found
 
     def settle(self, target: Cluster) -> None:
         """Wait until nothing more arrives."""
@@ -115,23 +188,22 @@ class _Network:
 # --------------------------------------------------------------------------------------------------------------- checks
 
 
-def _messages_arrive_in_their_order_and_once(network: _Network) -> None:
+def _all_messages_arrive(network: _Network) -> None:
     source, target = network.open("n1"), network.open("n2")
     network.flow(source, "n2", target)
-    sent, got = 0, list[int]()
+    sent, got = 0, set[bytes]()
 
     def all_arrive() -> bool:
         nonlocal sent
         while sent < _MESSAGES and sent - len(got) < _WINDOW:
             source.send_message("n2", b"%d" % sent)
             sent += 1
-        got.extend(int(message) for message in target.receive_messages())
+        got.update(network.news(target))
         return len(got) >= _MESSAGES
 
     network.until(all_arrive, f"not all of {_MESSAGES} messages arrive")
-    if got != list(range(_MESSAGES)):
-        at = next(number for number, found in enumerate(got) if found != number)
-        raise CheckFailed(f"message {got[at]} arrives in the place of {at}")
+    if strange := got - {b"%d" % number for number in range(_MESSAGES)}:
+        raise CheckFailed(f"{short(min(strange))} arrives, but was not sent")
 
 
 def _any_bytes_arrive_unchanged(network: _Network) -> None:
@@ -139,8 +211,8 @@ def _any_bytes_arrive_unchanged(network: _Network) -> None:
     network.flow(source, "n2", target)
     for message in (b"\0", bytes(range(256)), b"\r\n" * 100, os.urandom(100_000), os.urandom(target.largest_message)):
         source.send_message("n2", message)
-        got = network.until(target.receive_messages, f"no {len(message)} bytes arrive")
-        if got != [message]:
+        got = network.until(partial(network.news, target), f"no {len(message)} bytes arrive")
+        if got != {message}:
             raise CheckFailed(f"{len(message)} bytes arrive as {short([len(each) for each in got])} other bytes")
 
 
@@ -153,7 +225,7 @@ def _a_message_that_is_too_large_holds_up_no_other(network: _Network) -> None:
 
     def next_arrives() -> bool:
         source.send_message("n2", b"next")
-        got.extend(target.receive_messages())
+        got.extend(network.news(target))
         return b"next" in got
 
     network.until(next_arrives, "nothing arrives after a message that is too large")
@@ -180,7 +252,7 @@ def _messages_reach_only_their_receiver(network: _Network) -> None:
 
 def _clients_and_nodes_reach_each_other(network: _Network) -> None:
     node, id = network.open("n1"), f"~{os.urandom(8).hex()}"
-    client = network.open(id, bytes(16))
+    client = network.open_for_client(id)
     network.flow(node, id, client)
     client.set_cluster(network.id)
     network.flow(client, "n1", node)
@@ -218,9 +290,7 @@ def _a_wake_ends_a_wait(network: _Network) -> None:
 
 def _the_directory_shows_the_newest_record_of_each_process(network: _Network) -> None:
     nodes = {id: network.open(id) for id in ("n1", "n2")}
-    client = network.open(f"~{os.urandom(8).hex()}", bytes(16))
-    if type(client).directory is Cluster.directory:
-        raise SkipTest("it has no directory: clients find no nodes, and no node can join")
+    client = network.open_for_client(f"~{os.urandom(8).hex()}")
 
     def shown() -> dict[Any, Any]:
         records = [record for record in client.directory() if record.get("cluster") == network.id.hex()]
@@ -254,12 +324,36 @@ def _problems_are_lines(network: _Network) -> None:
     source, target = network.open("n1"), network.open("n2")
     network.flow(source, "n2", target)
     found = source.problems()
-    if type(found) is not list or any(type(line) is not str or "\n" in line for line in found):
+    if type(found) is not list or any(not isinstance(line, str) or "\n" in line for line in found):
         raise CheckFailed(f"problems returns {short(found)}: a list is wanted, one line for each problem")
 
 
+def _nodes_commit_and_a_restarted_one_catches_up(network: _Network) -> None:
+    with network.nodes() as start:
+        first, second, third = map(start, _NODES)
+        _count_on(0, third.propose)
+        first.stop()
+        _count_on(_PROPOSALS, second.propose)
+        first = start(first.id)
+        if (count := first.read(None, timeout=_PATIENCE_S)) != 2 * _PROPOSALS:
+            raise CheckFailed(f"a restarted node has applied {count} of {2 * _PROPOSALS} transitions")
+
+
+def _a_client_finds_the_nodes_and_commits(network: _Network) -> None:
+    with network.nodes() as start, network.client() as client:
+        for id in _NODES:
+            start(id)
+        _count_on(0, client.propose_async)
+
+
+def _count_on(count: int, propose: Callable[..., Any]) -> None:
+    futures = [propose(bytes(1_000), timeout=_PATIENCE_S) for _ in range(_PROPOSALS)]
+    if sorted(future.result() for future in futures) != list(range(count + 1, count + _PROPOSALS + 1)):
+        raise CheckFailed("a transition was not applied exactly once")
+
+
 _CHECKS: Final[Sequence[Callable[[_Network], None]]] = (
-    _messages_arrive_in_their_order_and_once,
+    _all_messages_arrive,
     _any_bytes_arrive_unchanged,
     _a_message_that_is_too_large_holds_up_no_other,
     _an_absent_process_is_no_error,
@@ -271,4 +365,6 @@ _CHECKS: Final[Sequence[Callable[[_Network], None]]] = (
     _the_directory_shows_the_newest_record_of_each_process,
     _closing_takes_half_a_second_at_most,
     _problems_are_lines,
+    _nodes_commit_and_a_restarted_one_catches_up,
+    _a_client_finds_the_nodes_and_commits,
 )
