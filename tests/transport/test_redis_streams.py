@@ -661,10 +661,25 @@ def test_a_missing_right_is_named(valkey_server: EmbeddedServer, open_streams: O
         rules = [rule for rule in ACL[1].replace("PASSWORD", "s3cret").split() if rule[1:] != right[1:]]
         client.execute_command("ACL", "SETUSER", "raftplug", *rules)
     streams = open_streams(f"redis://raftplug:s3cret@127.0.0.1:{valkey_server.port}", "n1")
-    with pytest.raises(TransportError, match=f"may not.*{right[1:].replace('|', '.')}"):
+    with pytest.raises(TransportError, match=f"permission denied.*{right[1:].replace('|', '.')}"):
         streams.check()
     if right in ("-xadd", "-xread"):
-        says(streams, "may not")
+        says(streams, "permission denied")
+
+
+def test_a_refused_expire_is_a_problem_as_long_as_its_cause(valkey_server: EmbeddedServer, open_streams: Open) -> None:
+    ahead = 0.0
+    for client in connected(valkey_server.url):
+        client.execute_command("ACL", "SETUSER", "default", "-expire")
+        streams = open_streams(valkey_server.url, "n1", idle_s=1_000, clock=lambda: time.monotonic() + ahead)  # noqa: B023
+        for _ in range(2):
+            says(streams, "permission denied")
+            flow(streams, streams, "n1")
+            assert {line.code for line in streams.problems()} == {"redis_error"}
+            ahead += 9
+        client.execute_command("ACL", "SETUSER", "default", "+expire")
+        wait_until(lambda: client.ttl(inbox("n1")) > 0, "it is retried", pump(streams))  # noqa: B023
+        assert streams.problems() == []
 
 
 # ------------------------------------------------------------------ bad input

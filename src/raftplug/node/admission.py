@@ -87,13 +87,11 @@ class Admission:
 
     Attributes:
         items: (group number, kind, body) of the items for groups in the frame that `admit` last returned a process for.
-        was_routine: False if the last frame may have queued an answer, woken a group or left something to store.
         duplicates: how many frames were dropped as repeated or too late.
         tap: for the simulator; called with source, nonce and directory id before items are delivered.
     """
 
     items: list[Any] = cython.declare(list, visibility="readonly")
-    was_routine: bool = cython.declare(cython.bint, visibility="readonly")
     duplicates: int = cython.declare(cython.longlong, visibility="readonly")
     tap: Any = cython.declare(object, visibility="public")
     _handshake: Any
@@ -116,7 +114,6 @@ class Admission:
         ahead: cython.longlong,
     ) -> None:
         self.items = []
-        self.was_routine = True
         self.duplicates = 0
         self.tap = None
         self._handshake = handshake
@@ -139,7 +136,6 @@ class Admission:
         Raises:
             WrongDirectory: the frame says that the others know this node by another data directory.
         """
-        self.was_routine = True
         try:
             process: Process | None = self._by_origin.get(frame_origin(data))
             if process is None or not has_ids(data, process.ids) or not self._is_authentic(data):
@@ -175,7 +171,6 @@ class Admission:
     @cython.cfunc
     def _identify(self, data: bytes, now: cython.longlong) -> Process | None:
         """The sender of a frame whose header is not cached; None if it is not trusted."""
-        self.was_routine = False
         frame = self._handshake.judge(data, now)
         if frame is None:
             return None
@@ -214,7 +209,6 @@ class Admission:
         else:
             self.duplicates += 1
             return False
-        self.was_routine = False
         self._handshake.learn(process.source, self.items)
         return False
 
@@ -224,7 +218,6 @@ class Admission:
         process.refresh()
         is_other: cython.bint = self._nonces.get(source) != process.nonce
         if is_other or source in self._lost:
-            self.was_routine = False
             self._peers.record_contact(source, now, is_other)
             self._nonces[source] = process.nonce
             return
@@ -243,10 +236,8 @@ class Admission:
                 if process.source not in self._peers.heard:
                     self._peers.unwatched[process.source] = None
                 if item[2]:
-                    self.was_routine = False
                     self._handshake.releases.receive(process.source, process.nonce, item[2])
             elif DISPLACED <= kind <= RENEW:
-                self.was_routine = False
                 self._handshake.learn(process.source, [item])
             else:
                 self.items[kept] = item

@@ -30,7 +30,7 @@ from raftplug.plugins import Plugins, default
 from raftplug.settings import Settings
 from raftplug.state_machine import StateMachine
 from raftplug.testing.kits import Check, CheckFailed
-from raftplug.transport.cluster import Cluster
+from raftplug.transport.cluster import Cluster, with_defaults
 
 __all__ = ["checks"]
 
@@ -84,9 +84,10 @@ class _Network:
 
     def open(self, own_id: Id, cluster: bytes | None = None) -> Cluster:
         """Open the transport of a node or client."""
-        made: Cluster = self._plugins.open_cluster(
+        opened = self._plugins.open_cluster(
             self._url, own_id=own_id, cluster=cluster or self.id, prefix=self._prefix, settings=Settings()
         )
+        made = with_defaults(opened)
         self._open.append(made)
         return made
 
