@@ -381,7 +381,7 @@ def test_a_load_without_standard_input_is_refused() -> None:
 
 # -- status ----------------------------------------------------------------------------------------------------------
 
-STATUS = ["group", "leader", "term", "quorum", "nodes"]
+STATUS = ["group", "leader", "term", "machine", "machine_version", "protocol", "epoch", "quorum", "nodes"]
 NODE = ["id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version", "problems"]
 
 
@@ -421,7 +421,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     assert done.returncode == 1
     text = done.stdout.splitlines()
     assert text[0].startswith("group g: waiting for quorum: 1 of 3 up")
-    assert len(text) == 5
+    assert {line.startswith("remedy for ") for line in text[5:]} == {True}
 
     three.kill(*three.nodes)
     done = three.run("status")
