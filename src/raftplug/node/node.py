@@ -222,16 +222,7 @@ class Node(forks.OfOneProcess):
         cluster = self._cluster
         try:
             if cluster is None:
-                cluster = with_defaults(
-                    self._plugins.open_cluster(
-                        self._url or "",
-                        signed=bool(self._keys),
-                        own_id=self.id,
-                        cluster=storage.identity.names_digest,
-                        prefix=self._prefix,
-                        settings=self._settings,
-                    )
-                )
+                cluster = self._open_cluster(self.id, storage.identity.names_digest)
                 for problem in (cluster.examine_server() or {}).get("problems", ()):
                     _logger.warning("%s", problem)
             store.start()
@@ -593,20 +584,15 @@ class Node(forks.OfOneProcess):
         uuid = names_digest(",".join(sorted(self._machines)), self._peers)
         return DirectoryStorage(directory, self.id, cluster=uuid, bootstrap=True, groups=self._machines, begin=False)
 
+    def _open_cluster(self, own_id: Id, names: bytes) -> Cluster:
+        options = {"own_id": own_id, "cluster": names, "prefix": self._prefix, "settings": self._settings}
+        return with_defaults(self._plugins.open_cluster(self._url or "", signed=bool(self._keys), **options))
+
     def _find_cluster(self) -> bytes:
         """Find the cluster that serves the groups in the transport's directory.  Returns the digest of its names."""
         own_id = "~" + os.urandom(8).hex()
         groups = f"group {self.group!r}" if len(self._machines) == 1 else f"any of the groups {listed(self._machines)}"
-        directory = self._cluster or with_defaults(
-            self._plugins.open_cluster(
-                self._url or "",
-                signed=bool(self._keys),
-                own_id=own_id,
-                cluster=NO_CLUSTER,
-                prefix=self._prefix,
-                settings=self._settings,
-            )
-        )
+        directory = self._cluster or self._open_cluster(own_id, NO_CLUSTER)
         directory.believe(lambda record: is_authentic(record, self._keys))
         strangers = False
         try:
