@@ -93,7 +93,9 @@ def test_only_silent_clients_are_evicted_and_their_frames_stay_refused(world, mo
     active, silent, new = (sender(world, nonce) for nonce in (1, 2, 3))
     frames = [each.encode("n1", ITEMS) for each in (active, silent, active, new, active)]
     assert all(is_admitted(world, frame) for frame in frames)
-    assert not any(is_admitted(world, frame) for frame in [*frames, silent.encode("n1", ITEMS)])
+    assert not any(is_admitted(world, frame) for frame in frames)
+    assert world.driver("n1").status()["metrics"]["duplicates"] == 4  # The silent one has no window any more.
+    assert not is_admitted(world, silent.encode("n1", ITEMS))
 
 
 def test_late_frames_from_before_a_restart_are_refused_and_no_problem(world):
