@@ -301,6 +301,7 @@ class Lone:
         assert [future.result(0) for future in self.futures] == [3, 3, 6]
 
 
+@pytest.mark.slow
 def test_in_every_order_of_two_threads_each_job_is_done_and_each_message_sent_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

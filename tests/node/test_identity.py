@@ -9,7 +9,6 @@ import pytest
 from raftplug.constants import DISPLACED
 from raftplug.errors import WrongDirectory
 from raftplug.storage.records import MemoryStorage
-from raftplug.transport.cluster import Cluster
 from raftplug.transport.frames import decode_frame
 from support import groups as many_groups
 from support.processes import PEERS
@@ -91,7 +90,7 @@ def test_of_a_directory_and_its_copy_the_one_that_was_started_first_stops(
     world.run(1_000)
     for id in restarted:
         world.restart(id)
-    original.cluster = SameInbox(original.cluster, world.said)
+    original.cluster.receive_messages = SameInbox(world.said).receive_messages
     world.nodes["the original"] = original
     with pytest.raises(WrongDirectory, match="or a copy"):
         world.run(2_000)
@@ -112,18 +111,15 @@ def test_a_copy_that_was_started_as_often_as_the_original_is_refused(world: Worl
     assert any(OLDER in world.nodes[id].refused for id in ("n2", "n3"))
 
 
-class SameInbox(Cluster):
+class SameInbox:
     """The inbox of n1 for a second process: over a Redis both read all of it."""
 
-    def __init__(self, own: Cluster, said: list[tuple[Any, Any, bytes]]) -> None:
-        self.own, self.said, self.read = own, said, len(said)
+    def __init__(self, said: list[tuple[Any, Any, bytes]]) -> None:
+        self.said, self.read = said, len(said)
 
     def receive_messages(self) -> list[bytes]:
         new, self.read = self.said[self.read :], len(self.said)
         return [message for _, target, message in new if target == "n1"]
-
-    def send_message(self, to_id: Any, message: bytes) -> None:
-        self.own.send_message(to_id, message)
 
 
 def test_an_old_frame_that_is_said_again_stops_nobody_who_lives_now(world: World) -> None:

@@ -76,6 +76,7 @@ def node(valkey_server: EmbeddedServer, tmp_path: Path) -> Iterator[raftplug.Nod
         yield node
 
 
+@pytest.mark.slow
 def test_a_busy_host_and_a_busy_process_make_no_machine_slow(node: raftplug.Node) -> None:
     slow = node.subscribe("slow_apply")
     with busy_host():

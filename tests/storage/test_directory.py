@@ -179,7 +179,7 @@ def by_another_spelling(path: Path) -> Path:
 WAYS = {each.__name__: each for each in (all_but_the_data, by_a_symbolic_link, by_a_hard_link, by_another_spelling)}
 
 
-@pytest.mark.parametrize("core", ["python", "cython"])
+@pytest.mark.parametrize("core", ["python", pytest.param("cython", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("way", WAYS)
 def test_two_processes_never_have_one_directory(
     tmp_path: Path, begin: Callable[..., Process], way: str, core: str
@@ -994,6 +994,7 @@ def failures(call: str, error: str, when: str) -> tuple[str, ...]:
 
 @pytest.mark.parametrize("when", ["1", "2", "3", "4", "5", "1+", "4+"])
 @pytest.mark.parametrize("state", [closed, killed])
+@pytest.mark.slow
 def test_a_disk_that_does_not_give_what_is_there_is_not_called_damage(
     tmp_path: Path, state: Callable[[Path], None], when: str
 ) -> None:
@@ -1008,6 +1009,7 @@ def test_a_disk_that_does_not_give_what_is_there_is_not_called_damage(
 @pytest.mark.parametrize("call", ["openat", "read", "pwrite64", "fsync", "fdatasync"])
 @pytest.mark.parametrize("when", ["1+", "2+", "3+", "4"])
 @pytest.mark.parametrize("state", [closed, killed])
+@pytest.mark.slow
 def test_whatever_call_fails_first_the_next_start_finds_everything(
     tmp_path: Path, state: Callable[[Path], None], call: str, when: str
 ) -> None:
