@@ -200,10 +200,15 @@ class NodeLoop:
             keys=keys,
             wall_ms=wall_ms,
         )
-        self._turn = on_core(self.core, Turn)(
+        self._turn: Turn = self._make_turn()
+        self.calls, self.drivers = self._turn.calls, self._turn.drivers
+        self._open_groups(machines, settings, generator, is_watched, wall_ms)
+
+    def _make_turn(self) -> Turn:
+        return on_core(self.core, Turn)(
             self,
-            cluster=cluster,
-            clock=clock,
+            cluster=self.cluster,
+            clock=self._clock,
             core=self.core,
             sender=self._sender,
             outbox=self._outbox,
@@ -212,8 +217,6 @@ class NodeLoop:
             agenda=self._agenda,
             measurements=self._measurements,
         )
-        self.calls, self.drivers = self._turn.calls, self._turn.drivers
-        self._open_groups(machines, settings, generator, is_watched, wall_ms)
 
     def _make_admission(self, keys: Sequence[Key]) -> Admission:
         is_signed = (lambda data: has_mac(data, keys)) if keys else None
