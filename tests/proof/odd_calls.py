@@ -356,6 +356,8 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
     "Calls": {
         "add": lambda c: (("a", b"x", c.Future(), 1),),
         "propose": lambda c: ("a", b"x", 1.5),
+        "begin_sleep": lambda c: (),
+        "end_sleep": lambda c: (),
         "put_back": lambda c: ([(None, 1)],),
         "take": lambda c: (2, deque()),
     },
