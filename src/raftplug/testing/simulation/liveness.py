@@ -105,9 +105,11 @@ class Liveness(Component):
         adds: dict[str, Future] = {group: companions.add(chosen[0], group) for group in self.plan.companions}
         most = world.report.events + _EVENTS
         while world.now < limit and world.queue and world.report.events < most:
+            before = world.now
             world.step()
+            may_retry = world.now > before  # A node may refuse at once, and retries must not stop the clock.
             for group, add in adds.items():  # Propose again what a restart of the node has ended.
-                if chosen[0].node is not asked or (add.done() and add.exception(0) is not None):
+                if chosen[0].node is not asked or (may_retry and add.done() and add.exception(0) is not None):
                     adds[group] = companions.add(chosen[0], group)
             asked = chosen[0].node
             if not future.done():
