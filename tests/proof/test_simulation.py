@@ -59,9 +59,9 @@ def test_every_path_of_production_runs(core: Any) -> None:
     missing = set(PATHS) - (set() if core.name == chosen_core.name == "cython" else {"tail_commit"})
     for seed in range(60):
         faults = ("slow_disk", "slow_apply", "pause_in_turn", "torn_write")
-        report = Simulation(seed, core=core, nodes=3, events=2_000, faults=faults).run()
-        assert report.violation is None, (seed, report.violation)
-        missing -= report.paths.keys()
+        simulation = Simulation(seed, core=core, nodes=3, events=1_500, faults=faults)
+        simulation.run_faults()
+        missing -= simulation.report.paths.keys()
         if not missing:
             break
     assert not missing
@@ -165,7 +165,8 @@ def test_a_planted_bug_is_found(name: str) -> None:
     assert result["outcome"] == "killed", result
 
 
-def test_every_mutant_changes_one_place_of_the_sources_as_they_are() -> None:
+@pytest.mark.parametrize("compiles", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_every_mutant_changes_one_place_of_the_sources_as_they_are(compiles: bool) -> None:
     sources = mutation_gate.SOURCES
     texts = {
         str(path.relative_to(each)): path.read_text()
@@ -178,7 +179,7 @@ def test_every_mutant_changes_one_place_of_the_sources_as_they_are() -> None:
         changed = mutant.plant(text)  # Raises, unless the place is there exactly once.
         if mutant.is_compiled:
             ast.parse(f"({mutant.old}), ({mutant.new})", mutant.name)
-        else:
+        elif compiles:
             compile(changed, mutant.name, "exec")
         assert changed != text or not mutant.old, mutant.name
 

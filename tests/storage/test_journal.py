@@ -34,6 +34,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.slow
@@ -47,6 +48,7 @@ def test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 @pytest.mark.usefixtures("small")
 def test_a_damaged_directory_opens_as_it_was_or_is_refused() -> None:
     outcomes: Counter[str] = Counter()
@@ -63,6 +65,7 @@ def test_a_damaged_directory_opens_as_it_was_or_is_refused() -> None:
 
 
 @pytest.mark.sim
+@pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
 def test_whichever_call_fails_what_was_acknowledged_is_there(code: int) -> None:
@@ -77,7 +80,7 @@ def test_whichever_call_fails_what_was_acknowledged_is_there(code: int) -> None:
 
 
 @pytest.mark.usefixtures("small")
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_the_short_way_of_usual_commits_writes_the_same_bytes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if core.tail is None:
         pytest.skip("only the compiled core has it")

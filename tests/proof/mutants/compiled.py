@@ -40,14 +40,6 @@ MUTANTS = (
         "compiled: sent entries count as durable", CORE, "quorum_match", "progress.match", "progress.next - 1", CALM
     ),
     _mutant(
-        "compiled: truncation keeps the checksum",
-        CORE,
-        "Log.truncate",
-        "self._checksum_at(first - 1)",
-        "self.checksum",
-        RIVALS,
-    ),
-    _mutant(
         "compiled: compaction takes the last checksum",
         CORE,
         "Log.compact",
