@@ -44,6 +44,7 @@ class _Before:
     applied: int = 0
     queries: tuple[int, tuple[bytes, ...]] = (0, ())
     overdue: tuple[int, int] = (0, 0)
+    turn: tuple[int, int] = (0, 0)  # Its time, and the count of visits: a turn that blocks is checked more than once.
     tick: tuple[int, int] = (0, 0)
 
 
@@ -154,9 +155,10 @@ class Parked(Component):
         )
         ticks = [index for index in range(driver.applied + 1, log.last_index + 1) if log.kind_at(index) == TICK]
         overdue = (raft.term, due or 0) if is_overdue and not ticks else (0, 0)
-        if overdue[0] and overdue == before.overdue:
+        turn = process.node.now if process.node is not None else 0, driver.turns
+        if overdue[0] and overdue == before.overdue and turn != before.turn:
             raise Violation(f"logged time: {process.id} leads, and does not tick for what is due at {due}")
-        before.overdue = overdue
+        before.overdue, before.turn = overdue, turn
         if is_overdue and ticks and ticks[-1] == log.last_index and before.tick[0] != log.last_index:
             self.world.faults.moments.ticks(process)
         if ticks:
