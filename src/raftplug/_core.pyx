@@ -1229,7 +1229,7 @@ def import_interpreted():
     """Import what they use of modules that import the core themselves, and so cannot be loaded before it."""
     global Compaction, Context, DirectoryIds, Divergences, Installer, LocalCaller, Membership, PLAIN, REMEDY, Reads
     global RemoteCaller, Repair, Requests, STREAM, SnapshotInstall, Snapshots, Stage, Upgrades, WITNESS, Waits, Write
-    global address, chosen_core, describe, encoded, encoded_exception, encoded_failure, entries_write, failure
+    global address, chosen_core, describe, encoded, encoded_exception, encoded_failure, failure, NO_OTHERS
     global handled, inspect, is_exhausted, local, no_state, recover, results, rules, snapshots, status, stops
     from raftplug import core as chosen_core
     from raftplug.replica import results, snapshots
@@ -1250,7 +1250,7 @@ def import_interpreted():
     from raftplug.replica.status import REMEDY, inspect, status
     from raftplug.replica.upgrades import Upgrades
     from raftplug.replica.waits import LocalCaller, Waits
-    from raftplug.storage.interface import Repair, Write, entries_write
+    from raftplug.storage.interface import NO_OTHERS, Repair, Write
     from raftplug.transport.frames import address
 
 

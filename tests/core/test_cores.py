@@ -168,8 +168,8 @@ def test_to_decode_a_run_of_transitions_is_to_decode_each(both_cores: tuple[Any,
         term += not new_term
         log.append(term, constants.TRANSITION if other_kind else constants.TICK, payload)
     each = [outcome(compiled.decode, payload) for payload, _, _ in run]
-    found = compiled.decode_run(log.entries(1, len(run) + 1))
-    if all(what == "result" for what, _ in each) and all(kind for _, _, kind in run):
+    found = compiled.decode_run(log, 1, len(run) + 1)
+    if all(what == "result" for what, _ in each) and log.term_at(1) == term and all(kind for _, _, kind in run):
         assert repr(found[::2]) == repr([value for _, value in each])
     else:
         assert found is None

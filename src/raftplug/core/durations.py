@@ -3,12 +3,12 @@
 Like the rules this is written in Cython's pure-Python mode, and both cores have it.
 """
 
-from typing import Any, Final
+from typing import Any
 
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 
-_BUCKETS: Final = 25  # The last one is for all from 8 s on.
+_BUCKETS = cython.declare(cython.longlong, 25)  # The last one is for all from 8 s on.
 
 
 @cython.cfunc

@@ -265,7 +265,7 @@ def execute(
         failed: makes a result from an exception of the machine, or raises it.
         otherwise: returns the outcome of an entry of another kind, from its index, kind and payload.
         outcomes: of the entries before `first`.
-        decoded: the result of the compiled core's `decode_run` for the range; None: each is passed to `decode`.
+        decoded: the result of the compiled core's `decode_run` for `entries`; None: each is passed to `decode`.
     """
     at: cython.longlong
     kind: cython.longlong
@@ -277,7 +277,7 @@ def execute(
             outcomes.append(otherwise(index + at, kind, payload))
             continue
         try:
-            value = machine(decode(payload) if decoded is None else decoded[2 * (at - first)])
+            value = machine(decode(payload) if decoded is None else decoded[2 * at])
         except Exception as raised:
             outcomes.append((FAILED, failed(raised)))
         else:

@@ -75,21 +75,37 @@ def decode(bytes data not None):
     return codec.decode(data)
 
 
-cpdef list decode_run(list entries):
-    """The transitions of entries, decoded, and `MARK` after each.
+cpdef list decode_run(Log log, long long lo, long long hi):
+    """The transitions of entries lo to hi - 1, decoded, and `MARK` after each.
 
     msgpack decodes all at once, as one list.  A payload that is not one whole value displaces a mark.
 
-    Returns: None if there is such a one, or one that is not plain data, or an entry of another kind.
+    Returns: None if there is such a one, or one that is not plain data, or an entry of another kind, or two terms.
     """
-    cdef Py_ssize_t at, count = 2 * len(entries)
-    cdef int kind
-    cdef list found, payloads = []
-    for kind, _, payload in entries:
-        if kind != TRANSITION:
+    cdef Py_ssize_t count = 2 * (hi - lo)
+    cdef Py_ssize_t at, size
+    cdef bytes packed
+    cdef const u8 *p
+    cdef u8 *end
+    cdef list found
+    size = log._bytes_between(lo, hi) + (9 - HEADER_BYTES) * (hi - lo) + 5
+    if lo == hi or log._term_at(lo) != log._term_at(hi - 1):
+        return None
+    packed = PyBytes_FromStringAndSize(NULL, size)
+    end = <u8 *>PyBytes_AS_STRING(packed)
+    end[0], end[1], end[2] = 0xDD, count >> 24 & 0xFF, count >> 16 & 0xFF
+    end[3], end[4] = count >> 8 & 0xFF, count & 0xFF
+    end += 5
+    p = log.at(lo)
+    while lo < hi:
+        if p[16] != TRANSITION:
             return None
-        payloads.append(payload)
-    packed = b"".join((b"\xdd", (<object>count).to_bytes(4, "big"), PACKED_MARK.join(payloads), PACKED_MARK))
+        size = load32(p + 17)
+        memcpy(end, p + HEADER_BYTES, size)
+        memcpy(end + size, PyBytes_AS_STRING(PACKED_MARK), 9)
+        end += size + 9
+        p += size + HEADER_BYTES
+        lo += 1
     try:
         found = unpackb(packed, strict_map_key=False)
     except Exception:

@@ -35,7 +35,9 @@ class Agenda:
     @cython.ccall
     def arm(self, group: Name, at: cython.longlong) -> None:
         """Visit `group` at the time `at`, µs, at the latest."""
-        if at < self.at.get(group, NEVER):
+        entry = self.at.get(group)
+        armed: cython.longlong = NEVER if entry is None else entry
+        if at < armed:
             self.at[group] = at
             heapq.heappush(self._heap, (at, group))
             self.due_at = min(self.due_at, at)

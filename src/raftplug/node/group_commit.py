@@ -16,10 +16,10 @@ if not cython.compiled:
 
 _SPACE_RETRY_US: Final = 1_000_000  # From a commit that found the disk full to the next attempt.
 
-IDLE: Final = 0  # No write waits.  Only in this state may a replica give the next one.
-COLLECTING: Final = 1  # A visit gave writes; their commit begins at the end of the turn.
-COMMITTING: Final = 2  # The storage writes them.
-WAITING_FOR_SPACE: Final = 3  # The disk was full and nothing of them is durable; they are tried again.
+IDLE = cython.declare(cython.longlong, 0)  # No write waits.  Only in this state may a replica give the next one.
+COLLECTING = cython.declare(cython.longlong, 1)  # A visit gave writes; their commit begins at the end of the turn.
+COMMITTING = cython.declare(cython.longlong, 2)  # The storage writes them.
+WAITING_FOR_SPACE = cython.declare(cython.longlong, 3)  # The disk was full and nothing is durable; they are retried.
 
 
 @cython.final
@@ -62,6 +62,7 @@ class GroupCommit:
     _executor_here: Executor | None
     _committed: Done
     _batch: Any
+    _job: Any
 
     def __init__(
         self,
@@ -85,6 +86,7 @@ class GroupCommit:
         self._executor = executor
         self.executor_here = self._executor_here = executor_here
         self._committed = committed
+        self._job = self._write
         self._batch = None  # The arguments of the commit in flight.
         self.retry_at = NEVER
 
@@ -137,7 +139,7 @@ class GroupCommit:
             self.includes_incarnations = True
             heard = self._incarnations.take_unkept()
         self._batch = writes, heard
-        executor(self._write, committed)
+        executor(self._job, committed)
 
     def _write(self) -> None:
         """The job of a commit, in any thread.  After a slow one the next runs in the storage's thread."""

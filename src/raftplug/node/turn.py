@@ -67,6 +67,8 @@ class Turn:
     _agenda: Agenda
     _durations: Durations
     _latencies: Any
+    _introduced: set[Any]
+    _committed: Done
     _by_number: dict[Any, Driver]
     _arrived: cython.longlong  # The calls that were queued before `now` was read: only these may be judged by it.
     _timer_at: cython.longlong  # When `Housekeeping.run_timers` is due, or earlier.
@@ -92,6 +94,7 @@ class Turn:
         self._node, self._cluster, self._clock, self._admission = node, cluster, clock, admission
         self._sender, self._outbox, self._commit, self._agenda = sender, outbox, commit, agenda
         self._durations, self._latencies = measurements.turns, measurements.commits
+        self._introduced, self._committed = node.introduced, self.committed
         self.calls = core.Calls(clock, cluster.wake, self.run_all_calls)
         self.drivers, self._by_number, self.ready, self.to_self = {}, {}, {}, []
         self.now = self._arrived = self._timer_at = self._answered = 0
@@ -256,7 +259,8 @@ class Turn:
             self._timer_at, self._is_fast = self._node.run_timers(now), False
         # From here on another thread may take over the loop while a commit or a state machine blocks: see `LoopThread`.
         # Its turn finds in `ready` and `_commit` what this one leaves undone.
-        self.ready.update(visited)
+        for driver in visited.values():
+            self.ready[driver.group] = driver
         # Followers commit first: their leader waits for that, and no caller for what they apply.
         if visited and (leads or self._commit.state != COLLECTING):
             self._apply(visited, False)
@@ -284,7 +288,7 @@ class Turn:
         if not self._outbox.items:
             return
         for target in self._outbox.items:
-            if not self._knows_cluster or not (target in self._node.introduced or is_client(target)):
+            if not self._knows_cluster or not (target in self._introduced or is_client(target)):
                 self._outbox.flush(self._node.introduce())
                 return
         self._outbox.flush()
@@ -295,7 +299,7 @@ class Turn:
         if self._commit.state != COLLECTING:
             return False
         self._cluster.flush()
-        self._commit.commit_here(self.committed)
+        self._commit.commit_here(self._committed)
         return True
 
     def committed(self, error: Any, is_here: cython.bint = True) -> None:

@@ -114,7 +114,7 @@ class Applier:
     most_at_once: int = cython.declare(cython.longlong, visibility="readonly")
     _group: Name
     _clock: Callable[[], int]
-    _decode_run: Any
+    _batches: cython.bint
     _execute: Callable[..., None]
     _noop_transition: Any
     _digest_entries: cython.longlong
@@ -153,7 +153,7 @@ class Applier:
         self._group = group
         self._clock = clock
         self.pace = pace or Pace(clock, NEVER)
-        self._execute, self._decode_run = core.execute, core.decode_run
+        self._execute, self._batches = core.execute, self.abilities.batches
         self._noop_transition = noop_transition
         self.budget_us = settings.apply_budget_us
         self._digest_entries = settings.digest_entries if self.abilities.has_digest else 0
@@ -178,6 +178,7 @@ class Applier:
         until: cython.longlong,
         tell: cython.bint,
         wanted: cython.bint = True,
+        decoded: Any = None,
     ) -> list[Outcome]:
         """Apply the entries from index `first` on, one run of them at least, until the clock says `until`.
 
@@ -187,6 +188,7 @@ class Applier:
             until: microseconds; what is left is not touched.
             tell: whether the machine, or an observer, wants to know of each.
             wanted: whether a caller in this process waits for the result of an entry that belongs to no session.
+            decoded: stands for the payloads, if `takes_decoded` and not `tell`: see `execute`.
 
         Raises:
             BaseException: the replica must stop, see `results`; MachineFailed where `apply_batch` failed.
@@ -211,11 +213,10 @@ class Applier:
             end = min(done + self.size, count)
             if self._digest_entries:  # Taken at the same indexes everywhere: no run reaches beyond one.
                 end = min(end, done + self._digest_entries - self.applied % self._digest_entries)
-            if abilities.batches or first + done <= self.on_disk:
+            if self._batches or first + done <= self.on_disk:
                 for kind, _, payload in entries[done:end]:
                     outcomes.append(self._take(first + len(outcomes), kind, payload))
             else:  # The shortest way, for what there is most of.
-                decoded = self._decode_run(entries[done:end]) if end - done > 2 and self._decode_run else None
                 self._execute(first, entries, done, end, machine, decode, kept, failed, self._take, outcomes, decoded)
             if self._run:
                 self._execute_run()
@@ -228,7 +229,7 @@ class Applier:
             if self._digest_entries and self.applied % self._digest_entries == 0:
                 self._take_digest()
             now = self.pace.did(end - done)
-            took_us, is_small = now - began, abilities.batches and end - done < self.size
+            took_us, is_small = now - began, self._batches and end - done < self.size
             began, done = now, end
             if not is_small or took_us <= self.budget_us:  # A small batch may take as long as a large one.
                 self._adapt(took_us)
@@ -244,6 +245,11 @@ class Applier:
             self.size = max(1, self.size // 2)
         elif self.size < self.most_at_once and took_us < self.budget_us // 4:
             self.size = min(self.most_at_once, 2 * self.size)
+
+    @cython.ccall
+    def takes_decoded(self, count: cython.longlong) -> cython.bint:
+        """Whether to decode the next `count` entries in advance: the job needs no payloads, and has time for most."""
+        return not self._batches and self.applied >= self.on_disk and count <= 16 * self.size
 
     def pass_over(self, index: int) -> None:
         """Count the entries up to `index` as applied: a witness has no state."""

@@ -72,12 +72,12 @@ if not cython.compiled:
     from raftplug.replica.upgrades import Upgrades
     from raftplug.replica.versions import Versions
     from raftplug.replica.waits import LocalCaller, Waits
-    from raftplug.storage.interface import Repair, StoredGroup, Write, entries_write
+    from raftplug.storage.interface import NO_OTHERS, Repair, StoredGroup, Write
     from raftplug.transport.frames import address
 
 
 _logger = logging.getLogger("raftplug")
-_COUNTED = (PRE_VOTE_RESPONSE, VOTE_RESPONSE, APPEND_RESPONSE)
+_new_tuple = tuple.__new__  # Quicker than to call a named tuple.
 
 
 Receive = Callable[..., None]
@@ -145,6 +145,7 @@ class Driver:
     compaction: Compaction = cython.declare(object, visibility="readonly")
     execution: Execution = cython.declare(Execution, visibility="readonly")
     requests: Requests = cython.declare(object, visibility="readonly")
+    _may_have_pieces: cython.bint
     _has_news: cython.bint
     _on_event: Callable[..., None]
     _nonce_of: Callable[[Id], int]
@@ -178,6 +179,7 @@ class Driver:
         self.settings = settings
         self.leader = None
         self.turns = 0
+        self._may_have_pieces = True  # Of snapshots, to write or to delete.  Fast turns only ask while it is set.
         self._has_news = False
         self.send = environment.send
         self.clock = environment.clock
@@ -279,7 +281,9 @@ class Driver:
             status=self.status,
         )
 
-    def _receive(self, source: Id, nonce: int, kind: int, body: bytes, directory_id: bytes | None = None) -> None:
+    def _receive(
+        self, source: Id, nonce: int, kind: cython.longlong, body: bytes, directory_id: bytes | None = None
+    ) -> None:
         """Take an item that process `source` (of that boot nonce and data directory) sent to this group.
 
         Raises:
@@ -417,6 +421,7 @@ class Driver:
         elif raft.role == LEADER:
             self.quiescence.turn(now)
         if self.compaction.has_begun:
+            self._may_have_pieces = True
             self.compaction.end_turn()
         return self._write(ready) if may_write else None
 
@@ -505,6 +510,8 @@ class Driver:
         Until the first part besides the rules is due, a turn in which only appends or their answers arrive is short.
         """
         due = 0 if has_work else self._parts_due()
+        if not self.quiet_until:
+            self._may_have_pieces = True
         if self.quiet_until or self._is_settled():
             self.quiet_until = due
         return min(due, self.raft.deadline())
@@ -571,10 +578,12 @@ class Driver:
                 self.installer.deadline() if self.installer.coming is not None else NEVER,
                 self.snapshots.deadline(),
             )
+        reads_due: cython.longlong = self.reads.expires_at
+        waits_due: cython.longlong = self.waits.expires_at
         return min(
             self.proposals.expires_at,
-            self.reads.expires_at,
-            self.waits.expires_at,
+            reads_due,
+            waits_due,
             self.notices.due_at,
             self._others_due,
             self.time_due(),
@@ -617,14 +626,14 @@ class Driver:
 
     @cython.cfunc
     def _on_message(
-        self, source: Id, nonce: cython.longlong, kind: cython.longlong, body: bytes, directory_id: bytes | None
+        self, source: Id, nonce: int, kind: cython.longlong, body: bytes, directory_id: bytes | None
     ) -> None:
         message: Message = self._decode(body)
         if message.kind != kind:
             raise MalformedMessage("an item whose kind is not its message's")
         counts = True
         if (
-            kind in _COUNTED
+            kind in (PRE_VOTE_RESPONSE, VOTE_RESPONSE, APPEND_RESPONSE)
             and directory_id is not None
             and self.raft.configuration.directory_ids.get(source) != directory_id
         ):
@@ -724,11 +733,14 @@ class Driver:
     def _write(self, ready: Ready) -> Write | None:
         """The next transaction: term, vote and entries of the rules, and pieces of snapshots."""
         raft = self.raft
-        is_at_work = self.snapshots.is_at_work() or self.installer.download is not None
+        if self._may_have_pieces or not self.quiet_until:
+            self._may_have_pieces = self.snapshots.is_at_work() or self.installer.download is not None
+        is_at_work = self._may_have_pieces
         if not (ready.write or is_at_work):
             return None
         if ready.snapshot is None and not is_at_work and not raft.repairing:
-            return entries_write(self.group, raft.term, raft.vote, ready.first, ready.block)
+            fields = self.group, raft.term, raft.vote, ready.first, ready.block
+            return _new_tuple(Write, fields + NO_OTHERS)
         self.quiet_until, self._writes_more = 0, True
         install = self.installer.write() if ready.snapshot is not None else None
         part = self.compaction.writes()

@@ -1,9 +1,9 @@
 """The jobs of a state machine, one at a time: load a snapshot, answer reads, save its state, apply entries."""
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
-from raftplug.constants import CONFIGURATION, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US
+from raftplug.constants import CONFIGURATION, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US, TRANSITION
 from raftplug.core import _cy as cython
 from raftplug.errors import Corrupt, MalformedMessage
 from raftplug.ids import Name
@@ -24,7 +24,7 @@ if not cython.compiled:
     from raftplug.replica.transition_states import TransitionStates
     from raftplug.replica.waits import Waits
 
-_THREAD_BUDGET_US: Final = 10_000  # Of one job in a thread of its own.
+_THREAD_BUDGET_US = cython.declare(cython.longlong, 10_000)  # Of one job in a thread of its own.
 
 
 @cython.final
@@ -58,6 +58,8 @@ class Execution:
     _clock: Callable[[], int]
     _on_event: Callable[..., None]
     _touch: Callable[[], None]
+    _decode_run: Any
+    _job_bytes: cython.longlong
     _answer_all: Callable[..., None]
     _applier: Applier
     _job: MachineJob
@@ -97,6 +99,7 @@ class Execution:
         self._clock = context.environment.clock
         self._on_event = context.on_event
         self._touch = context.touch
+        self._decode_run, self._job_bytes = context.core.decode_run, context.settings.max_append_bytes
         self._answer_all = context.core.answer
         self._applier = applier
         self._job = job
@@ -140,7 +143,7 @@ class Execution:
     def is_behind(self) -> cython.bint:
         """Whether the state machine is behind the commit index by as many bytes as it may be."""
         raft = self._raft
-        if self._membership.is_witness is not False or raft.commit <= self.applied:
+        if raft.commit <= self.applied or self._membership.is_witness is not False:
             return False  # A new member must receive the entry that makes it a witness, or not.
         low = max(self.applied, raft.log.base_index) + 1
         if low > raft.commit:
@@ -189,7 +192,8 @@ class Execution:
                 self._pass_over()
         if not self.has_work():
             return False
-        until = self._clock() + (_THREAD_BUDGET_US if self._job.pace.on_thread else self._settings.apply_budget_us)
+        until: cython.longlong = self._clock()
+        until += _THREAD_BUDGET_US if self._job.pace.on_thread else self._applier.budget_us
         while self._begin(until):
             if not self.has_work():
                 return False
@@ -234,16 +238,28 @@ class Execution:
         elif self.applied >= self._compaction.due_from and self._is_snapshot_due():
             self._compaction.begin(self.applied, bool(is_witness))
         elif self._raft.applicable() > self.applied and is_witness is False:
-            first, log = self.applied + 1, self._raft.log
-            end = min(log.fit(first, self._settings.max_append_bytes), self._raft.applicable() + 1, first + JOB_ENTRIES)
-            entries, tell, wanted = log.entries(first, end), self._states.are_wanted(), bool(self._proposals.pending)
-            job.run(
-                lambda: applier.apply(first, entries, until, tell, wanted),
-                lambda outcomes: self._answer(first, entries, outcomes),
-            )
+            self._begin_entries(until)
         else:
             return False
         return True
+
+    @cython.cfunc
+    def _begin_entries(self, until: cython.longlong) -> None:
+        log = self._raft.log
+        first: cython.longlong = self.applied + 1
+        end: cython.longlong = min(log.fit(first, self._job_bytes), self._raft.applicable() + 1, first + JOB_ENTRIES)
+        tell: cython.bint = self._states.are_wanted()
+        wanted: cython.bint = len(self._proposals.pending) > 0
+        decoded = None
+        if self._decode_run is not None and end - first > 1 and not tell and self._applier.takes_decoded(end - first):
+            decoded = self._decode_run(log, first, end)
+        entries = (
+            log.entries(first, end) if decoded is None else [(TRANSITION, log.term_at(first), b"")] * (end - first)
+        )
+        self._job.run(
+            lambda: self._applier.apply(first, entries, until, tell, wanted, decoded),
+            lambda outcomes: self._answer(first, entries, outcomes),
+        )
 
     @cython.cfunc
     def _answer(self, first: cython.longlong, entries: list[tuple[int, int, bytes]], outcomes: list[Outcome]) -> None:

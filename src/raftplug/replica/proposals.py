@@ -85,7 +85,7 @@ class Proposals:
         if self._ticks is not None and room >= 0 and places > 0:
             self._ticks.begin_proposals()
         queued = self._states.note_queued if self._states.are_wanted() else None
-        soonest = self._append_proposals(self._raft, proposals, self.pending, places, room, queued)
+        soonest: cython.longlong = self._append_proposals(self._raft, proposals, self.pending, places, room, queued)
         self.expires_at = min(self.expires_at, soonest)
         while proposals:
             proposals.popleft()[2].set_exception(Overloaded(error))

@@ -33,6 +33,7 @@ class TransitionStates:
     truncated: dict[int, list[tuple[int, int, bytes]]] = cython.declare(dict, visibility="readonly")
     is_watched: Callable[[], bool] = cython.declare(object, visibility="readonly")
     committed: int = cython.declare(cython.longlong, visibility="readonly")
+    _observes: cython.bint
     _raft: Raft
     _applier: Applier
     _on_event: Callable[..., None]
@@ -41,7 +42,7 @@ class TransitionStates:
         self.notes = []
         self.truncated = {}
         self._raft = context.raft
-        self._applier = applier
+        self._applier, self._observes = applier, applier.abilities.observes_states
         self.is_watched = context.environment.is_watched
         self._on_event = context.on_event
         self.committed = 0
@@ -49,7 +50,7 @@ class TransitionStates:
     @cython.ccall
     def are_wanted(self) -> cython.bint:
         """Whether the state machine, or an observer, wants to know the states."""
-        return self._applier.abilities.observes_states or self.is_watched()
+        return self._observes or self.is_watched()
 
     def note(self, index: int, kind: int, term: int, payload: bytes, state: TransitionState) -> None:
         """Note the state of the transition in an entry, for the next job."""

@@ -105,11 +105,6 @@ NO_OTHERS: Final = Write("", 0, None)[5:]
 """The fields of a write after `block`, if it only adds entries."""
 
 
-def entries_write(group: str, term: int, vote: str | int | None, first: int, block: bytes) -> Write:
-    """Return a write that only adds entries; quicker than `Write(...)`."""
-    return tuple.__new__(Write, (group, term, vote, first, block, *NO_OTHERS))
-
-
 class Repair(NamedTuple):
     """Repair of a log whose end is damaged or missing, which receives its entries from a leader again.
 

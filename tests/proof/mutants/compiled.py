@@ -22,9 +22,9 @@ MUTANTS = (
         "acknowledge before the sync",
         "node/turn.py",
         "Turn._commit_here",
-        "self.committed",
+        "self._committed",
         "([a.written() for a, _ in self._commit.writes if a.acknowledges(self.now)] and self._acknowledge(), "
-        "self.committed)[1]",
+        "self._committed)[1]",
         CALM,
     ),
     _mutant(

@@ -245,7 +245,7 @@ MUTANTS = (
         "a turn that another thread takes over forgets the drivers that are not applied",
         "node/turn.py",
         "Turn._visit",
-        "self.ready.update(visited)",
+        "self.ready[driver.group] = driver",
         "pass",
         tests=(
             "tests/node/test_handover.py::test_in_every_order_of_two_threads_each_job_is_done_and_each_message_sent_once",
