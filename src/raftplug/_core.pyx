@@ -9,7 +9,7 @@ a Python object is made for an entry only when a caller reads its payload.  Litt
 The docstrings of `log.py` apply here too.  The directives keep the checks of indexes and of None: they apply to the
 included rules as well, where an unchecked access would corrupt memory.
 
-No call from Python crashes the process, whatever its arguments are (tests/proof/odd_calls.py).  `__cinit__` runs once for
+No call from Python crashes the process, whatever its arguments (tests/proof/odd_calls.py).  `__cinit__` runs once for
 each object, also for one made by `__new__` alone: it leaves a state in which every method returns or raises.
 `__init__` may run again at any time.  No Python code runs between the check of a bound and its use.
 """
