@@ -74,13 +74,28 @@ class ApplyContext:
         client: the session of the client that proposed the transition; 0 if there is none.
         version: at which the group applies: the lowest `version` that the state machines of all members have.
         epoch: 0 before any restore or recovery; then the wall clock at the last one, µs since 1970.
+        max_state_bytes, history_bytes: the leader's settings of these names, as logged; 0 means no limit is logged yet.
         indexes, clients: of a batch, those of each transition.
     """
 
-    __slots__ = ("_seed", "_touched", "client", "clients", "epoch", "index", "indexes", "time_us", "version", "wall_us")
+    __slots__ = (
+        "_seed",
+        "_touched",
+        "client",
+        "clients",
+        "epoch",
+        "history_bytes",
+        "index",
+        "indexes",
+        "max_state_bytes",
+        "time_us",
+        "version",
+        "wall_us",
+    )
 
     def __init__(self) -> None:
         self.index = self.epoch = 0
+        self.max_state_bytes = self.history_bytes = 0
         self.client = 0
         self.indexes: Sequence[int] = ()
         self.clients: Sequence[int] = ()

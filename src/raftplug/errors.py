@@ -8,6 +8,7 @@ RaftplugError
 │   ├── TooLarge                a transition above the limit, or a result that cannot be delivered
 │   ├── MachineFailed           the state machine broke its contract: its replica stops rather than diverge
 │   ├── TransitionFailed        the state machine raised; that is the transition's result, on every replica
+│   │   └── QuotaExceeded       the state would grow beyond its quota; nothing was changed
 │   ├── QueryFailed             the state machine raised while it answered a read
 │   └── SessionExpired          the session is unknown or expired; nothing was executed twice
 ├── ClusterError                the cluster, or the way to it
@@ -91,6 +92,25 @@ class TransitionFailed(_MachineRaised):
         kind: name of the class of the exception.
         message: its text.
     """
+
+    def __new__(cls, *args: object, **kwargs: object) -> TransitionFailed:
+        # Results travel as kind and message; the kind selects the class, as an errno does for OSError.
+        is_quota = cls is TransitionFailed and args[:1] == ("QuotaExceeded",)
+        return super().__new__(QuotaExceeded if is_quota else cls, *args)
+
+
+class QuotaExceeded(TransitionFailed):
+    """The state would grow beyond `Settings.max_state_bytes`; nothing was changed.
+
+    A state machine raises `QuotaExceeded(message)`.  Delete data or raise the quota, then retry.
+    """
+
+    def __init__(self, *args: str) -> None:
+        super().__init__("QuotaExceeded", args[-1] if args else "")
+        self.args = args
+
+    def __str__(self) -> str:
+        return ": ".join(map(str, self.args))
 
 
 class QueryFailed(_MachineRaised):

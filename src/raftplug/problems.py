@@ -52,6 +52,10 @@ CODES: Final = {
         "The node acknowledges nothing because its disk is full.",
         "Free space on the disk of its data directory; the node resumes automatically.",
     ),
+    "quota_reached": _Code(
+        "The state is at or close to its quota, so writes that add data are refused.",
+        "Delete data, or raise max_state_bytes on every node.",
+    ),
     "entries_lost": _Code(
         "A member has lost entries that it had acknowledged.", "Replace that member with `raftplug members replace`."
     ),

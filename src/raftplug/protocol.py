@@ -1,7 +1,7 @@
 """The protocol version and the epoch of a group: replicated state that only a log entry changes.
 
 A group writes the forms of protocol 1 until every member supports a later one and the leader has logged it.  Protocol 2
-adds SESSION_CLOSE entries, epochs, and snapshot layout 3.
+adds SESSION_CLOSE entries, epochs, logged limits, and snapshot layout 3.
 
 The entry is a TICK with the highest possible machine version.  A process that knows protocol 1 only would skip an entry
 of a new kind in silence; at this one its state machine stops, if it has `apply_at`.
@@ -13,15 +13,18 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raftplug.errors import MalformedMessage
+from raftplug.settings import MOST
 
 SUPPORTED: Final = 2
 """The highest protocol version of this release."""
 CLOSES_SESSIONS: Final = 2
 HAS_EPOCHS: Final = 2
+HAS_LIMITS: Final = 2
 NO_MACHINE_VERSION: Final = (1 << 32) - 1
 """In the place of the machine version of a TICK that carries a `Protocol`."""
 
 _ENTRY: Final = Struct("<8xQIII")
+_LIMITS: Final = Struct("<QQ")
 _MARK: Final = NO_MACHINE_VERSION.to_bytes(4, "little")
 _HIGHEST_EPOCH: Final = (1 << 53) - (1 << 48)  # With an index added, a double still holds it exactly.
 
@@ -51,9 +54,9 @@ class Protocol(NamedTuple):
         Raises:
             MalformedMessage: the epoch is out of range.
         """
-        if len(payload) != _ENTRY.size or not payload.endswith(_MARK):
+        if len(payload) - _ENTRY.size not in (0, _LIMITS.size) or not payload.endswith(_MARK):
             return None
-        epoch, version, restoring, _ = _ENTRY.unpack(payload)
+        epoch, version, restoring, _ = _ENTRY.unpack(payload[-_ENTRY.size :])
         if epoch > _HIGHEST_EPOCH:
             raise MalformedMessage("an epoch out of range")
         return cls(version, epoch, bool(restoring))
@@ -68,6 +71,24 @@ class Protocol(NamedTuple):
 
 FIRST: Final = Protocol()
 """Of a group whose log has no such entry."""
+
+
+class StateLimits(NamedTuple):
+    """The settings that affect results, as a leader logged them; 0 is no limit."""
+
+    max_state_bytes: int = 0
+    history_bytes: int = 0
+
+    def encode(self) -> bytes:
+        """The payload of the TICK entry: the limits, then the protocol version that they need."""
+        return _LIMITS.pack(*self) + Protocol(HAS_LIMITS).encode()
+
+    @classmethod
+    def in_tick(cls, payload: bytes) -> StateLimits | None:
+        """The limits in a TICK entry; None if it has none."""
+        if len(payload) != _LIMITS.size + _ENTRY.size:
+            return None
+        return cls(*(min(each, MOST) for each in _LIMITS.unpack_from(payload)))
 
 
 def new_epoch(wall_us: int, *, restoring: bool) -> Protocol:

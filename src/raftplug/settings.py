@@ -29,6 +29,10 @@ _OPTIONAL: Final = ("quiesce_after_ms", "snapshot_entries", "digest_entries", "l
 _PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
 
 
+class DefaultEntries(int):
+    """The default of `snapshot_entries`; its type tells it from an equal value that was set explicitly."""
+
+
 @renamed(**_RENAMED)
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -67,10 +71,13 @@ class Settings:
     max_unapplied_bytes: int = 64 << 20
     """Maximum size of the entries that are committed but not yet applied. Above it, a leader rejects proposals with
     `Overloaded`, and a follower accepts no entries until its state machine has caught up."""
-    snapshot_entries: int = 10_000
-    """Number of applied entries after which a node takes a snapshot and compacts its log. 0 disables compaction."""
+    snapshot_entries: int = DefaultEntries(10_000)
+    """If set, the number of applied entries after which a node takes a snapshot and compacts its log; 0 disables
+    compaction. If unset, a snapshot is due when the log has grown by half the size of the last one, and by at least
+    10,000 entries or 16 MB."""
     keep_entries: int = 1_000
-    """Number of entries retained behind a snapshot, so that a slightly lagging follower can catch up from the log."""
+    """Number of entries retained behind a snapshot, so that a slightly lagging follower can catch up from the log. At
+    most 16 MB are retained."""
     digest_entries: int = 4_096
     """Number of entries between comparisons of the replicas' state digests, for state machines that provide one. 0
     disables the divergence check."""
@@ -95,6 +102,12 @@ class Settings:
     """Size of the chunks in which snapshots are stored and transferred. At most 1 MB."""
     snapshot_window_bytes: int = 1 << 20
     """Amount of snapshot data that a follower requests in advance and buffers in memory."""
+    max_state_bytes: int = 2 << 30
+    """Quota for the state of a group, enforced by state machines that support one. Transitions that would grow the
+    state beyond it fail with `QuotaExceeded`. The leader's value is logged and binds later entries on every replica."""
+    history_bytes: int = 64 << 20
+    """Amount of history that a state machine retains, such as old revisions of keys. The leader's value is logged and
+    binds later entries on every replica."""
 
     @classmethod
     def load(
@@ -146,7 +159,7 @@ class Settings:
             value = getattr(self, field.name)
             if field.name in _BOOLEAN and type(value) is bool:
                 continue
-            if type(value) is not int or not 0 <= value <= MOST:
+            if type(value) not in (int, DefaultEntries) or not 0 <= value <= MOST:
                 raise InvalidArgument(
                     f"settings: {field.name} must be a whole number from 0 to {MOST}, not {short(value)}"
                 )
@@ -164,6 +177,8 @@ class Settings:
             "max_waiting",
             "snapshot_piece_bytes",
             "snapshot_window_bytes",
+            "max_state_bytes",
+            "history_bytes",
         ):
             if not getattr(self, name):
                 raise InvalidArgument(f"settings: {name} must be at least 1")

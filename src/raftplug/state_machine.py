@@ -142,6 +142,9 @@ class StateMachine:
 
     A machine whose factory requires `node_id`, `group`, `directory` or `options` may also define `close()`, which its
     node calls once, after all other calls.
+
+    A machine may define `state_sizes()`, which returns `{"state": bytes, "history": bytes}` for `status`.  The event
+    loop calls it, possibly while another method runs: only read counters there.
     """
 
     version: int = 1
@@ -284,7 +287,7 @@ class StateMachine:
         Called in the machine's thread, instead of `create_snapshot`.  The call itself must capture the state, and must
         be quick.  The event loop takes the parts later, a few at a time, while the machine applies transitions, perhaps
         at the same time in a thread of its own: these must not change the parts.  A generator function captures no
-        state when it is called: capture it first, and return a generator.
+        state when it is called: capture it first, and return a generator.  The iterator may block; any thread runs it.
 
         Return None to have `create_snapshot` called instead, until `upgraded` says that every member loads streams.
 

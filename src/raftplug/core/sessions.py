@@ -45,7 +45,7 @@ from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage
 from raftplug.foreign import type_name
-from raftplug.protocol import FIRST, Protocol
+from raftplug.protocol import FIRST, Protocol, StateLimits
 
 _SEQUENCE_BYTES: Final = 100
 """The cost of an executed sequence besides its result; the bound on the bytes of results holds for these costs, too."""
@@ -211,11 +211,13 @@ class Sessions:
         now_us: logged time: the highest that any entry carried.
         tick: of the last TICK entry; its time is never below that of an earlier one.
         protocol: the group's protocol version and epoch.
+        state_limits: the last logged ones.
     """
 
     now_us: int = cython.declare(cython.longlong, visibility="readonly")
     tick: Tick = cython.declare(object, visibility="readonly")
     protocol: Protocol = cython.declare(object, visibility="public")
+    state_limits: StateLimits = cython.declare(object, visibility="public")
     _max_sessions: cython.longlong
     _max_results: cython.longlong
     _bounds: Any
@@ -235,6 +237,7 @@ class Sessions:
         self.now_us = 0
         self.tick = NO_TICK
         self.protocol = FIRST
+        self.state_limits = StateLimits()
         self._max_sessions = MAX_SESSIONS if max_sessions is None else max_sessions
         self._max_results = max_results
         self._bounds = None  # Of the last opening.
@@ -432,6 +435,10 @@ class Sessions:
         self.tick = tick._replace(time_us=time_us, version=version)
         return self.tick
 
+    def size(self) -> int:
+        """Bytes of the cached results, with their overhead."""
+        return int(self._bytes + self._sequences * _SEQUENCE_BYTES)
+
     def why_gone(self, session: int) -> str:
         """Why a session is not in the table any more; for people."""
         why: str | None = self._evicted.get(session)
@@ -466,7 +473,8 @@ class Sessions:
         ]
         if self.protocol != FIRST:
             tick = [] if self.tick is NO_TICK else list(self.tick)
-            return [*table, list(self._bounds or ()), tick, list(self.protocol)]
+            limits = self.state_limits if any(self.state_limits) else ()
+            return [*table, list(self._bounds or ()), tick, [*self.protocol, *limits]]
         if self.tick is not NO_TICK:
             return [*table, list(self._bounds or ()), list(self.tick)]
         return table if self._bounds is None else [*table, list(self._bounds)]
@@ -493,7 +501,8 @@ class Sessions:
         now_us, anonymous, named, *more = data
         bounds, tick = (*more, [], [])[:2]
         if len(more) > 2:
-            ((number, epoch, restoring),) = more[2:]
+            ((number, epoch, restoring, *limits),) = more[2:]
+            self.state_limits = StateLimits(*map(_number, limits))
             self.protocol = Protocol(_number(number), _number(epoch), bool(restoring))
         self.now_us = _number(now_us)
         self._restored = True

@@ -33,7 +33,7 @@ from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, TransitionFailed, WrongDirectory
 from raftplug.foreign import described, is_interrupt, log_raised, short, text_of, type_name
 from raftplug.ids import Name
-from raftplug.protocol import SUPPORTED, Protocol
+from raftplug.protocol import SUPPORTED, Protocol, StateLimits
 from raftplug.settings import Settings
 from raftplug.state_machine import Abilities, Snapshot, TransitionState, abilities
 
@@ -316,20 +316,22 @@ class Applier:
         entry = Protocol.in_tick(payload)
         if entry is not None:
             self.sessions.protocol = self.sessions.protocol.after(entry)
-            self._set_protocol(self.sessions.protocol)
+            self.sessions.state_limits = StateLimits.in_tick(payload) or self.sessions.state_limits
+            self._set_protocol(self.sessions.protocol, self.sessions.state_limits)
             return
         self.ticks += 1
         tick = self.sessions.take_tick(Tick.decode(payload))
         if self.abilities.has_time:
             self._set_tick(tick)
 
-    def _set_protocol(self, protocol: Protocol) -> None:
+    def _set_protocol(self, protocol: Protocol, limits: StateLimits) -> None:
         if protocol.version > SUPPORTED:
             raise MachineFailed(
                 f"group {self._group} uses protocol version {protocol.version}, and this release is too old for it "
                 f"(version {SUPPORTED}): upgrade raftplug, and start this node again"
             )
         self._context.epoch = protocol.epoch
+        self._context.max_state_bytes, self._context.history_bytes = limits
 
     def _set_tick(self, tick: Tick) -> None:
         if tick.version > self.abilities.version:
@@ -541,7 +543,7 @@ class Applier:
         index, term = reader.snapshot.index, reader.snapshot.term
         if reader.kind == WITNESS:
             raise MalformedMessage("a witness's snapshot, which holds no state")
-        self._set_protocol(reader.sessions.protocol)
+        self._set_protocol(reader.sessions.protocol, reader.sessions.state_limits)
         if self.abilities.has_time:
             self._set_tick(reader.sessions.tick)
         if index <= self.on_disk:

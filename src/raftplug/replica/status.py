@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from raftplug.constants import LEADER, ROLE_NAMES
+from raftplug.constants import LEADER, LIMIT, ROLE_NAMES
 from raftplug.ids import Id
 from raftplug.problems import Problem, coded, columns
 from raftplug.replica.state_digests import Divergence
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from raftplug.replica.quiescence import Quiescence
     from raftplug.replica.reads import Reads
     from raftplug.replica.requests import Requests
+    from raftplug.replica.snapshots import Snapshots
     from raftplug.replica.state_digests import Divergences
     from raftplug.replica.ticks import Ticks
     from raftplug.replica.transition_states import TransitionStates
@@ -58,6 +60,7 @@ class _Driver(Protocol):
     quiescence: Quiescence
     reads: Reads
     requests: Requests
+    snapshots: Snapshots
     states: TransitionStates
     ticks: Ticks | None
     versions: Versions
@@ -127,8 +130,26 @@ def inspect(driver: _Driver) -> DriverView:
     )
 
 
-def _problems(driver: _Driver) -> Iterator[Problem]:
+def _sizes(driver: _Driver) -> dict[str, int]:
+    log, sessions, snapshot = driver.raft.log, driver.applier.sessions, driver.snapshots.current
+    own = {}
+    with suppress(Exception):  # The method is optional, and status must work whatever it does.
+        sizes = driver.applier.machine.state_sizes()
+        own = {name: size for name, size in sizes.items() if type(name) is str and type(size) is int}
+    return {
+        **{name: size for name, size in own.items() if name.isidentifier() and 0 <= size < LIMIT},
+        "log": log.bytes_between(log.base_index + 1, log.last_index + 1) if len(log) else 0,
+        "snapshot": snapshot.size if snapshot is not None else 0,
+        "sessions": sessions.size(),
+        "quota": sessions.state_limits.max_state_bytes,
+    }
+
+
+def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     raft = driver.raft
+    state, quota = sizes.get("state", 0), sizes["quota"]
+    if quota and quota - state <= min(driver.settings.max_transition_bytes, quota // 10):
+        yield Problem("quota_reached", f"the state uses {state:,} bytes of its quota of {quota:,}")
     entries = driver.applied - raft.log.base_index
     if not driver.applier.abilities.snapshots and entries > driver.settings.snapshot_entries > 0:
         yield Problem("no_snapshots", "the state machine makes no snapshots: the log grows without end")
@@ -165,7 +186,7 @@ def status(driver: _Driver) -> dict[str, Any]:
     contact = None
     if raft.role != LEADER and raft.leader is not None:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000
-    more = driver.more_status(driver.group)
+    more, sizes = driver.more_status(driver.group), _sizes(driver)
     return {
         **more,
         "id": driver.id,
@@ -185,7 +206,8 @@ def status(driver: _Driver) -> dict[str, Any]:
         "voters": list(raft.configuration.voters),
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),
-        **columns([*_problems(driver), *coded("transport", more.get("problems", []))]),
+        "sizes": sizes,
+        **columns([*_problems(driver, sizes), *coded("transport", more.get("problems", []))]),
         "notes": notes + more.get("notes", []),
         "metrics": {
             **more.get("metrics", {}),

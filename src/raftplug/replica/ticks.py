@@ -43,7 +43,7 @@ class Ticks:
         applier: the state machine.
         leadership: knows logged time.
         versions: of the members' state machines.
-        upgrades: logs the epoch, which comes before the first tick.
+        upgrades: logs the epoch and the limits, which come before the first tick.
     """
 
     _raft: Raft
@@ -56,6 +56,7 @@ class Ticks:
     _versions: Versions
     _upgrades: Upgrades
     _term: cython.longlong
+    _limits_term: cython.longlong
     _index: cython.longlong
     _time_us: cython.longlong
     _led_us: cython.longlong
@@ -74,6 +75,7 @@ class Ticks:
         self._leadership = leadership
         self._versions = versions
         self._upgrades = upgrades
+        self._limits_term = 0
         self._term = 0  # In which the last one was appended …
         self._index = 0  # … and where,
         self._time_us = 0  # … with this time,
@@ -121,6 +123,8 @@ class Ticks:
     def _append(self) -> None:
         self._upgrades.begin_epoch()
         raft, time_us = self._raft, self._leadership.logged_us()
+        if self._limits_term != raft.term and self._upgrades.log_limits():
+            self._limits_term = raft.term
         self._led_us = raft.now - self._leadership.elected_us
         self._version = max(self._versions.agreed(), self._applier.sessions.tick.version)
         tick = Tick(time_us, self._wall_us(), self._generator.randbytes(8), self._version)

@@ -1,9 +1,9 @@
-"""A leader's entries that raise the group's protocol version, or begin an epoch: see `raftplug.protocol`."""
+"""A leader's entries that raise the protocol version, set limits, or begin an epoch: see `raftplug.protocol`."""
 
 from __future__ import annotations
 
 from raftplug.constants import LEADER, TICK
-from raftplug.protocol import Protocol, new_epoch
+from raftplug.protocol import HAS_LIMITS, Protocol, StateLimits, new_epoch
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 
@@ -23,6 +23,7 @@ class Upgrades:
         self._applier = applier
         self._logged = 0, 0  # The term in which this leader last appended a version, and that version.
         self._epoch_term = 0
+        self._limits = StateLimits(context.settings.max_state_bytes, context.settings.history_bytes)
 
     def reach(self, version: int) -> bool:
         """Whether this leader may append an entry of that protocol version; logs the version if all members have it.
@@ -37,6 +38,13 @@ class Upgrades:
             return False
         raft.propose(TICK, Protocol(version).encode())
         self._logged = raft.term, version
+        return True
+
+    def log_limits(self) -> bool:
+        """Log this leader's limits; returns False if a member does not support that yet."""
+        if not self.reach(HAS_LIMITS):
+            return False
+        self._raft.propose(TICK, self._limits.encode())
         return True
 
     def begin_epoch(self) -> None:
