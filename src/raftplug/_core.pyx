@@ -307,6 +307,10 @@ cdef object malformed(const u8 *p, Py_ssize_t left, u64 index, u64 lowest, u64 h
     return refusals.payload_cut(index, load32(p + 17), left)
 
 
+cdef enum:
+    LARGE_LOG_BYTES = 32 << 20
+
+
 @cython.final
 cdef class Log:
     """The entries of one replica that are not yet compacted away, base_index + 1 to last_index."""
@@ -410,7 +414,7 @@ cdef class Log:
         return self.memory + self.offset(self.slot(index))
 
     cdef inline int reserve(self, size_t entries, size_t size) except -1:
-        """Make room for so many more entries and bytes.  Growth is by half at least, so appending is O(1)."""
+        """Make room for so many more entries and bytes.  Growth is geometric, so appending is O(1)."""
         cdef size_t slots = self.slot(self.last_index + 1) + 1 + entries
         cdef size_t used = self.used + size
         if slots > self.starts_size:
@@ -418,7 +422,9 @@ cdef class Log:
         if used > self.memory_size:
             if used > LARGEST_POSITION:
                 raise MemoryError()
-            self.resize_memory(max(used, self.memory_size + self.memory_size // 2, <size_t>1024))
+            # A large block is remapped, not copied; its spare room counts towards the process's limit.
+            size = self.memory_size // 8 if self.memory_size > LARGE_LOG_BYTES else self.memory_size // 2
+            self.resize_memory(max(used, self.memory_size + size, <size_t>1024))
         return 0
 
     # The rules call the variant of a method with an underscore, which takes C integers.
@@ -758,7 +764,7 @@ cdef class Log:
         self.head = self.slot(base + 1)
         self.base_index = base
         # Memory goes back when what was in use until now needs a quarter of it: a log that is compacted time and again
-        # keeps what it will need until the next time.
+        # keeps what it will need until the next time, unless it is large.
         count = <size_t>(self.last_index - base)
         if self.head > count:
             dead = self.head
@@ -772,7 +778,9 @@ cdef class Log:
             memmove(self.memory, self.memory + dead, live)
             self.origin += dead
             self.used = live
-            if self.memory_size > 4096 and self.memory_size > 4 * (dead + live):
+            if self.memory_size > 2 * LARGE_LOG_BYTES:
+                self.resize_memory(max(live, <size_t>LARGE_LOG_BYTES))
+            elif self.memory_size > 4096 and self.memory_size > 4 * (dead + live):
                 self.resize_memory(max(2 * (dead + live), <size_t>1024))
 
 

@@ -19,6 +19,7 @@ from raftplug.errors import Unavailable
 from raftplug.storage.directory import create
 
 _READ: Final = 64  # Descriptors kept open for `read_at`.
+_FILLED_AT_ONCE: Final = 1 << 20
 _WRITTEN: Final = 4  # Descriptors kept open for `write`.
 
 
@@ -78,7 +79,7 @@ class Files:
         descriptor = create(name, self._directory)
         try:
             if is_filled or not _allocated(descriptor, size):
-                _write(descriptor, bytes(size), 0)
+                _fill(descriptor, size)
             for at, data in parts.items():
                 _write(descriptor, data, at)
             os.fsync(descriptor)
@@ -182,6 +183,22 @@ def _allocated(descriptor: int, size: int) -> bool:
             raise
         return False
     return True
+
+
+def _fill(descriptor: int, size: int) -> None:
+    """Write zeros into a new file, and leave them cached in single pages.
+
+    Linux caches a large write in folios of up to 2 MB, and charges a whole folio to the process for each small write
+    into it.  Reading the holes first, without read-ahead, creates single pages and needs no I/O.
+    """
+    os.ftruncate(descriptor, size)
+    if hasattr(os, "posix_fadvise"):
+        with contextlib.suppress(OSError):
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+    for at in range(0, size, _FILLED_AT_ONCE):
+        count = min(_FILLED_AT_ONCE, size - at)
+        os.pread(descriptor, count, at)
+        _write(descriptor, bytes(count), at)
 
 
 def _write(descriptor: int, data: bytes, at: int) -> None:

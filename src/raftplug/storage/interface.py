@@ -147,10 +147,15 @@ class StoredGroup:
         Raises:
             MalformedMessage: the log is damaged.
         """
+        return replace(self, blocks=list(self.blocks)).take_log(core)
+
+    def take_log(self, core: Any) -> Any:
+        """Like `log`, but empty `blocks` on the way, so that the entries are not in memory twice."""
         base = self.snapshot
         log = core.Log() if base is None else core.Log(base.index, base.term, base.checksum)
-        for block in self.blocks:
-            log.restore(block)
+        self.blocks.reverse()
+        while self.blocks:
+            log.restore(self.blocks.pop())
         return log
 
 

@@ -59,6 +59,10 @@ _stamp = partial(tuple.__new__, Stamp)  # Quicker than `Stamp(...)`: each transa
 _record = partial(tuple.__new__, Record)
 
 
+def _deletes_pieces(change: Put | Delete) -> bool:
+    return isinstance(change, Delete) and change.table == "piece"
+
+
 class Journal(Transactional):
     """The rows of a data directory.
 
@@ -222,7 +226,9 @@ class Journal(Transactional):
             column = self._index.column(TABLES.index(table), name.encode())
             read: dict[tuple[int, int], bytes] = {}
             found = []
-            for number, place, length in zip(column.numbers, column.places, column.lengths, strict=True):
+            # Last row first: a heap shrinks from its top, and `StoredGroup.take_log` frees the first row first.
+            for at in reversed(range(len(column.numbers))):
+                number, place, length = column.numbers[at], column.places[at], column.lengths[at]
                 pair, lane, offset = split_place(place)
                 data = self._held.get((pair, lane)) or read.get((pair, lane))
                 if data is None:
@@ -230,7 +236,7 @@ class Journal(Transactional):
                         read.clear()  # Keep one pair: rows have the same order in the files as in the log.
                     data = read[pair, lane] = self._files.read(name_of(pair, lane))
                 found.append((number, data[offset : offset + length]))
-            return found
+            return found[::-1]
 
     # ------------------------------------------------------------------ writes
 
@@ -315,7 +321,7 @@ class Journal(Transactional):
         """
         last, index, headers = self._last, self._index, [self._headers[self._pair, lane] for lane in (0, 1)]
         is_busy = self._coming is not None or self._cleaning is not None or self._kept != last.stamp.oldest
-        if core.tail is None or is_busy or self._size > 2 * index.live + 2 * _TAIL * headers[0].size:
+        if core.tail is None or is_busy or self._is_wasteful(2):
             return None
         oldest, tables = self._oldest, (TABLE["log"], TABLE["state"])
         mark = index.mark(tables[1], group.encode())
@@ -441,10 +447,18 @@ class Journal(Transactional):
         self._oldest, before = max(pair for pair in self._begins if pair <= lowest), self._oldest
         return self._oldest > before
 
+    def _is_wasteful(self, factor: int) -> bool:
+        """Whether the files exceed that multiple of the live rows.  Pairs that only await removal do not count."""
+        size = self._size
+        for pair in range(self._kept, self._oldest):
+            size -= 2 * self._headers[pair, 0].size
+        return size > factor * self._index.live + 2 * _TAIL * self._lanes[0].size
+
     def _rows_to_move(self, changes: Sequence[Put | Delete]) -> tuple[list[Put], int]:
         """Return live rows to copy from the oldest pair, if it is to be removed, and the oldest pair after the copy."""
         if self._cleaning is None:
-            if self._size <= 2 * self._index.live + 2 * _TAIL * self._headers[self._pair, 0].size:
+            # The oldest rows are about to die while a snapshot is being deleted: copying them would be wasted.
+            if not self._is_wasteful(2) or (any(map(_deletes_pieces, changes)) and not self._is_wasteful(4)):
                 return [], self._oldest
             if self._oldest == self._pair or self._pass_dead():
                 return [], self._oldest
