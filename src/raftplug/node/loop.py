@@ -276,6 +276,7 @@ class NodeLoop:
                     on_event=self._on_event,
                     executor=self._turn.marking(group, executors.apply),
                     own_thread=None if executors.own_thread is None else self._start_own_thread,
+                    snapshot_thread=executors.own_thread and functools.partial(self._start_own_thread, of=" snapshot"),
                     used=executors.used,
                     is_watched=is_watched,
                     wall_us=lambda: 1000 * wall_ms(),
@@ -339,11 +340,11 @@ class NodeLoop:
         """Mark the driver ready for this turn.  Call it from the loop's thread, before touching the driver."""
         self._turn.mark_ready(driver)
 
-    def _start_own_thread(self, group: str) -> Executor:
+    def _start_own_thread(self, group: str, of: str = "") -> Executor:
         """The executor of a slow state machine; the loop hears of the end of its jobs by `call`."""
         start = self._executors.own_thread
         assert start is not None
-        submit = start(group)
+        submit = start(group + of)
         return self._turn.marking(group, lambda job, done: submit(job, lambda error: self.call(None, done, error)))
 
     # ------------------------------------------------------------------ turn

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -14,11 +15,16 @@ from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.replica.install import Installer
 from raftplug.replica.job import MachineJob
-from raftplug.replica.snapshots import Snapshots, SnapshotWrites
+from raftplug.replica.snapshot_steps import SnapshotSteps
+from raftplug.replica.snapshots import SnapshotBuilder, Snapshots, SnapshotWrites
+from raftplug.settings import DefaultEntries
 from raftplug.storage.interface import StoredSnapshot
 
 _logger = logging.getLogger("raftplug")
-_HELD_BYTES: Final = 64 << 20  # How much of the log is kept for replicas that fetch a snapshot.
+_HELD_BYTES: Final = 64 << 20  # Of log kept for replicas that fetch a snapshot; its size, if that is larger.
+_KEPT_BYTES: Final = 16 << 20  # The most that `keep_entries` retains.
+_LEAST_BYTES: Final = 16 << 20  # So much log is worth a snapshot, however few its entries are.
+_SHARE: Final = 2  # By default the log grows to the last snapshot's size divided by this (§5.1.2).
 
 
 class Compaction:
@@ -33,7 +39,7 @@ class Compaction:
 
     Attributes:
         failed: whether the state machine failed to make one; none is made until it has loaded one.
-        has_begun: whether one was begun since the last turn, so that another turn must follow.
+        has_begun: whether one was begun or continued since the last turn, so that another turn must follow.
     """
 
     def __init__(
@@ -44,7 +50,8 @@ class Compaction:
         self._group = context.group
         self._raft = context.raft
         self._settings = context.settings
-        self._clock = context.environment.clock
+        self._touch = context.touch
+        self._steps = SnapshotSteps(context)
         self._applier = applier
         self._job = job
         self._store = store
@@ -55,13 +62,37 @@ class Compaction:
         self._writing: StoredSnapshot | None = None  # The present write completes it.
 
     def is_due(self, applied: int) -> bool:
-        """Whether enough entries were applied since the last snapshot, or a request wants one, and one may be made."""
-        every, last = self._settings.snapshot_entries, self._raft.snapshot_index
-        asked = self._asked_index if self._asked_index > last else NEVER
-        self.due_from = min(last + every if every > 0 else NEVER, asked)
+        """Whether `begin` has work: a step of the snapshot in the making, or a new one that is wanted and possible."""
+        making = self._store.making
+        if making is not None:
+            self.due_from = 0
+            return not self.has_begun and self._steps.is_due(making, applied)
+        asked = self._asked_index if self._asked_index > self._raft.snapshot_index else NEVER
+        self.due_from = min(self._due_index(applied), asked)
         if applied < self.due_from:
             return False
         return not self.failed and self._may_make() and not self._applier.is_ahead()
+
+    def _due_index(self, applied: int) -> int:
+        """At most `applied` if the log calls for a snapshot; else the index at which to look again."""
+        every, last = self._settings.snapshot_entries, self._raft.snapshot_index
+        if not isinstance(every, DefaultEntries):
+            return last + every if every > 0 else NEVER
+        needed, latest = self._size() // _SHARE, NEVER
+        if applied < last + every:
+            needed, latest = max(needed, _LEAST_BYTES), last + every
+        missing = needed - self._bytes_after(last, applied)
+        if missing <= 0:
+            return applied
+        # Not after every entry: even the largest ones exceed the size by at most half of `_LEAST_BYTES`.
+        return min(latest, applied + max(1, (missing + _LEAST_BYTES // 2) // self._settings.max_transition_bytes))
+
+    def _size(self) -> int:
+        return 0 if self._store.current is None else self._store.current.size
+
+    def _bytes_after(self, low: int, high: int) -> int:
+        """The size of the entries in (low, high]."""
+        return self._raft.log.bytes_between(low + 1, high + 1) if high > low else 0
 
     def ask(self, index: int | None, applied: int) -> list[Any]:
         """Have a snapshot made at `index` or later, unless there is one; None makes none, and gives the present index.
@@ -90,7 +121,10 @@ class Compaction:
         return [least, None]
 
     def begin(self, index: int, is_witness: bool) -> None:
-        """Have the state machine capture its state, which is that at `index`; later writes take it piece by piece."""
+        """Have the state machine capture its state, which is that at `index`; or run a step of the captured one."""
+        if (making := self._store.making) is not None:
+            self._steps.run(making, index, lambda error: self._stepped(making, error))
+            return
         raft, applier = self._raft, self._applier
         term, checksum = raft.log.term_at(index), raft.log.checksum_at(index)
         configuration = raft.configuration_at(index).plain()
@@ -117,8 +151,31 @@ class Compaction:
 
         self._job.run(capture, captured)
 
+    def _stepped(self, making: SnapshotBuilder, error: BaseException | None) -> None:
+        """A step has ended.
+
+        Raises:
+            BaseException: the replica must stop, since the state machine raised: see `results`.
+        """
+        if self._job.closed:
+            return
+        self._touch()
+        self.has_begun = True
+        if error is None or making is not self._store.making:  # An installed snapshot may have replaced its state.
+            return
+        if results.is_exhausted(error) or not isinstance(error, Exception):
+            raise results.stopping(self._group, self._applier.machine, error)
+        self._fail(error)
+
     def _may_make(self) -> bool:
-        return self._writing is None and self._installer.is_idle() and self._store.may_make(self._raft.now)
+        if self._writing is not None or self._steps.is_running or not self._installer.is_idle():
+            return False
+        raft = self._raft
+        if self._store.may_make(raft.now):
+            return True
+        # Slow downloads postpone a snapshot, but not without bound.
+        grown = self._bytes_after(raft.snapshot_index, raft.commit)
+        return self._store.making is None and grown > 2 * max(_HELD_BYTES, self._size())
 
     def _fail(self, error: Exception) -> None:
         """The log stays as it is: that costs space, and nothing else."""
@@ -131,21 +188,8 @@ class Compaction:
         self.has_begun = False
 
     def writes(self) -> SnapshotWrites:
-        """The part of the next write that concerns snapshots on this disk, as far as this turn has time.
-
-        Raises:
-            BaseException: the replica must stop, since the state machine raised: see `results`.
-        """
-        if not self._store.is_at_work():
-            return SnapshotWrites()
-        until = self._clock() + self._settings.apply_budget_us
-        try:
-            writes = self._store.part(lambda: self._clock() >= until)
-        except BaseException as error:
-            if results.is_exhausted(error) or not isinstance(error, Exception):
-                raise results.stopping(self._group, self._applier.machine, error)  # noqa: B904  (It may be the same.)
-            self._fail(error)
-            return SnapshotWrites()
+        """The part of the next write that concerns snapshots on this disk."""
+        writes = self._store.part()
         self._writing = writes.made
         return writes
 
@@ -161,6 +205,9 @@ class Compaction:
         """How many entries up to a snapshot at `index` stay: replicas that fetch an older snapshot need them."""
         keep, held = self._settings.keep_entries, self._store.held_index(self._raft.now)
         log = self._raft.log
+        candidates = range(max(index - keep, log.base_index), index)
+        too_early = bisect_left(candidates, True, key=lambda base: self._bytes_after(base, index) <= _KEPT_BYTES)
+        keep = len(candidates) - too_early
         if held is None or index - held <= keep or held < log.base_index:
             return keep
-        return index - held if log.bytes_between(held + 1, index + 1) <= _HELD_BYTES else keep
+        return index - held if self._bytes_after(held, index) <= max(_HELD_BYTES, self._size()) else keep

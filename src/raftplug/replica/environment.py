@@ -36,6 +36,7 @@ class Environment:
         on_event: takes a hook's name and its arguments.
         executor: runs the jobs of the state machine, one at a time; by default within `Driver.apply`.
         own_thread: gives a slow state machine an executor of its own, or raises Unavailable; None: it has none.
+        snapshot_thread: the same for the iterator of a snapshot; it runs beside the state machine.
         used: measures what a job costs its thread; None takes all time for CPU time.
         is_watched: whether an observer wants to know the state of every transition.
         wall_us: the wall clock, µs since 1970.
@@ -48,6 +49,7 @@ class Environment:
     on_event: Callable[..., None] = ignore
     executor: Executor = run_here
     own_thread: Callable[[str], Executor] | None = None
+    snapshot_thread: Callable[[str], Executor] | None = None
     used: Used | None = None
     is_watched: Callable[[], bool] = lambda: False
     wall_us: Callable[[], int] = lambda: 0

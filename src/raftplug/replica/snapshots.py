@@ -44,7 +44,6 @@ STREAM: Final = 1
 WITNESS: Final = 2
 LARGEST_PIECE: Final = 1 << 20
 _DIGEST_BYTES: Final = 32
-_WRITTEN_AT_ONCE: Final = 1 << 20
 _DISCARDED_AT_ONCE: Final = 32
 _PLACE: Final = Struct("<QQI")
 _OFFER: Final = Struct("<QI32s")
@@ -255,6 +254,12 @@ class SnapshotBuilder:
         slot: where its pieces go.
         stream: its bytes, in parts of any size.
         piece_bytes: how large the pieces are.
+
+    Attributes:
+        taken: the number of bytes taken from `stream`.
+        ready: pieces for the next write.
+        is_complete: whether no piece follows those.
+        paused_until: when the next step is due, µs; 0 if it is.
     """
 
     def __init__(
@@ -265,35 +270,63 @@ class SnapshotBuilder:
         self.count = 0
         self._place = (index, term, checksum)
         self._hasher = digest(index, term, checksum)
-        self._size = 0
         self._stream = stream
         self._piece_bytes = piece_bytes
         self._buffer = bytearray()
+        self._rest = memoryview(b"")  # Of the last part, which may be much larger than a piece.
         self._ended = False
+        self.taken = 0
+        self.ready: list[Piece] = []
+        self.is_complete = False
+        self.paused_until = 0
 
     def next(self) -> Piece | None:
         """The next piece, or None when all were given; raises whatever the machine does."""
+        piece = None
+        while piece is None and not self._ended:
+            piece = self._advance()
+        return piece
+
+    def step(self, is_over: Callable[[], bool]) -> Iterator[Piece]:
+        """The pieces until `is_over`, which is asked after each part, even an empty one.  Any one thread."""
+        while not self._ended:
+            piece = self._advance()
+            if piece is not None:
+                yield piece
+            if is_over():
+                return
+
+    def hand_over(self, pieces: Iterable[Piece]) -> None:
+        """Give the pieces of a step to the next write.  The loop's thread."""
+        self.ready += pieces
+        self.is_complete = self._ended
+
+    def _advance(self) -> Piece | None:
+        """Take at most one part from the stream; returns a piece if that completes one."""
         buffer = self._buffer
-        while len(buffer) < self._piece_bytes and not self._ended:
+        if not self._rest:
             part = next(self._stream, _END)
             if part is _END:
                 self._ended = True
             elif not isinstance(part, bytes | bytearray | memoryview):
                 raise TypeError(f"stream_snapshot gives bytes, not {type_name(part)}")
             else:
-                buffer += part
-        if not buffer:
+                self._rest = memoryview(bytes(part))
+        count = min(self._piece_bytes - len(buffer), len(self._rest))
+        buffer += self._rest[:count]
+        self._rest = self._rest[count:]
+        self.taken += count
+        if len(buffer) < (1 if self._ended else self._piece_bytes):
             return None
-        data = bytes(buffer[: self._piece_bytes])
-        del buffer[: self._piece_bytes]
+        data = bytes(buffer)
+        buffer.clear()
         self._hasher.update(data)
-        self._size += len(data)
         self.count += 1
         return Piece(self.slot, self.count - 1, data)
 
     def made(self) -> StoredSnapshot:
         """The finished snapshot, after the last piece."""
-        return StoredSnapshot(*self._place, self._size, self.count, self._hasher.digest(), self.slot)
+        return StoredSnapshot(*self._place, self.taken, self.count, self._hasher.digest(), self.slot)
 
 
 # ------------------------------------------------------------------------------------------------------------ fetching
@@ -506,11 +539,12 @@ class Snapshots:
             return False
         return self._previous is None or not self._is_fetched(self._previous, now)
 
-    def make(self, index: int, term: int, checksum: int, stream: Iterator[bytes]) -> None:
+    def make(self, index: int, term: int, checksum: int, stream: Iterator[bytes]) -> SnapshotBuilder:
         """Begin a snapshot whose content was captured already."""
         self.making = SnapshotBuilder(
             index, term, checksum, self.new_slot(), stream, self._settings.snapshot_piece_bytes
         )
+        return self.making
 
     def abandon_making(self) -> None:
         """Delete the snapshot in the making: it was overtaken, or the state machine failed."""
@@ -519,32 +553,28 @@ class Snapshots:
             self.making = None
 
     def tick(self, now: int) -> None:
-        """Delete the snapshot before the current one, once no process fetches it; `now` is in µs."""
+        """End a pause, and delete the previous snapshot once no process fetches it; `now` is in µs."""
+        if self.making is not None and now >= self.making.paused_until:
+            self.making.paused_until = 0
         if self._previous is not None and not self._is_fetched(self._previous, now):
             self.discard(self._previous.slot, self._previous.count)
             self._previous = None
 
     def deadline(self) -> int:
         """When `tick` is due: microseconds."""
-        return NEVER if self._previous is None else self._fetched_until(self._previous)
+        pause = 0 if self.making is None else self.making.paused_until
+        return min(pause or NEVER, NEVER if self._previous is None else self._fetched_until(self._previous))
 
     # -- the store -------------------------------------------------------------------------------------------------
 
     def is_at_work(self) -> bool:
         """Whether `part` may have something."""
-        return bool(self._garbage) or self.making is not None
+        making = self.making
+        return bool(self._garbage or (making is not None and (making.ready or making.is_complete)))
 
-    def part(self, is_over: Callable[[], bool]) -> SnapshotWrites:
-        """The part of the next write.
-
-        Args:
-            is_over: whether the time of this turn is over.
-
-        Raises:
-            Exception: whatever the machine raises while its state is put into pieces.
-        """
+    def part(self) -> SnapshotWrites:
+        """The part of the next write."""
         part = SnapshotWrites()
-        size = 0
         while self._garbage and len(part.discard) < 1:
             slot, low, high = self._garbage.popleft()
             middle = max(low, high - _DISCARDED_AT_ONCE)  # From the end on: see `RecordStorage._pieces_in`.
@@ -552,15 +582,9 @@ class Snapshots:
             if middle > low:
                 self._garbage.appendleft(Discarded(slot, low, middle))
         if self.making is not None:
-            while size < _WRITTEN_AT_ONCE:
-                piece = self.making.next()
-                if piece is None:
-                    part.made, self.making = self.making.made(), None
-                    break
-                part.pieces.append(piece)
-                size += len(piece.data)
-                if is_over():
-                    break
+            part.pieces, self.making.ready = self.making.ready, []
+            if self.making.is_complete:
+                part.made, self.making = self.making.made(), None
         return part
 
     def adopt(self, snapshot: StoredSnapshot, now: int) -> None:

@@ -12,7 +12,7 @@ from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Environment, NodeView
 from raftplug.replica.snapshots import Reader, Snapshots
 from raftplug.settings import Settings
-from raftplug.storage.interface import Piece, StoredGroup, Write
+from raftplug.storage.interface import StoredGroup, Write
 
 if TYPE_CHECKING:
     from raftplug.core import Log, Raft
@@ -42,7 +42,7 @@ def recover(
     Args:
         group: its name, for messages to people.
         configuration: plain data of the bootstrap configuration.
-        stored: the content of the storage.
+        stored: the content of the storage; its blocks are taken.
         applier: the state machine.  A snapshot that it keeps by itself counts only if the storage is empty.
         store: the snapshots on this disk.
         core: the namespace of one of the two cores.
@@ -59,11 +59,12 @@ def recover(
         if own is not None:
             index, term, data = own
             sessions = applier.sessions.snapshot()
-            store.make(index, term, 0, snapshots.contents(configuration, sessions, snapshots.PLAIN, [data]))
+            making = store.make(index, term, 0, snapshots.contents(configuration, sessions, snapshots.PLAIN, [data]))
+            making.hand_over(making.step(lambda: False))
             initial = _whole(group, term, store)
             log = core.Log(index, term, 0)
     try:
-        log = stored.log(core) if log is None else log
+        log = stored.take_log(core) if log is None else log
     except MalformedMessage as error:
         raise Corrupt(f"group {group!r}: the stored log: {error}") from None
     # A state machine with a disk of its own may have executed entries that the log lost.
@@ -79,12 +80,9 @@ def recover(
 
 def _whole(group: str, term: int, store: Snapshots) -> Write:
     """Everything of the snapshot that is being made, in one write."""
-    pieces: list[Piece] = []
-    made = None
-    while made is None:
-        part = store.part(lambda: False)
-        pieces += part.pieces
-        made = part.made
+    part = store.part()
+    made, pieces = part.made, part.pieces
+    assert made is not None
     store.adopt(made, 0)
     return Write(group, term, None, snapshot=made, snapshot_resets_log=True, pieces=pieces)
 
