@@ -79,6 +79,7 @@ class Channel:
     asked_at: float
     until: float
     packed: int
+    received: int
     def __init__(
         self,
         writer: int,

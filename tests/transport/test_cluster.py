@@ -175,3 +175,12 @@ def test_memory_urls_of_one_name_meet_and_others_do_not() -> None:
 def test_a_memory_url_needs_a_name() -> None:
     with pytest.raises(InvalidArgument, match="name"):
         open_memory("memory://", own_id="n1", cluster=ONE)
+
+
+def test_a_memory_inbox_is_bounded_in_bytes_and_reading_makes_room() -> None:
+    hub = MemoryHub(inbox_bytes=3000)
+    first, second = MemoryCluster(hub, "n1"), MemoryCluster(hub, "n2")
+    for _ in range(2):
+        for _ in range(10):
+            first.send_message("n2", bytes(1000))
+        assert second.receive_messages() == [bytes(1000)] * 3

@@ -26,6 +26,7 @@ from raftplug.errors import InvalidArgument, TransportError
 from raftplug.transport import embedded_server, redis_connection, redis_errors, redis_streams
 from raftplug.transport.cluster_key import require_key
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.redis_answers import Answers
 from raftplug.transport.redis_streams import RedisStreams
 from support import servers
 from support.ports import REFUSED, REFUSED_URL
@@ -472,6 +473,89 @@ def test_an_inbox_that_nobody_reads_stays_small(valkey_server: EmbeddedServer, o
         flow(first, open_streams(valkey_server.url, "n3"), "n3")  # So the ones before have arrived, too.
         assert client.memory_usage(inbox("n2"), samples=0) < 32 << 20
         assert client.xlen(inbox("n2")) > 0
+
+
+def store(sender: RedisStreams, own_id: str, to_id: str, size: int) -> None:
+    """Send a frame, and wait until the server has it."""
+    sender.send_message(to_id, bytes(size))
+    flow(sender, sender, own_id)
+
+
+@pytest.mark.parametrize(("size", "count", "idle_s"), [(500_000, 3, NEVER_S), (4000, 100, NEVER_S), (10, 3, 0.02)])
+def test_what_was_read_leaves_the_server(redis_server, control, open_streams, size, count, idle_s) -> None:
+    first, second = open_streams(redis_server.url, "n1"), open_streams(redis_server.url, "n2", idle_s=idle_s)
+    flow(first, second, "n2")
+    for _ in range(count):
+        first.send_message("n2", bytes(size))
+        assert wait_until(second.receive_messages, "it arrives", pump(first, second)) == [bytes(size)]
+
+    def left() -> int:
+        return sum(len(fields.get(b"f", b"")) for _, fields in control.xrange(inbox("n2")))
+
+    wait_until(lambda: left() <= (64 << 10 if idle_s == NEVER_S else 0), "it is trimmed", pump(second))
+
+
+def test_an_inbox_has_one_budget_for_all_senders_and_a_successor_empties_it(
+    redis_server, control, open_streams
+) -> None:
+    control.xadd(inbox("dead"), {"o": ""})
+    for number, size in enumerate([7 << 20, 100_000, 3 << 20, 1 << 20] * 3):
+        sender = open_streams(redis_server.url, f"~{number}")
+        flow(sender, sender, f"~{number}")
+        store(sender, f"~{number}", "dead", size)
+    assert 10 << 20 < control.memory_usage(inbox("dead"), samples=0) < 21 << 20
+    control.config_set("maxmemory", 8 << 20)
+    successor = open_streams(redis_server.url, "dead")
+    flow(successor, successor, "dead")
+    assert control.memory_usage(inbox("dead"), samples=0) < 1 << 20
+
+
+def test_dead_clients_share_one_budget_and_their_answers_expire(redis_server, control, open_streams) -> None:
+    assert ACL is not None
+    control.execute_command("ACL", "SETUSER", "raftplug", *ACL[1].replace("PASSWORD", "s3cret").split())
+    ahead = 0
+    url = f"redis://raftplug:s3cret@127.0.0.1:{redis_server.port}"
+    node = open_streams(url, "n1", idle_s=1000, clock=lambda: time.monotonic() + ahead)
+    flow(node, node, "n1")
+    keys = {f"~{number}": f"raftplug:{{~{number}}}:inbox" for number in range(15)}
+    for id, key in keys.items():
+        control.xadd(key, {"o": ""})
+        store(node, "n1", id, 4_000_000)
+
+    def kept() -> list[str]:
+        return [id for id, key in keys.items() if control.memory_usage(key, samples=0) > 1 << 20]
+
+    wait_until(lambda: len(kept()) <= 8, "the oldest are trimmed", pump(node))
+    assert "~14" in kept() and node.problems() == []
+    ahead = 61
+    wait_until(lambda: not kept(), "all expire", pump(node))
+
+
+def test_a_busy_client_does_not_push_out_the_answer_of_a_slow_one() -> None:
+    answers = Answers()
+    answers.add(b"slow", b"0-1", 1 << 20, 0.0)
+    trimmed = set()
+    for number in range(300):
+        answers.add(b"busy", b"%d-0" % number, 1 << 20, number / 100)
+        trimmed |= answers.take_due(number / 100).keys()
+    assert trimmed == {b"busy"}
+
+
+def test_a_large_frame_gets_time_to_cross_a_slow_link(valkey_server, open_streams) -> None:
+    ahead = 0
+    node = open_streams(valkey_server.url, "n1", idle_s=1000, clock=lambda: time.monotonic() + ahead)
+    flow(node, node, "n1")
+    wait_until(lambda: not node.problems() and not node._only[0].expected, "no reply is owed", pump(node))
+    valkey_server.pause()  # To the sender, this is a frame in the buffers of the network.
+    try:
+        node.send_message("n1", bytes(900_000))
+        for _ in range(10):
+            ahead += 2
+            node.wait(0)
+            assert node.problems() == []
+    finally:
+        valkey_server.resume()
+    assert wait_until(node.receive_messages, "it arrives", pump(node)) == [bytes(900_000)]
 
 
 # ---------------------------------------------------------- keys left behind

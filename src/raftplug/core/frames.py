@@ -55,7 +55,7 @@ def pack_command(out: bytearray, head: bytes, last: bytes) -> None:
 
 
 def take_sent(replies: list[Any], expected: deque[tuple[int, bytes, int]], sent: int) -> tuple[int, int]:
-    """Match the first replies, as far as they answer commands of the kind `sent`, and are no errors.
+    """Match the first replies, as far as they answer commands of kinds up to `sent`, and are no errors.
 
     Args:
         replies: in their order.
@@ -65,7 +65,7 @@ def take_sent(replies: list[Any], expected: deque[tuple[int, bytes, int]], sent:
     Returns: how many they are, and the sum of the sizes.
     """
     count = size = 0
-    while count < len(replies) and type(replies[count]) is bytes and expected and expected[0][0] == sent:
+    while count < len(replies) and type(replies[count]) in (bytes, int) and expected and expected[0][0] <= sent:
         size += expected.popleft()[2]
         count += 1
     return count, size

@@ -7,7 +7,8 @@ one process sends another, `outbox` collects items for it, `cluster_key` signs i
 `redis_streams` is the transport over Redis Streams: it connects, sends, receives and waits.  `redis_inbox` and
 `redis_directory` look after its two streams, `redis_link` counts the replies in flight, `redis_url` checks the URL,
 `redis_connection` opens connections, `redis_errors` explains errors, `redis_check` examines a server, `stream_ids`
-compares ids.  `redis_fast_path` and channel.pxi are its compiled part.
+compares ids, `redis_answers` bounds what clients leave unread.  `redis_fast_path` and channel.pxi are its compiled
+part.
 
 `embedded_server` starts a server for demos and tests.
 """

@@ -77,12 +77,12 @@ cdef inline const u8 *resp_text(const u8 **at, const u8 *end, Py_ssize_t *length
 
 
 def take_sent(list replies not None, expected, sent):
-    """Match the first replies, as far as they answer commands of the kind `sent`, and are no errors."""
+    """Match the first replies, as far as they answer commands of kinds up to `sent`, and are no errors."""
     cdef Py_ssize_t count = 0
     cdef Py_ssize_t size = 0
-    while count < len(replies) and type(replies[count]) is bytes and expected:
+    while count < len(replies) and (type(replies[count]) is bytes or type(replies[count]) is int) and expected:
         command = expected[0]
-        if (<tuple?>command)[0] != sent:
+        if (<tuple?>command)[0] > sent:
             break
         size += (<tuple>command)[2]
         expected.popleft()
@@ -137,6 +137,7 @@ cdef class Channel:
 
     Attributes:
         packed: the size of the commands in `expected` that this object has added.
+        received: bytes of the replies whose frames it took.
         until: as given.
         cursor: as given, then that of the last entry that arrived.
         asked: whether an XREAD is under way.
@@ -155,7 +156,7 @@ cdef class Channel:
     cdef readonly bytes cursor, unsent, rest
     cdef public bint asked
     cdef public double asked_at, until
-    cdef readonly Py_ssize_t packed
+    cdef readonly Py_ssize_t packed, received
     cdef u8[CHANNEL_BYTES] buffer
 
     def __cinit__(
@@ -284,6 +285,7 @@ cdef class Channel:
             self.rest = PyBytes_FromStringAndSize(<char *>self.buffer, size)
             return 4
         self.asked = False
+        self.received += size
         return 1
 
     cdef bint parse(self, const u8 *p, const u8 *end, list frames) except -1:

@@ -12,6 +12,7 @@ from raftplug.ids import Id, is_client
 from raftplug.transport.cluster import Cluster
 
 _INBOX_MESSAGES: Final = 65_536
+INBOX_BYTES: Final = 64 << 20
 _Address = tuple[bytes, Id]  # The cluster, empty for a client, and the id.
 
 
@@ -24,15 +25,20 @@ class MemoryHub:
         drop: called as drop(source id, target id, message) for every message, in the sender's thread; True loses the
             message.  None loses none.
         inbox_messages: an inbox with so many messages loses every further one.
+        inbox_bytes: so does an inbox with so many bytes.
     """
 
     _named: ClassVar[dict[str, MemoryHub]] = {}
 
     def __init__(
-        self, drop: Callable[[Id, Id, bytes], bool] | None = None, inbox_messages: int = _INBOX_MESSAGES
+        self,
+        drop: Callable[[Id, Id, bytes], bool] | None = None,
+        inbox_messages: int = _INBOX_MESSAGES,
+        inbox_bytes: int = INBOX_BYTES,
     ) -> None:
         self.drop = drop
         self.inbox_messages = inbox_messages
+        self.inbox_bytes = inbox_bytes
         self.members: dict[_Address, MemoryCluster] = {}
         self.records: dict[tuple[Any, Any], dict[str, Any]] = {}
         self.lock = threading.Lock()
@@ -59,6 +65,8 @@ class MemoryCluster(Cluster):
         self._id = own_id
         self._cluster = cluster
         self._inbox: deque[bytes] = deque()
+        self._bytes = 0
+        self._lock = threading.Lock()
         self._event = threading.Event()
         self._announced: tuple[Any, Any] | None = None
         self._address = self._address_of(own_id)
@@ -69,18 +77,24 @@ class MemoryCluster(Cluster):
         """Append `message` to the inbox of `to_id`; it is lost if that inbox does not exist or is full."""
         hub = self._hub
         target = hub.members.get(self._address_of(to_id))
-        if target is None or len(target._inbox) >= hub.inbox_messages:
+        if target is None or len(target._inbox) >= hub.inbox_messages or target._bytes >= hub.inbox_bytes:
             return
         if hub.drop is not None and hub.drop(self._id, to_id, message):
             return
-        target._inbox.append(bytes(message))
+        with target._lock:
+            target._inbox.append(bytes(message))
+            target._bytes += len(message)
         target._event.set()
 
     def receive_messages(self) -> list[bytes]:
         """Return the messages that arrived since the last call, oldest first."""
-        inbox = self._inbox
-        # Other threads may append at the same time; only this one removes.
-        return [inbox.popleft() for _ in range(len(inbox))]
+        if not self._inbox:
+            return []
+        with self._lock:
+            messages = list(self._inbox)
+            self._inbox.clear()
+            self._bytes = 0
+        return messages
 
     def set_cluster(self, cluster: bytes) -> None:
         """Address the nodes of this cluster from now on.  The own address stays, so this is for clients."""

@@ -9,8 +9,10 @@ from typing import Any, Final
 from raftplug.ids import Id
 from raftplug.problems import LASTS_S
 from raftplug.transport.redis_link import LARGE_ENTRIES, TTL_S, Link, Problems, Reply
-from raftplug.transport.stream_ids import START, Cursor, FarFuture, last_id_of
+from raftplug.transport.stream_ids import START, Cursor, FarFuture, after, last_id_of
 
+TRIM_BYTES: Final = 64 << 10
+"""A reader trims its inbox when it has read so much, and when it is idle."""
 _REFRESH_S: Final = 60.0
 _RETRY_S: Final = 0.25  # After an error reply, before the same command is sent again.
 _MARK_S: Final = 3.0
@@ -30,7 +32,7 @@ class State(enum.Enum):
 
 
 class Inbox:
-    """Creates the stream, marks it, renews its time to live, and creates it again when it is gone.
+    """Creates the stream, marks it, trims it, renews its time to live, and creates it again when it is gone.
 
     Each method that takes a link queues commands there: it is the connection to the server that holds the key.
 
@@ -44,6 +46,7 @@ class Inbox:
         cursor: up to where the stream was read; without an id until the stream was created once.
         refresh_at: when the time to live is due for renewal, seconds of the owner's clock.
         read_at: no XREAD before.
+        untrimmed: bytes that were read since the last trim.
     """
 
     def __init__(self, key: bytes, id: Id, far: FarFuture, problems: Problems) -> None:
@@ -52,6 +55,7 @@ class Inbox:
         self.state = State.UNKNOWN
         self.refresh_at = 0.0
         self.read_at = 0.0
+        self.untrimmed = 0
         self._id = id
         self._far = far
         self._problems = problems
@@ -61,9 +65,11 @@ class Inbox:
         self._is_recreated = False  # And its first entry id was not seen yet.
 
     def keep(self, link: Link, now: float) -> None:
-        """Create the stream after a connect; renew its time to live when that is due."""
+        """Create the stream after a connect; trim it and renew its time to live when that is due."""
         if link.wire is None:
             return
+        if self.untrimmed >= TRIM_BYTES and self.state is State.READY:
+            self._trim(link, now)
         if self.state is State.UNKNOWN and now >= self._retry_at:
             self.state = State.ASKED
             if self.cursor.id is not None:
@@ -88,7 +94,7 @@ class Inbox:
             if has_marks and any(f[0] == b"o" and f[1] not in (b"", self._mark) for _, f in entries):
                 self._report_twin(link, now)
             self.check(link, now)
-        elif link.wire is not None:
+        elif link.wire is not None and not link.large:  # Reading would pause until a large frame has been sent.
             # No message for some time, or the stream is gone or has fallen behind the cursor.
             self.state = State.ASKED
             self._ask_info(link, now)
@@ -111,11 +117,14 @@ class Inbox:
             self.state = State.READY
             # Not earlier: a key that refuses an XADD belongs to another program and must keep its time to live.
             self._expire(link, now, TTL_S)
+            link.trim(self.key, self.cursor.id, now)  # What a predecessor or a lost connection left.
         elif kind == Reply.INBOX_INFO:
             last = last_id_of(reply)
             if self._far.holds(last) and self._recreate(link, now):
                 return
             self.cursor.compare(last)
+            if self.untrimmed:
+                self._trim(link, now)
             if not link.expects(Reply.CREATED):
                 self.state = State.READY
 
@@ -129,6 +138,8 @@ class Inbox:
             if self.cursor.id is None:
                 self.state = State.UNKNOWN
                 self._retry_at = now + _RETRY_S
+                # A predecessor's backlog may be what fills the server.
+                link.command(Reply.TRIMMED, self.key, now, b"XTRIM", self.key, b"MAXLEN", b"0")
             else:
                 self.state = State.READY
         elif kind == Reply.INBOX_INFO and not link.expects(Reply.CREATED):
@@ -148,6 +159,10 @@ class Inbox:
     def delete(self, link: Link, now: float) -> None:
         """Delete the stream: by EXPIRE, since DEL is a right that the server's user need not have."""
         self._expire(link, now, 0)
+
+    def _trim(self, link: Link, now: float) -> None:
+        self.untrimmed = 0
+        link.trim(self.key, after(self.cursor.id or START), now)
 
     def _create(self, link: Link, now: float) -> None:
         self.refresh_at = now + _REFRESH_S

@@ -20,9 +20,11 @@ TTL_S: Final = 600
 
 # XADD's MAXLEN counts entries, and the bound is on bytes: 16 MB of frames of 64 KB, or of frames of 4 KB, since a burst
 # of small frames from many clients must not push out any.  An inbox with both kinds holds at most 32 MB or so.
-_INBOX_BYTES: Final = 16 << 20
-_SMALL_ENTRIES: Final = _INBOX_BYTES // SMALL_BYTES
-LARGE_ENTRIES: Final = _INBOX_BYTES // (64 << 10)
+# A larger frame is followed by an empty entry for each further 64 KB, so the bound holds for any sizes and senders.
+INBOX_BYTES: Final = 16 << 20
+_ENTRY_BYTES: Final = 64 << 10
+_SMALL_ENTRIES: Final = INBOX_BYTES // SMALL_BYTES
+LARGE_ENTRIES: Final = INBOX_BYTES // _ENTRY_BYTES
 
 _CODES: Final[dict[str | int, str]] = {
     "connection": "redis_unreachable",
@@ -33,8 +35,12 @@ _CODES: Final[dict[str | int, str]] = {
 
 
 class Reply(enum.IntEnum):
-    """The command that a reply answers.  `wait` does not return for replies to the first two kinds."""
+    """The command that a reply answers.  `wait` does not return for replies to the first four kinds."""
 
+    PADDED = -2
+    """XADD of an empty entry behind a large frame."""
+    TRIMMED = -1
+    """XTRIM of an inbox."""
     KEPT = 0
     """EXPIRE of a stream."""
     SENT = 1
@@ -102,6 +108,8 @@ class Link:
         expected: kind, key and size of the command for each reply that is owed, oldest first.
         sent: in a Redis Cluster, the frames among these commands.
         unanswered: the sum of these sizes, bytes.
+        large: how many of `expected` are frames above `SMALL_BYTES`.
+        opened_at: when the connection was opened.
         controls: how many of `expected` end a `wait`.
         since: when the oldest of them was queued, or the last reply came.
         mask: the events for which the poll object watches.
@@ -120,6 +128,8 @@ class Link:
         self.expected: deque[tuple[int, bytes, int]] = deque()
         self.sent: deque[Frame] = deque()
         self.unanswered = 0
+        self.large = 0
+        self.opened_at = 0.0
         self.controls = 0
         self.since = 0.0
         self.mask = 0
@@ -141,6 +151,17 @@ class Link:
         if kind > _SENT:
             self.controls += 1
 
+    def pad(self, key: bytes, size: int) -> None:
+        """Queue the empty entries that make the frame just queued count by its `size`."""
+        if size > _ENTRY_BYTES:
+            command = pack(b"XADD", key, b"NOMKSTREAM", b"MAXLEN", b"~", b"%d" % LARGE_ENTRIES, b"*", b"p", b"")
+            for _ in range((size - 1) // _ENTRY_BYTES):
+                self.ask(Reply.PADDED, key, self.since, command)
+
+    def trim(self, key: bytes, first_kept: bytes, now: float) -> None:
+        """Queue the removal of the entries below an id."""
+        self.command(Reply.TRIMMED, key, now, b"XTRIM", key, b"MINID", first_kept)
+
     def expects(self, kind: Reply) -> bool:
         """Return whether a reply of this kind is owed."""
         return any(each == kind for each, _, _ in self.expected)
@@ -152,7 +173,7 @@ class Link:
         for frame in self.sent:
             frame.target.owed = 0
         self.sent.clear()
-        self.unanswered = self.controls = 0
+        self.unanswered = self.controls = self.large = 0
         return asked
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ connects and authenticates in a short thread, because name lookups and handshake
 Keys on the server, each with a time to live of ten minutes::
 
     PREFIX:{CLUSTER/ID}:inbox   a node's stream    entries "f": a frame; "o": its owner opened it, with a random mark
-    PREFIX:{~CLIENT}:inbox      a client's
+    PREFIX:{~CLIENT}:inbox      a client's         and in both "p": padding, by which a large frame counts as several
     PREFIX:directory            a stream           entries "r": the record of one process, msgpack
 
 Only an owner creates its inbox; the others append with NOMKSTREAM, so that the inbox of a dead process expires.
@@ -47,6 +47,7 @@ from raftplug.ids import Id, is_client
 from raftplug.problems import Problem
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
+from raftplug.transport.redis_answers import Answers
 from raftplug.transport.redis_check import examine
 from raftplug.transport.redis_connection import Wire, pack_beginning, pack_last, route
 from raftplug.transport.redis_directory import Directory
@@ -61,7 +62,7 @@ from raftplug.transport.redis_link import (
     Reply,
     Target,
 )
-from raftplug.transport.stream_ids import START, FarFuture, entries_of
+from raftplug.transport.stream_ids import START, FarFuture, after, entries_of
 
 if TYPE_CHECKING or core.redis_fast_path is None:
     from raftplug.transport.redis_fast_path import RedisFastPath
@@ -71,6 +72,7 @@ else:
 _logger = logging.getLogger("raftplug")
 
 _ANSWER_S: Final = 3.0  # A connection that owes a reply for longer is closed.
+_SLOWEST_RATE: Final = 32 << 10  # Bytes per second at which a frame may drain from the buffers of the network.
 _SLOW_S: Final = 0.25  # A first connection that takes longer is reported as a problem.
 _LONGEST_BACKOFF_S: Final = 0.2  # Below an election timeout, so that a restart of the server costs no election.
 _CLOSE_S: Final = 0.5
@@ -85,6 +87,7 @@ _TARGETS: Final = 10_000
 _HOPS: Final = 5  # A frame is sent again so often, at most, to find its key's server in a Redis Cluster.
 
 _PREFIX: Final = re.compile(r"[A-Za-z0-9._:-]{1,64}")
+_ENTRY_ID: Final = re.compile(rb"\d{1,20}-\d{1,20}")
 _RECONNECT: Final = frozenset(("READONLY", "UNBLOCKED"))
 _EXHAUSTED: Final = "exhausted the last possible ID"
 
@@ -152,6 +155,7 @@ class RedisStreams(RedisFastPath, Cluster):
         self._numbers = itertools.count()
         self._queued = 0
         self._targets: dict[Id, Target] = {}
+        self._answers = Answers()
 
         self._poll = select.poll()
         self._wake_in, self._wake_out = socket.socketpair()
@@ -344,14 +348,22 @@ class RedisStreams(RedisFastPath, Cluster):
                     if link is self._reader:
                         link.address = self._route.address(self._inbox.key)  # It may have moved.
                     self._begin_to_connect(link, now)
-            elif link.expected and now - link.since > _ANSWER_S + (
-                self._block_ms / 1000 if link is self._reader else 0
-            ):
+            elif link.expected and now - link.since > self._patience(link):
                 self._read(link, now)  # The reply may have arrived while this process was suspended.
                 if link.wire is not None and link.expected and link.since < now:
                     self._lose(link, "the server does not answer", now)
             if link.wire is None:
                 self._tend_at = 0.0
+
+    def _patience(self, link: Link) -> float:
+        """Return for how many seconds a connection that owes a reply may be silent."""
+        reader = self._reader
+        if link is reader:
+            return _ANSWER_S + self._block_ms / 1000
+        if link.large and reader.wire is not None and reader.opened_at <= link.since:
+            # A frame moves unseen once the socket has taken it.  Meanwhile the reader notices a dead server.
+            return _ANSWER_S + link.expected[0][2] / _SLOWEST_RATE
+        return _ANSWER_S
 
     def _begin_to_connect(self, link: Link, now: float) -> None:
         link.connecting, link.since = True, now
@@ -393,7 +405,7 @@ class RedisStreams(RedisFastPath, Cluster):
         self._problems.solved("connection", link.address)
         link.wire = result
         link.mask, link.watched = select.POLLIN, -1
-        link.since = now
+        link.since = link.opened_at = now
         self._by_fd[result.fd] = link
         self._poll.register(result.fd, link.mask)
         if link is not self._reader and not self._route.clustered:
@@ -479,6 +491,7 @@ class RedisStreams(RedisFastPath, Cluster):
             if link.unanswered + size > _UNANSWERED_BYTES:
                 self._report_full()
                 continue
+            position = len(link.expected)
             self._pack(link, wire, target, message, size)
             if not clustered:
                 continue
@@ -486,7 +499,7 @@ class RedisStreams(RedisFastPath, Cluster):
             target.owed += 1
             link.sent.append(frame)
             if not self._route.knows(target.key):  # The reply may name the key's server, so `wait` returns for it.
-                link.expected[-1] = (_PLACED, target.key, size)
+                link.expected[position] = (_PLACED, target.key, size)
                 link.controls += 1
         while held_bytes > _HELD_BYTES:
             held_bytes -= len(held.popleft().message) + COMMAND_BYTES
@@ -500,6 +513,9 @@ class RedisStreams(RedisFastPath, Cluster):
         core.pack_command(wire.out, target.small if len(message) <= SMALL_BYTES else target.large, message)
         link.unanswered += size
         link.expected.append((_SENT, target.key, size))
+        if len(message) > SMALL_BYTES:
+            link.large += 1
+            link.pad(target.key, len(message))
 
     def _send_again(self, frames: list[Frame]) -> None:
         """Queue frames that a server of a Redis Cluster refused because another holds the key.
@@ -532,6 +548,8 @@ class RedisStreams(RedisFastPath, Cluster):
         if link.wire.moved:
             link.wire.moved = False
             link.since = now
+        if link.large:
+            self._count_large(link, replies, now)
         if not (link.sent or self._problems.causes):
             count, size = core.take_sent(replies, link.expected, _SENT)
             if count:
@@ -571,6 +589,15 @@ class RedisStreams(RedisFastPath, Cluster):
         if returned:
             self._send_again(returned)
 
+    def _count_large(self, link: Link, replies: list[Any], now: float) -> None:
+        """Find the replies to large frames, and charge those for clients to their budget."""
+        small = SMALL_BYTES + COMMAND_BYTES
+        for reply, (_, key, size) in zip(replies, link.expected, strict=False):
+            if size > small:
+                link.large -= 1
+                if b"{~" in key and type(reply) is bytes and _ENTRY_ID.fullmatch(reply):
+                    self._answers.add(key, reply, size, now)
+
     def _answered(self, link: Link, kind: int, key: bytes, reply: Any, now: float) -> None:
         """Handle a reply that is no error."""
         self._look_by(0.0)
@@ -578,6 +605,7 @@ class RedisStreams(RedisFastPath, Cluster):
             entries = entries_of(reply)
             frames = [fields[1] for _, fields in entries if fields[0] == b"f"]
             self.messages += frames
+            self._inbox.untrimmed += sum(map(len, frames))
             self._inbox.advance(entries, len(frames) < len(entries), self._writer(key), now)
         elif kind == _PLACED:
             self._route.settle(key, link.address)
@@ -589,6 +617,8 @@ class RedisStreams(RedisFastPath, Cluster):
     def _refused(self, link: Link, kind: int, key: bytes, text: str, now: float) -> None:
         """Handle an error reply."""
         self._look_by(0.0)
+        if kind == Reply.PADDED:
+            return  # The reply to a frame reports the cause.
         word = text.partition(" ")[0]
         if kind == Reply.INBOX_INFO and "no such key" in text:
             self._inbox.gone(link, now)
@@ -637,16 +667,17 @@ class RedisStreams(RedisFastPath, Cluster):
         self._end_usual()
         if now >= self._tend_at:
             self._tend(now)
-        owed = []
         for link in tuple(self._writers.values()):
             if link.expected and (link.unanswered >= _OWED_BYTES or now - link.since >= _OWED_S):
                 self._read(link, now)
-            if link.expected:
-                owed.append(link.since + _OWED_S)
+        if self._only is not None or self._route.clustered:
+            for key, last in self._answers.take_due(now).items():
+                self._writer(key).trim(key, after(last), now)
         inbox, directory = self._inbox, self._directory
         inbox.keep(self._writer(inbox.key), now)
         if directory.announce_due:
             directory.announce(self._writer(directory.key), now)
+        owed = [link.since + _OWED_S for link in self._writers.values() if link.expected]
         self._look_at = min(self._tend_at, inbox.refresh_at, *owed)
         self._begin_usual(now)
 
@@ -689,6 +720,7 @@ class RedisStreams(RedisFastPath, Cluster):
             return
         self._look_at = 0.0
         inbox.cursor.id = channel.cursor
+        inbox.untrimmed += channel.received
         if self._only is not None:
             self._only[0].unanswered += channel.packed
         if channel.asked:

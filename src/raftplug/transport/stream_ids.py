@@ -76,6 +76,12 @@ def number(entry_id: bytes) -> tuple[int, int]:
     return int(milliseconds), int(sequence)
 
 
+def after(entry_id: bytes) -> bytes:
+    """Return the next id of the same millisecond; `entry_id` itself if there is none."""
+    milliseconds, sequence = number(entry_id)
+    return b"%d-%d" % (milliseconds, min(sequence + 1, (1 << 64) - 1))
+
+
 def entries_of(reply: Any) -> list[Any]:
     """Return the entries in an XREAD reply for one stream: a map in RESP3, a list of pairs in RESP2, nil when idle."""
     if not reply:
