@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, MalformedMessage
+
+_COLUMNS: Final = ("index", "term", "kind", "value")
 
 
 @click.command("log")
@@ -39,13 +41,23 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
             raise InvalidArgument(f"{data_dir} has no group {group!r}: it has {there}")
     log = stored.log(core)
     first = max(first, log.base_index + 1)
-    entries = log.entries(first, log.last_index + 1) if first <= log.last_index else []
-    rows = [(index, term, *_shown(kind, payload)) for index, (kind, term, payload) in enumerate(entries, first)]
+    rows = (  # One entry at a time: decoded and formatted, a log takes many times its size.
+        (index, term, *_shown(kind, payload))
+        for index in range(first, log.last_index + 1)
+        for kind, term, payload in log.entries(index, index + 1)
+    )
     if as_json:
-        named = [dict(zip(("index", "term", "kind", "value"), row, strict=True)) for row in rows]
-        output.emit_json({"group": group, "snapshot": log.base_index, "last": log.last_index, "entries": named})
+        head = output.as_json({"group": group, "snapshot": log.base_index, "last": log.last_index, "entries": []})
+        click.echo(head.removesuffix("]}"), nl=False)
+        for row in rows:
+            entry = output.as_json(dict(zip(_COLUMNS, row, strict=True)))
+            click.echo(entry if row[0] == first else f", {entry}", nl=False)
+        click.echo("]}")
     else:
-        output.table(("index", "term", "kind", "value"), [(*row[:3], output.as_json(row[3])) for row in rows])
+        line = f"{{:>{max(5, len(str(log.last_index)))}}}  {{:>{max(4, len(str(stored.term)))}}}  {{:13}}  {{}}"
+        click.echo(line.format(*map(str.upper, _COLUMNS)))
+        for row in rows:
+            click.echo(line.format(*row[:3], output.as_json(row[3])))
 
 
 def _shown(kind: int, payload: bytes) -> tuple[str, Any]:

@@ -38,6 +38,8 @@ _OPTIONS: Final = {
 }
 _ARGUMENT: Final = re.compile(rf"\b({'|'.join(_OPTIONS)})=(True\b)?(?=[\s:;,.)?]|$)")
 
+_WIDEST: Final = 120  # A longer cell does not widen its column, which would pad every row.
+
 MISSING: Final = "-"
 """Stands for an unknown value in a table."""
 
@@ -103,7 +105,8 @@ def table(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     cells = [[_cell(value) for value in row] for row in rows]
     if sys.stdout.isatty() and _rich_table(header, cells, right):
         return
-    widths = [max(map(len, column)) for column in zip(header, *cells, strict=True)]
+    columns = zip(header, *cells, strict=True)
+    widths = [max((len(text) for text in column if len(text) <= _WIDEST), default=0) for column in columns]
     for row in ([name.upper() for name in header], *cells):
         aligned = zip(row, widths, right, strict=True)
         click.echo("  ".join(text.rjust(width) if r else text.ljust(width) for text, width, r in aligned).rstrip())
@@ -132,7 +135,18 @@ def progress(what: str) -> Iterator[Callable[[int, int], None]]:
 
 def clean(text: str) -> str:
     """`text` in one line, with `?` for unprintable characters."""
-    return "".join(character if character.isprintable() else "?" for character in " ".join(text.split()))
+    text = " ".join(text.split())
+    return text if text.isprintable() else "".join(each if each.isprintable() else "?" for each in text)
+
+
+def size(count: float | None) -> str | None:
+    """A number of bytes with a unit, such as 1.5 MiB."""
+    if count is None:
+        return None
+    for unit, bits in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
+        if count >= 1 << bits:
+            return f"{count / (1 << bits):.1f} {unit}"
+    return f"{count} B"
 
 
 def _rich_table(header: Sequence[str], cells: list[list[str]], right: list[bool]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import secrets
 import stat
 import sys
@@ -26,7 +27,8 @@ if TYPE_CHECKING:
 _ONE_S: Final = 10.0
 _EACH_S: Final = 60.0  # Longer than an election, or a restart of the Redis.
 _GRACE_S: Final = 10.0
-_LINE_BYTES: Final = 64 << 20
+LINE_FACTOR: Final = 16  # A line may be so many times `max_transition_bytes`; JSON takes up to 7 bytes for one.
+_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 _WINDOW: Final = 1000
 _WINDOW_BYTES: Final = 4 << 20  # Of JSON; the encoded transitions may be a few times larger.
 _SHOW_S: Final = 0.2
@@ -99,7 +101,10 @@ class _Load:
     """Proposes the lines of a file.  A line's number is its sequence in the session."""
 
     def __init__(self, source: IO[bytes], timeout: float, window: int, session: str) -> None:
+        from raftplug.settings import Settings
+
         self.session = session
+        self._limit = Settings.load().max_transition_bytes
         self._source = source
         self._timeout = timeout
         self._window = window
@@ -118,7 +123,6 @@ class _Load:
             InvalidArgument: a line is invalid; none was proposed.
         """
         from raftplug import codec
-        from raftplug.settings import Settings
 
         try:
             if not stat.S_ISREG(os.fstat(self._source.fileno()).st_mode):
@@ -126,11 +130,11 @@ class _Load:
             start = self._source.tell()
         except (OSError, ValueError):
             return
-        limit = Settings.load().max_transition_bytes
+        limit = self._limit
         checked = 0
         try:
-            for number, line in _numbered(self._source):
-                size = len(codec.encode(_parse(line))) if line else 0
+            for number, line in _numbered(self._source, limit):
+                size = len(codec.encode(_parse(line, limit))) if line else 0
                 if size > limit:
                     raise TooLarge(f"{size} bytes encoded; at most {limit} are allowed")
                 checked = number
@@ -199,7 +203,7 @@ class _Load:
     def _read(self) -> Iterator[tuple[int, str]]:
         """The numbered lines, up to an unreadable one, which fails."""
         try:
-            for number, line in _numbered(self._source):
+            for number, line in _numbered(self._source, self._limit):
                 self._lines = number
                 yield number, line
         except InvalidArgument as error:
@@ -212,7 +216,7 @@ class _Load:
     def _propose(self, client: Client, number: int, line: str, size: int) -> bool:
         try:
             if line:
-                future = client.propose_async(_parse(line), timeout=self._timeout, sequence=number)
+                future = client.propose_async(_parse(line, self._limit), timeout=self._timeout, sequence=number)
                 self._flying.append((number, future, size))
                 self._flying_bytes += size
         except RaftplugError as error:
@@ -242,11 +246,15 @@ class _Load:
             self._failed_line, self._error = number, error
 
 
-def _numbered(source: IO[bytes]) -> Iterator[tuple[int, str]]:
-    return reading.lines(source, "", max_line_bytes=_LINE_BYTES, keep_blank=True)
+def _numbered(source: IO[bytes], limit: int) -> Iterator[tuple[int, str]]:
+    return reading.lines(source, "", max_line_bytes=LINE_FACTOR * max(limit, 1 << 20), keep_blank=True)
 
 
-def _parse(line: str) -> Any:
+def _parse(line: str, limit: int) -> Any:
+    if len(line) > limit:  # Each value takes at least a byte when encoded, and up to 200 when parsed.
+        bare, strings = _STRING.subn("", line, count=limit + 1)
+        if max(strings, bare.count(","), bare.count("[") + bare.count("{")) > limit:
+            raise TooLarge(f"more than {limit} bytes encoded; at most {limit} are allowed")
     return options.parse_json(line, "the transition")
 
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 _COLUMNS: Final = (*COLUMNS, "problems")
 _OF_SERVICES: Final = ("url", "state", "restarts", "error")
+_SIZES: Final = ("state", "quota", "history", "log", "snapshot", "sessions")
 _WATCH_S: Final = 1.0
 
 
@@ -33,6 +34,9 @@ def command(target: options.Target, timeout: float, as_json: bool, watch: bool) 
     An unresponsive node is retried until --timeout, unless the other nodes have lost contact with it too. Its row shows
     "no answer here, but n1 hears it" (running, but unreachable from this client), "down" (unreachable from all
     responding nodes) or "no answer" (state unknown). The code and remedy of each problem follow the table.
+
+    A second table shows each node's sizes: the state and its quota (max_state_bytes), the state machine's history, the
+    log, the last snapshot, and the results cached in sessions. With --json they are bytes, under "sizes".
 
     \b
     Exit codes: 0 a quorum of voters is up; 1 no quorum, or no node was found; 2 usage error.
@@ -79,11 +83,19 @@ def _show(status: dict[str, Any], as_json: bool) -> None:
     for node in status["nodes"]:
         for note in node.get("notes", []):
             click.echo(output.clean(f"{node['id']}: {note}"))
+    sizes = [[node["id"], *_sizes(node["sizes"])] for node in status["nodes"] if node.get("sizes")]
+    if sizes:
+        output.table(("node", *_SIZES), sizes)
     services = [
         [node["id"], *map(each.get, _OF_SERVICES)] for node in status["nodes"] for each in node.get("services", [])
     ]
     if services:
         output.table(("node", *_OF_SERVICES), services)
+
+
+def _sizes(sizes: dict[str, int]) -> list[str | None]:
+    known = {**sizes, "quota": sizes.get("quota") or None}  # 0 stands for no quota.
+    return [output.size(known.get(name)) for name in _SIZES]
 
 
 def headline(status: dict[str, Any]) -> str:
