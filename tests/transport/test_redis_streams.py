@@ -1194,7 +1194,7 @@ def test_a_frame_that_every_server_sends_elsewhere_is_dropped_in_the_end(open_st
         nonlocal asked
         with connection, contextlib.suppress(OSError):
             while data := connection.recv(65536):
-                for word in re.findall(rb"\r\n(HELLO|PING|XADD|XREAD|XINFO|EXPIRE)\r\n", data):
+                for word in re.findall(rb"\r\n(HELLO|PING|XADD|XREAD|XINFO|XTRIM|EXPIRE)\r\n", data):
                     known = {b"HELLO": b"%1\r\n+proto\r\n:3\r\n", b"PING": b"+PONG\r\n"}
                     asked += word == b"XADD" and b"elsewhere" in data
                     places = f"127.0.0.1:{port}", f"localhost:{port}"
