@@ -17,7 +17,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from raftplug.apply_context import ApplyContext
@@ -191,9 +191,16 @@ class Leases:
 
     def snapshot(self) -> list[Any]:
         """The leases as plain data, which later changes do not alter."""
-        return [[id, lease.ttl_us, lease.expires_at, list(lease.keys)] for id, lease in self._leases.items()]
+        return list(self.capture())
 
-    def restore(self, snapshot: list[Any]) -> None:
+    def capture(self) -> Iterator[list[Any]]:
+        """As `snapshot`, for streams: the call is quick, and each row is made when it is taken."""
+        leases = self._leases.values()
+        columns = [each.ttl_us for each in leases], [each.entry for each in leases]
+        rows = zip(list(self._leases), *columns, [tuple(each.keys) for each in leases], strict=True)
+        return ([id, ttl_us, entry >> _NUMBER_BITS, list(keys)] for id, ttl_us, entry, keys in rows)
+
+    def restore(self, snapshot: Iterable[Any]) -> None:
         """Replace all leases by those that `snapshot` returned."""
         leases = {
             id: _Lease(id, ttl_us, expires_at, number, dict.fromkeys(keys))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
-import time
+from unittest.mock import Mock
 
+from apscheduler.events import EVENT_JOB_SUBMITTED
 from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
 from raftplug_primitives import Election, Primitives
@@ -33,21 +34,29 @@ def test_a_job_that_a_standby_adds_runs(client):
 
 
 def test_jobs_run_only_while_the_process_leads() -> None:
-    runs: list[float] = []
+    runs, submitted = [], []
     with ThreeNodes(Primitives) as three, Client(three.url) as other:
         # Its lease is not renewed, as that of a process that is paused: only the clock tells that it has ended.
         election, rival = Election(three.client, "jobs", ttl=1, renew=False), Election(other, "jobs")
         scheduler = BackgroundScheduler(job_defaults={"coalesce": True})
-        scheduler.add_job(lambda: runs.append(time.monotonic()), "interval", seconds=0.1)
+        scheduler.add_job(lambda: runs.append(None), "interval", seconds=0.1)
+        scheduler.add_listener(submitted.append, EVENT_JOB_SUBMITTED)
         LeaderOnly(scheduler, election)
+        looks = scheduler._process_jobs = Mock(wraps=scheduler._process_jobs)
+
+        def after_a_look():
+            count = looks.call_count + 2
+            wait_until(lambda: scheduler.wakeup() or looks.call_count >= count, "the scheduler looks for jobs")
+            return len(submitted)
+
         scheduler.start()
         wait_until(lambda: len(runs) >= 3, "jobs run")
         rival.campaign()
-        late = time.monotonic() + 0.5  # Until then, a thread may begin with what it was given before.
-        time.sleep(1.5)  # Longer than the scheduler waits between two looks.
-        assert runs[-1] < late
+        before = after_a_look()
+        scheduler.add_job(list, misfire_grace_time=None)  # Due at once.
+        assert after_a_look() == before
 
         rival.resign()
-        wait_until(lambda: runs[-1] > late, "jobs run again")
+        wait_until(lambda: len(runs) > before, "jobs run again")
         scheduler.shutdown()
         assert None in election.observe(PATIENCE_S)  # Nobody leads any more.

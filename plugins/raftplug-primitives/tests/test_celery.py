@@ -9,10 +9,10 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
+from uuid import NAMESPACE_URL, uuid5
 
 import pytest
 import redis
@@ -28,22 +28,15 @@ from raftplug.errors import SessionExpired
 from raftplug.testing import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.servers import PATIENCE_S, valkey_server  # noqa: F401  (a fixture)
+from support.waiting import wait_until
 
-PERIOD_S, TTL_S, TICK_S = 1, 2, 1
-BUSY_S = 2  # What a busy machine may add.
+PERIOD_S, TTL_S = 1, 2
 SHOP = """
-from time import time
-from datetime import UTC, datetime
-from unittest.mock import Mock, patch
-from kombu.exceptions import OperationalError
-from raftplug.errors import SessionExpired
-
 from celery import Celery
-from celery.beat import BeatLazyFunc
 
 app = Celery("shop", broker={url!r})
 app.conf.update(raftplug_redis={url!r}, raftplug_group="locks", raftplug_ttl={ttl})
-app.conf.beat_schedule = {{"often": {{"task": "often", "schedule": {period}, "args": (BeatLazyFunc(time),)}}}}
+app.conf.beat_schedule = {{"often": {{"task": "often", "schedule": {period}}}}}
 """
 Start = Callable[[], subprocess.Popen[bytes]]
 
@@ -78,16 +71,20 @@ def test_no_task_is_sent_by_two_and_none_is_missed(url: str, start_beat: Start) 
     with Client(url, "locks") as client, redis.Redis.from_url(url) as broker:
         election, runs = Election(client, "celery beat shop"), Map(client, "celery beat shop")
 
+        due: set[str] = set()  # The ids of the runs that were recorded as done.
+
         def leader(after: int = 0) -> int:
             """The process that leads once `after` does not, when it has just sent the task: it is not due now."""
             leaders = (int(found.name.rpartition(":")[2]) for found in election.observe(PATIENCE_S) if found)
             pid = next(pid for pid in leaders if pid != after)
             changes = runs.observe(PATIENCE_S)
-            next(changes), next(changes)  # The present times, then a new one.
+            last = next(changes)["often"]
+            next(each for each in changes if each["often"] > last)
+            due.add(str(uuid5(NAMESPACE_URL, f"{runs.name}/often/{last}")))
             return pid
 
         beats = {beat.pid: beat for beat in (start_beat(), start_beat())}
-        next(filter(None, runs.observe(PATIENCE_S)))  # The schedule has begun.
+        next(each for each in runs.observe(PATIENCE_S) if "often" in each)  # The schedule has begun.
         first = leader()
         beats[first].send_signal(signal.SIGSTOP)
         second = leader(after=first)
@@ -100,11 +97,9 @@ def test_no_task_is_sent_by_two_and_none_is_missed(url: str, start_beat: Start) 
         assert election.leader() is None
         sent = [json.loads(message)["headers"] for message in reversed(broker.lrange("celery", 0, -1))]
     assert len({each["id"] for each in sent}) == len(sent)
+    assert len(due) == 4 and due <= {each["id"] for each in sent}
     tokens = [each[TOKEN] for each in sent]
     assert tokens == sorted(tokens) and len(set(tokens)) == len({(each[TOKEN], each["origin"]) for each in sent}) >= 3
-    times = [float(each["argsrepr"].strip("[]")) for each in sent]
-    gaps = [after - before for before, after in pairwise(times)]
-    assert min(gaps) > PERIOD_S / 2 and max(gaps) < PERIOD_S + TTL_S + TICK_S + BUSY_S
 
 
 def test_what_a_process_sent_just_before_its_end_is_sent_again_with_the_same_id() -> None:
@@ -145,11 +140,12 @@ def test_a_task_that_was_not_sent_stays_due_and_blocks_no_other(three, error, mo
     monkeypatch.setattr("raftplug_primitives.celery._RESEND_S", 3600)
     first, second = (overdue(three, error.__name__, "a", "b") for _ in range(2))
     first.send_task.side_effect = [error("failed"), None]
-    first.tick()
+    tick_until(first, lambda: first.send_task.called)
     assert first._election.is_leader() == (error is TypeError)
-    first.tick()
+    tick_until(first, lambda: first.send_task.call_count == 2)
     first.close()
-    for _ in range(3):
+    tick_until(second, lambda: second.send_task.called)
+    for _ in range(2):
         second.tick()
     failed, sent = (call.args[0] for call in first.send_task.call_args_list)
     assert failed != sent and [call.args[0] for call in second.send_task.call_args_list] == [failed]
@@ -160,10 +156,16 @@ def test_a_standby_survives_errors_and_names_the_application_that_blocks_it(thre
     named = overdue(three, "same", "b", raftplug_name="other")
     with patch.object(Election, "campaign", side_effect=SessionExpired("evicted")):
         assert blocked.tick() > 0
-    for each in (leader, blocked, blocked, named):
-        each.tick()
+    tick_until(leader, lambda: leader.send_task.called)
+    tick_until(blocked, lambda: "its own raftplug_name" in caplog.text)
+    blocked.tick()
+    tick_until(named, lambda: named.send_task.called)
     assert [each.send_task.call_count for each in (leader, blocked, named)] == [1, 0, 1]
     assert caplog.text.count("its own raftplug_name") == 1
+
+
+def tick_until(scheduler, condition):
+    wait_until(lambda: scheduler.tick() is not None and condition(), "the scheduler gets there")
 
 
 def run(scheduler: Scheduler) -> None:

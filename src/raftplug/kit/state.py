@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain
@@ -17,9 +18,11 @@ __all__ = [
     "check_layout",
     "copied",
     "digest_of",
+    "hash_of",
     "hashed",
     "packed",
     "read_stream",
+    "size_of",
     "unpacked",
     "write_stream",
 ]
@@ -106,19 +109,19 @@ class ItemSum:
             changed.clear()
 
     def _count(self, items: Iterable[Any], sign: int) -> None:
-        pack, encode = msgpack.Packer().pack, self._encode
+        pack, encode = _per_thread.pack, self._encode
         size = total = 0
         for item in items:
             data = pack(item)
             size += len(data)
-            total += _hash(data if encode is None else encode(item))
+            total += hash_of(data if encode is None else encode(item))
         self._size += sign * size
         self._sum += sign * total
 
 
 def hashed(key: Any, value: Any) -> int:
     """What one item adds to `ItemSum.value`."""
-    return _hash(msgpack.packb([key, value]))
+    return hash_of(msgpack.packb([key, value]))
 
 
 def digest_of(*sums: int) -> bytes:
@@ -126,7 +129,21 @@ def digest_of(*sums: int) -> bytes:
     return (sum(sums) % (1 << 128)).to_bytes(16, "little")
 
 
-def _hash(data: bytes) -> int:
+def size_of(item: Any) -> int:
+    """The bytes of plain data as msgpack, as `ItemSum.size` counts them."""
+    return len(_per_thread.pack(item))
+
+
+class _PerThread(threading.local):
+    def __init__(self) -> None:
+        self.pack = msgpack.Packer().pack  # A new one allocates a large buffer.
+
+
+_per_thread: Final = _PerThread()
+
+
+def hash_of(data: bytes) -> int:
+    """What one encoded item adds to `ItemSum.value`."""
     return int.from_bytes(blake2b(data, digest_size=16).digest(), "little")
 
 

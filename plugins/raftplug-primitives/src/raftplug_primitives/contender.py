@@ -17,6 +17,7 @@ from raftplug.errors import (
     NotLeader,
     OutcomeUnknown,
     Overloaded,
+    QuotaExceeded,
     RaftplugError,
     SessionExpired,
     TransitionFailed,
@@ -341,6 +342,8 @@ class Contender:
             with suppress(ClusterError):  # The ticket ends with its lease at the latest.
                 yield bounded(self._client, released, min(limit, clock() + TRY_S))
             return answer
+        except QuotaExceeded:
+            raise
         except TransitionFailed as error:  # There is no ticket.
             raise InvalidArgument(error.message) from None
         except BaseException as error:

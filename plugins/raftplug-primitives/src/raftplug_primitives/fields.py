@@ -104,6 +104,7 @@ QUERIES: Final = Ops(
         "map": {"name": _text, "cursor": or_none(whole)},
         "last_key": {"name": _text},
         "map_size": {"name": _text},
+        "page": {"query": anything, "after": or_none(list_of(whole))},
     }
 )
 

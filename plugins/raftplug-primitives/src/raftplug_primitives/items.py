@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+from raftplug.kit.state import hash_of, size_of
 
 Key = str | int | bytes
 Place = tuple[str, Key]
 """The name of a map, and a key in it."""
+_SIZE_BITS: Final = 64
+_SIZE: Final = (1 << _SIZE_BITS) - 1
 
 
 class Item(NamedTuple):
@@ -22,68 +26,133 @@ class Item(NamedTuple):
     owner: int | None
 
 
+class _Part:
+    """A map, or the items in it of one owner.  Its `weight` lets it be removed without hashing each item."""
+
+    __slots__ = ("captures", "changed_at", "items", "weight")
+
+    def __init__(self, items: dict[Key, Item], weight: int = 0, captures: int = 0) -> None:
+        self.items = items
+        self.weight = weight
+        self.captures = captures
+        self.changed_at = 0
+
+
 class Maps:
-    """Maps from a str, int or bytes to plain data.  A map exists while it has items."""
+    """Maps from a str, int or bytes to plain data.  A map exists while it has items.
+
+    `index` is always that of the entry that makes the change.
+    """
 
     def __init__(self) -> None:
-        self._maps: dict[str, dict[Key, Item]] = {}
-        self._changed_at: dict[str, int] = {}
-        self._owned: dict[int, dict[Place, None]] = {}
+        self._maps: dict[str, _Part] = {}
+        self._owned: dict[int, dict[str, _Part]] = {}
+        self._weight = 0
+        self._captures = 0  # A map that is older than the last snapshot is copied before it is changed.
 
-    def __iter__(self) -> Iterator[Place]:
-        return ((name, key) for name, items in self._maps.items() for key in items)
+    def sum(self) -> int:
+        """The sum of the hashes of all items."""
+        return self._weight >> _SIZE_BITS
+
+    def size(self, name: str | None = None) -> int:
+        """The encoded bytes of a map, or of all."""
+        return (self._weight if name is None else self._maps[name].weight if name in self._maps else 0) & _SIZE
 
     def get(self, place: Place) -> Item | None:
         """An item; None if there is none."""
-        return self._maps.get(place[0], {}).get(place[1])
+        return self.items(place[0]).get(place[1])
 
     def items(self, name: str) -> dict[Key, Item]:
         """The items of a map, in the order in which their keys were added."""
-        return self._maps.get(name, {})
+        return self._maps[name].items if name in self._maps else {}
 
     def changed_at(self, name: str) -> int:
         """The index of the entry that changed the map last; 0 if it is empty."""
-        return self._changed_at.get(name, 0)
+        return self._maps[name].changed_at if name in self._maps else 0
 
     def set(self, place: Place, item: Item, index: int) -> None:
-        """Store an item, by the entry at `index`."""
+        """Store an item."""
         name, key = place
-        self._disown(place)
-        self._maps.setdefault(name, {})[key] = item
-        self._changed_at[name] = index
+        weight = _weight(place, item)
+        self._change(name, weight - self._disown(place), index)[key] = item
         if item.owner is not None:
-            self._owned.setdefault(item.owner, {})[place] = None
+            owned = self._owned.setdefault(item.owner, {}).setdefault(name, _Part({}))
+            owned.items[key] = item
+            owned.weight += weight
 
     def remove(self, place: Place, index: int) -> bool:
-        """Remove an item, by the entry at `index`.  Returns whether it was there."""
-        name, key = place
-        if self.get(place) is None:
-            return False
-        self._disown(place)
-        del self._maps[name][key]
-        self._changed_at[name] = index
-        if not self._maps[name]:
-            del self._maps[name], self._changed_at[name]
-        return True
+        """Remove an item.  Returns whether it was there."""
+        if weight := self._disown(place):
+            self._remove(place[0], place[1:], weight, index)
+        return bool(weight)
 
-    def owned(self, owner: int) -> list[Place]:
-        """The items that belong to a ticket."""
-        return list(self._owned.get(owner, ()))
+    def clear(self, name: str) -> None:
+        """Remove a map."""
+        if (found := self._maps.pop(name, None)) is not None:
+            self._weight -= found.weight
+            for owner in {item.owner for item in found.items.values() if item.owner is not None}:
+                del self._owned[owner][name]
 
-    def snapshot(self) -> list[Any]:
-        """`[name, index, items]` of each map.  Values are replaced, never modified, so they need no copy."""
-        return [[name, self._changed_at[name], dict(items)] for name, items in self._maps.items()]
+    def remove_owned(self, owner: int, index: int) -> Iterable[str]:
+        """Remove the items of a ticket that has ended.  Returns the names of their maps."""
+        owned = self._owned.pop(owner, {})
+        for name, part in owned.items():
+            self._remove(name, part.items, part.weight, index)
+        return owned
+
+    def snapshot(self) -> Iterator[Any]:
+        """`[name, index, rows]` of each map as it is now.  Values are replaced, never modified: they need no copy."""
+        self._captures += 1
+        return (
+            [name, part.changed_at, ([key, *item] for key, item in part.items.items())]
+            for name, part in dict(self._maps).items()
+        )
 
     def restore(self, snapshot: Iterable[Any]) -> None:
         """Replace all maps by those that `snapshot` returned."""
-        self._maps, self._changed_at, self._owned = {}, {}, {}
-        for name, index, items in snapshot:
-            for key, item in items.items():
-                self.set((name, key), Item(*item), index)
+        self._maps, self._owned, self._weight = {}, {}, 0
+        for name, index, rows in snapshot:
+            for key, value, owner in rows:
+                self.set((name, key), Item(value, owner), index)
 
-    def _disown(self, place: Place) -> None:
-        item = self.get(place)
-        if item is not None and item.owner is not None:
-            del self._owned[item.owner][place]
-            if not self._owned[item.owner]:
-                del self._owned[item.owner]
+    def _change(self, name: str, weight: int, index: int) -> dict[Key, Item]:
+        """Account for a change, and return the items in which to make it."""
+        part = self._maps.get(name)
+        if part is None or part.captures != self._captures:
+            part = self._maps[name] = _Part(self.items(name).copy(), part.weight if part else 0, self._captures)
+        part.changed_at = index
+        part.weight += weight
+        self._weight += weight
+        return part.items
+
+    def _remove(self, name: str, keys: Iterable[Key], weight: int, index: int) -> None:
+        items = self._change(name, -weight, index)
+        for key in keys:
+            del items[key]
+        if not items:
+            del self._maps[name]
+
+    def _disown(self, place: Place) -> int:
+        """Take an item from its owner.  Returns its weight; 0 if there is no such item."""
+        (name, key), item = place, self.get(place)
+        if item is None:
+            return 0
+        weight = _weight(place, item)
+        if item.owner is not None:
+            owned = self._owned[item.owner][name]
+            owned.weight -= weight
+            del owned.items[key]
+            if not owned.items:
+                del self._owned[item.owner][name]
+        return weight
+
+
+def hashed_bytes(item: Any) -> bytes:
+    """Replicas of different releases compare digests, so this encoding is fixed."""
+    return ascii(item).encode()
+
+
+def _weight(place: Place, item: Item) -> int:
+    """An item's hash above its size: one sum keeps both."""
+    row = [place, list(item)]
+    return hash_of(hashed_bytes(row)) << _SIZE_BITS | size_of(row)

@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from raftplug import Client
-from raftplug.errors import TransitionFailed
+from raftplug.errors import QuotaExceeded, TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import BELIEF, clock
 from raftplug_primitives.arguments import Duration, check_place, holder_of, seconds_of, ttl_of
@@ -93,6 +93,8 @@ class _Lease:
             else:
                 try:
                     answer = yield self._client.propose_async(acquire, self._request_s)
+                except QuotaExceeded:
+                    raise
                 except TransitionFailed:  # Another process of the same holder was first.
                     continue
         self._token = answer["token"] or 0

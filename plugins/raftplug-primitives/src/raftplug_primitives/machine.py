@@ -11,14 +11,18 @@ import heapq
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
+from operator import attrgetter
 from random import Random
 from typing import Any, Final
 
 from raftplug import ApplyContext, Snapshot, StateMachine, Wait
-from raftplug.kit.state import ItemSum, check_layout, copied, digest_of, read_stream, write_stream
+from raftplug.errors import QuotaExceeded
+from raftplug.kit.state import ItemSum, check_layout, copied, digest_of, read_stream, size_of, write_stream
 from raftplug.leases import Leases
 from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, lease_ticket, number, same_type
-from raftplug_primitives.items import Item, Key, Maps, Place
+from raftplug_primitives.items import Item, Key, Maps, hashed_bytes
+from raftplug_primitives.pages import WHOLE, Listing, Pages
+from raftplug_primitives.snapshots import State, from_records, to_plain, to_records
 
 _LIMITS: Final = {
     "lock": (0, 1),
@@ -32,8 +36,10 @@ _LIMITS: Final = {
 
 _LAYOUT: Final = 2  # Layout 1 has the same fields, but no number.
 _Resource = tuple[str, str]  # Its kind and its name.
-_Changed = int | str | Place  # A ticket, a counter, or an item of a map.
+_Changed = int | str  # A ticket or a counter.
 _Item = tuple[int, int, int, Any]  # Of a queue: priority, index of the entry that put it, place among those, value.
+_FIELDS: Final = ("resource", "limit", "holder", "value", "index", "token", "since", "item")  # Of a ticket.
+_fields: Final = attrgetter(*_FIELDS)
 
 
 class _Ticket:
@@ -76,14 +82,22 @@ class _Ticket:
         """The answer to the client that holds the ticket."""
         return {"token": self.token, **({"item": copied(self.item[3])} if self.item else {})}
 
-    def describe(self) -> dict[str, Any]:
-        """For people: who holds the resource, or waits."""
-        return {"holder": self.holder, "token": self.token or None, "since": self.since, "value": copied(self.value)}
 
-    def data(self) -> list[Any]:
-        """Plain data: the arguments of `_Ticket`, and the item."""
-        item = self.item and list(self.item)
-        return [list(self.resource), self.limit, self.holder, self.value, self.index, self.token, self.since, item]
+def _ticket_data(fields: tuple[Any, ...]) -> list[Any]:
+    """Plain data: the arguments of `_Ticket`, and the item."""
+    resource, *others, item = fields
+    return [list(resource), *others, item and list(item)]
+
+
+def _ticket_listing(head: Any, tickets: list[_Ticket], **more: list[Any]) -> Listing:
+    """For people: who holds a resource, or waits.  `more` are further columns."""
+    columns = more | {name: list(map(attrgetter(name), tickets)) for name in ("holder", "token", "since", "value")}
+
+    def row(position: int) -> dict[str, Any]:
+        found = {name: copied(column[position]) for name, column in columns.items()}
+        return {**found, "token": found["token"] or None}
+
+    return Listing(head, len(tickets), row, 8 * len(columns))
 
 
 class _Queue:
@@ -131,7 +145,10 @@ class Primitives(StateMachine):
         self._counters: dict[str, int | float] = {}
         self._maps = Maps()
         self._groups: dict[str, None] = {}  # Those that were created: they stay without a member, until deleted.
-        self._sum = ItemSum(self._item, self._keys, _hashed_bytes)
+        self._sum = ItemSum(self._item, self._keys, hashed_bytes)
+        self._size = 0
+        self._pages = Pages()
+        self._index = 0  # Of an entry after which the state was as it is now.
 
     # -- transitions -----------------------------------------------------------------------------------------------
 
@@ -140,9 +157,13 @@ class Primitives(StateMachine):
 
         Raises:
             ValueError: it is none of this machine's, or does not fit the state; nothing was changed.
+            QuotaExceeded: it would grow the state beyond `at.max_state_bytes`; nothing was changed.
         """
+        self._index = at.index
         fields = TRANSITIONS.parse(transition)
-        return getattr(self, "_" + fields.pop("op"))(at, **fields)
+        result = getattr(self, "_" + fields.pop("op"))(at, **fields)
+        self._measure()
+        return result
 
     def _acquire(
         self,
@@ -163,6 +184,8 @@ class Primitives(StateMachine):
         self._check_limit(queue, kind, name, limit)
         if not wait and (queue.waiting or not queue.admitted(limit)):
             return self._describe(queue)
+        if kind != "queue" or value is not None:  # Only a ticket can take an item out of a queue.
+            self._admit(at, size_of([ticket, resource, holder, value]))
         self._leases.grant(ticket, ttl, at)
         self._queues[resource] = queue
         self._sum.note(ticket)
@@ -220,7 +243,7 @@ class Primitives(StateMachine):
         before = self._counter_value(name, default)
         same_type(before, amount, f"counter_add: the counter {name!r}")
         after = number(before + amount, "counter_add: the sum")
-        self._set_counter(name, after)
+        self._set_counter(name, after, at)
         return [before, after]
 
     def _counter_set(
@@ -231,11 +254,13 @@ class Primitives(StateMachine):
         same_type(before, value, f"counter_set: the counter {name!r}")
         if expect is not None and expect != before:
             return False
-        self._set_counter(name, value)
+        self._set_counter(name, value, at)
         return True
 
     def _put(self, at: ApplyContext, name: str, values: list[Any], priority: int) -> None:
         """Put items into a queue, all or none."""
+        if values:
+            self._admit(at, size_of(values) + len(values) * size_of([priority, at.serial, len(values)]))
         resource = "queue", name
         queue = self._queues.setdefault(resource, _Queue("queue"))
         for place, value in enumerate(values):
@@ -267,16 +292,20 @@ class Primitives(StateMachine):
         if owner is not None and owner not in self._tickets:
             return None
         items = self._maps.items(name)
-        removed = list(items) if remove is None else remove
         keys = dict.fromkeys([*(key for key, *_ in (*expect, *put)), *(remove or ())])
         before = [[key, copied(items[key].value)] for key in keys if key in items]
         if any(([items[key].value] if key in items else []) != value for key, *value in expect):
             return [False, before]
-        for key in removed:
-            self._sum.note((name, key))
+        if put:
+            replaced = items.keys() & [*dict(put), *(remove or ())]
+            freed = sum(size_of([(name, key), items[key]]) for key in replaced)
+            added = sum(size_of([(name, key), (value, owner)]) for key, value in dict(put).items())
+            self._admit(at, added, self._maps.size(name) if remove is None else freed)
+        if remove is None:
+            self._maps.clear(name)
+        for key in remove or ():
             self._maps.remove((name, key), at.serial)
         for key, value in put:
-            self._sum.note((name, key))
             self._maps.set((name, key), Item(copied(value), owner), at.serial)
         at.touch(_map_topic(name))
         return [True, before]
@@ -285,6 +314,7 @@ class Primitives(StateMachine):
         """Create a group, which `join` wants.  Returns whether it is new."""
         if name in self._groups:
             return False
+        self._admit(at, size_of(["group", name]))
         self._groups[name] = None
         self._sum.add(["group", name])
         return True
@@ -317,6 +347,7 @@ class Primitives(StateMachine):
         found = self._tickets.get(ticket)
         if found is None:
             return False
+        self._admit(at, size_of(value), size_of(found.value))
         self._sum.note(ticket)
         found.value = copied(value)
         return True
@@ -328,7 +359,9 @@ class Primitives(StateMachine):
         return self._leases.due()
 
     def tick(self, at: ApplyContext) -> None:
+        self._index = at.index
         self._end([int(ticket) for ticket, _ in self._leases.expire(at)], at)
+        self._measure()
 
     # -- queries ---------------------------------------------------------------------------------------------------
 
@@ -339,7 +372,20 @@ class Primitives(StateMachine):
             ValueError: it is none of this machine's.
         """
         fields = QUERIES.parse(request)
-        return getattr(self, "_ask_" + fields.pop("op"))(**fields)
+        op = fields.pop("op")
+        found = getattr(self, "_ask_" + op)(**fields)
+        return WHOLE[op](found.head, list(map(found.row, range(found.count)))) if isinstance(found, Listing) else found
+
+    def _ask_page(self, query: Any, after: list[int] | None) -> Any:
+        """A page of the answer to a query that lists; see `Pages.page`."""
+        fields = QUERIES.parse(query)
+        name, op = repr(fields), fields.pop("op")
+        if op not in WHOLE:
+            raise ValueError(f"page: the query must be one of {', '.join(WHOLE)}, not {op}")
+        if after is not None and len(after) != 2:
+            raise ValueError("page: after must be that of the previous page")
+        version = self._maps.changed_at(fields["name"]) if op == "map" else self._index
+        return self._pages.page(name, version, after, lambda: getattr(self, "_ask_" + op)(**fields))
 
     def _ask_ticket(self, ticket: int) -> Any:
         """Wait until a ticket is granted, or has ended: then None."""
@@ -350,20 +396,16 @@ class Primitives(StateMachine):
             return found.granted()
         return Wait(_topic(ticket), answer=self._describe(self._queues[found.resource]))
 
-    def _ask_queue(self, kind: str, name: str) -> dict[str, Any]:
+    def _ask_queue(self, kind: str, name: str) -> Listing:
         queue = self._queue(kind, name)
-        return {
-            "holders": [ticket.describe() for ticket in queue.holders.values()],
-            "waiting": [ticket.describe() for ticket in queue.waiting.values()],
-        }
+        return _ticket_listing(len(queue.holders), [*queue.holders.values(), *queue.waiting.values()])
 
-    def _ask_list(self, kind: str) -> list[dict[str, Any]]:
-        """The resources of a kind that are held, by name."""
-        return [
-            {"name": name, **next(iter(queue.holders.values())).describe(), "waiting": len(queue.waiting)}
-            for (found, name), queue in sorted(self._queues.items(), key=lambda item: item[0])
-            if found == kind and queue.holders
-        ]
+    def _ask_list(self, kind: str) -> Listing:
+        """The resources of a kind that are held."""
+        held = [queue for (found, _), queue in self._queues.items() if found == kind and queue.holders]
+        first = [next(iter(queue.holders.values())) for queue in held]
+        names = [ticket.resource[1] for ticket in first]
+        return _ticket_listing(None, first, name=names, waiting=[len(queue.waiting) for queue in held])
 
     def _ask_holders(self, kind: str, name: str, cursor: list[int] | None) -> Any:
         """Wait until the holders are others than those with the tokens `cursor`; None is unknown."""
@@ -372,17 +414,16 @@ class Primitives(StateMachine):
         tokens = [ticket.token for ticket in queue.holders.values()]
         if tokens == cursor:
             return Wait(_topic(resource))
-        return [tokens, [ticket.describe() for ticket in queue.holders.values()]]
+        return _ticket_listing(None, list(queue.holders.values()))
 
-    def _ask_groups(self) -> list[str]:
+    def _ask_groups(self) -> Listing:
         """The groups that were created."""
-        return list(self._groups)
+        return Listing(None, len(self._groups), list(self._groups).__getitem__, 8)
 
-    def _ask_members(self, name: str) -> list[dict[str, Any]] | None:
-        """The members of a group, with their tickets; None if it was not created."""
-        if name not in self._groups:
-            return None
-        return [{"ticket": id, **ticket.describe()} for id, ticket in self._queue("group", name).holders.items()]
+    def _ask_members(self, name: str) -> Listing:
+        """The members of a group, with their tickets, and whether it was created."""
+        members = self._queue("group", name).holders
+        return _ticket_listing(name in self._groups, list(members.values()), ticket=list(members))
 
     def _ask_size(self, name: str) -> int:
         """How many items a queue has, with those that are held."""
@@ -402,7 +443,8 @@ class Primitives(StateMachine):
         index = self._maps.changed_at(name)
         if index == cursor:
             return Wait(_map_topic(name))
-        return [index, [[key, copied(item.value)] for key, item in self._maps.items(name).items()]]
+        keys, items = list(self._maps.items(name)), list(self._maps.items(name).values())
+        return Listing(index, len(keys), lambda position: [keys[position], copied(items[position].value)], 16)
 
     def _ask_last_key(self, name: str) -> list[Key]:
         """A list with the newest key of a map, or an empty one."""
@@ -415,64 +457,60 @@ class Primitives(StateMachine):
 
     def create_snapshot(self, last_included_index: int, last_included_term: int) -> Snapshot:
         data: dict[str, Any] = {"layout": self._layout} if self._layout > 1 else {}
-        data |= self._capture()
-        data["maps"] = [
-            [name, index, [[key, copied(item.value), item.owner] for key, item in items.items()]]
-            for name, index, items in data["maps"]
-        ]
-        data["items"] = [[name, [list(item) for item in items]] for name, items in data["items"]]
-        return Snapshot(last_included_index, last_included_term, data)
+        return Snapshot(last_included_index, last_included_term, data | to_plain(self._capture()))
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
         data = snapshot.data
         layout = check_layout(data.get("layout", 1), "primitives", _LAYOUT)
-        maps = ([name, index, {key: item for key, *item in items}] for name, index, items in data["maps"])
-        self._adopt(layout, {**data, "maps": maps})
+        self._adopt(layout, data, snapshot.last_included_index)
 
     def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes] | None:
         # Version 1 loads no streams, and a subclass may keep state of its own in the plain snapshot.
         own = type(self).create_snapshot, type(self).set_snapshot
         if self._layout < _LAYOUT or own != (Primitives.create_snapshot, Primitives.set_snapshot):
             return None
-        return write_stream(_LAYOUT, [self._capture()])
+        return write_stream(_LAYOUT, to_records(self._capture()))
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterator[bytes]) -> None:
-        layout, (data,) = read_stream(pieces, "primitives", _LAYOUT)
-        self._adopt(layout, data)
+        layout, records = read_stream(pieces, "primitives", _LAYOUT)
+        self._adopt(layout, from_records(records), last_included_index)
+        if any(True for _ in records):
+            raise ValueError("the primitives snapshot has data after its end")
 
-    def _capture(self) -> dict[str, Any]:
+    def _capture(self) -> State:
+        """Copy only references; rows are made when they are taken."""
+        columns = [list(map(attrgetter(name), self._tickets.values())) for name in _FIELDS]  # No work for the GC.
+        tickets = zip(list(self._tickets), zip(*columns, strict=True), strict=True)
+        items = {key[1]: tuple(queue.items) for key, queue in self._queues.items() if queue.items}
         return {
-            "leases": self._leases.snapshot(),
-            "tickets": [[id, ticket.data()] for id, ticket in self._tickets.items()],
-            "counters": dict(self._counters),
+            "leases": self._leases.capture(),
+            "tickets": ([id, _ticket_data(fields)] for id, fields in tickets),
+            "counters": dict(self._counters).items(),
             "maps": self._maps.snapshot(),
             "groups": list(self._groups),
-            "items": [
-                [name, list(queue.items)]
-                for (_, name), queue in sorted(self._queues.items(), key=lambda each: each[0])
-                if queue.items
-            ],
+            "items": ([name, items[name]] for name in sorted(items)),
         }
 
-    def _adopt(self, layout: int, data: dict[str, Any]) -> None:
-        self._layout = layout
-        self._tickets, self._queues = {}, {}
+    def _adopt(self, layout: int, data: State, index: int) -> None:
+        Primitives.__init__(self)  # The old state goes first, to make room.
+        self._layout, self._index = layout, index
         self._sum.reset()
         self._leases.restore(data["leases"])
+        for id, (resource, *others, item) in data["tickets"]:
+            ticket = self._tickets[id] = _Ticket(tuple(resource), *others)
+            ticket.item, ticket.ttl = item and tuple(item), self._leases.ttl(id)
+            queue = self._queues.setdefault(ticket.resource, _Queue(resource[0]))
+            (queue.holders if ticket.token else queue.waiting)[id] = ticket
         self._counters = dict(data["counters"])
         self._maps.restore(data["maps"])
         self._groups = dict.fromkeys(data["groups"])
         for name in self._groups:
             self._sum.add(["group", name])
         for name, items in data["items"]:
-            queue = self._queues["queue", name] = _Queue("queue")
+            queue = self._queues.setdefault(("queue", name), _Queue("queue"))
             for item in items:
                 self._add_item(queue, tuple(item))
-        for id, (resource, *others, item) in data["tickets"]:
-            ticket = self._tickets[id] = _Ticket(tuple(resource), *others)
-            ticket.item, ticket.ttl = item and tuple(item), self._leases.ttl(id)
-            queue = self._queues.setdefault(ticket.resource, _Queue(resource[0]))
-            (queue.holders if ticket.token else queue.waiting)[id] = ticket
+        self._measure()
 
     def digest(self) -> bytes:
         """Return 16 bytes that are equal if the states are: the sum of the hashes of all tickets, items and counters.
@@ -480,23 +518,27 @@ class Primitives(StateMachine):
         The times at which leases end are left out, since each renewal changes many: a difference there soon becomes one
         of the tickets.
         """
-        return digest_of(self._sum.value())
+        return digest_of(self._sum.value(), self._maps.sum())
 
     def size(self) -> int:
         """The encoded bytes of all tickets, items and counters."""
-        return self._sum.size()
+        return self._size
+
+    def _measure(self) -> None:
+        """After each change, so that any thread may read the size."""
+        self._size = self._sum.size() + self._maps.size()
+
+    def state_sizes(self) -> dict[str, int]:
+        return {"state": self.size(), "history": 0}
 
     def _keys(self) -> Iterable[_Changed]:
-        return chain(self._tickets, self._counters, self._maps)
+        return chain(self._tickets, self._counters)
 
     def _item(self, key: _Changed, default: Any) -> Any:
-        if isinstance(key, tuple):
-            item = self._maps.get(key)
-            return list(item) if item else default
         if isinstance(key, str):
             return self._counters.get(key, default)
         ticket = self._tickets.get(key)
-        return [ticket.data(), ticket.ttl] if ticket else default
+        return [_ticket_data(_fields(ticket)), ticket.ttl] if ticket else default
 
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
@@ -531,7 +573,7 @@ class Primitives(StateMachine):
     def example_query(self, random: Random) -> Any:
         """A query whose answer depends on the state, more often than not."""
         name, kind = random.choice("abc"), random.choice(KINDS)
-        tokens = [each["token"] for each in self._ask_queue(kind, name)["holders"]]
+        tokens = [each.token for each in self._queue(kind, name).holders.values()]
         return random.choice(
             [
                 {"op": "ticket", "ticket": random.choice(list(self._tickets) or [1])},
@@ -549,6 +591,14 @@ class Primitives(StateMachine):
         )
 
     # -- inside ----------------------------------------------------------------------------------------------------
+
+    def _admit(self, at: ApplyContext, added: int, freed: int = 0) -> None:
+        """Raise QuotaExceeded if a write of so many bytes grows the state beyond the quota."""
+        if at.version >= 2 and added > freed and 0 < at.max_state_bytes < self.size() + added - freed:
+            raise QuotaExceeded(
+                f"the state would exceed its quota of {at.max_state_bytes} bytes: delete data or raise max_state_bytes"
+            )
+        self._pages.wrote(added)
 
     def _check_limit(self, queue: _Queue, kind: str, name: str, limit: int) -> None:
         least, most = _LIMITS[kind]
@@ -575,10 +625,7 @@ class Primitives(StateMachine):
             if ticket.item is not None:
                 self._add_item(queue, ticket.item)
             changed[ticket.resource] = None
-            for place in self._maps.owned(id):
-                self._sum.note(place)
-                self._maps.remove(place, at.serial)
-                at.touch(_map_topic(place[0]))
+            at.touch(*map(_map_topic, self._maps.remove_owned(id, at.serial)))
             at.touch(_topic(id))
             if ticket.token:
                 at.touch(_topic(ticket.resource))
@@ -613,14 +660,11 @@ class Primitives(StateMachine):
     def _counter_value(self, name: str, default: int | float) -> int | float:
         return self._counters.get(name, default)
 
-    def _set_counter(self, name: str, value: int | float) -> None:
+    def _set_counter(self, name: str, value: int | float, at: ApplyContext) -> None:
+        if name not in self._counters:
+            self._admit(at, size_of([name, value]))
         self._sum.note(name)
         self._counters[name] = value
-
-
-def _hashed_bytes(item: Any) -> bytes:
-    """Replicas of different releases compare digests, so this encoding is fixed."""
-    return ascii(item).encode()
 
 
 def _topic(of: int | _Resource) -> str:

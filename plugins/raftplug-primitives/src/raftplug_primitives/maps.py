@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, ItemsView, Iterable, Iterator, KeysVi
 from typing import Any, Final
 
 from raftplug import Client
-from raftplug.errors import QueryFailed
+from raftplug.errors import QueryFailed, TooLarge
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import Duration, check_place, seconds_of
 from raftplug_primitives.contender import Contender
@@ -59,6 +59,13 @@ class Items:
             raise LockLost(owner.name, owner.token)
         is_done, before = answer
         return is_done, dict(before)
+
+    def _store_all(self, put: Mapping[Key, Any], owner: Contender | None) -> Steps[None]:
+        try:
+            yield from self._store(put, owner=owner)
+        except TooLarge as error:
+            if not error.executed:  # Otherwise only the replaced values did not fit into the reply.
+                raise
 
     def _clear(self) -> Steps[None]:
         """Remove all items.  Raises as `put`."""
@@ -140,6 +147,7 @@ class _Map(Items):
 
         Raises:
             InvalidArgument: the key is none of these.
+            QuotaExceeded: the group's state is full; nothing changed.
             NotHeld, LockLost: the owner holds nothing; nothing changed.
             Unavailable, Overloaded: the group cannot be reached; nothing changed.
             OutcomeUnknown: the value may have been stored, or not.
@@ -148,7 +156,7 @@ class _Map(Items):
 
     def _update(self, items: Mapping[Key, Any], owner: Contender | None = None) -> Steps[None]:
         """Store many values, all or none.  Otherwise as `put`."""
-        yield from self._store(dict(items), owner=owner)
+        yield from self._store_all(dict(items), owner)
 
     def _pop(self, key: Key, default: Any = None) -> Steps[Any]:
         """Remove a key, and return its value or the default.  Raises as `put`."""

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, Self, TypeVar
 
 from raftplug import Client, Future
+from raftplug.errors import QueryFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import seconds_of
-from raftplug_primitives.requests import answered, bounded, end_of, left_until, limit_of
+from raftplug_primitives.requests import answered, bounded, completed, end_of, left_until, limit_of, page_of
 
 T = TypeVar("T")
 
@@ -30,10 +31,12 @@ class _Observer(Generic[T]):
         self._timeout = seconds_of(timeout)
         self._convert = convert
         self._is_closed = False
+        self._has_pages = True  # A node of release 0.1 has none.
         self._asked: Future | None = self._ask(end_of(self._timeout))
 
     def _ask(self, until: float) -> Future:
-        asked = self._client.wait_async(self._query, min(_CONTACT_S, left_until(until)))
+        query = page_of(self._query) if self._has_pages else self._query
+        asked = self._client.wait_async(query, min(_CONTACT_S, left_until(until)))
         return bounded(self._client, asked, limit_of(until))
 
     def _advance(self) -> Steps[list[T]]:
@@ -41,7 +44,15 @@ class _Observer(Generic[T]):
         until = end_of(self._timeout)
         while not self._is_closed:
             asked, self._asked = self._asked or self._ask(until), None
-            answer = yield from answered(self._client, asked)
+            if self._has_pages:
+                try:
+                    answer = yield from completed(self._client, self._query, (yield asked))
+                except QueryFailed:
+                    self._has_pages = False
+                    continue
+            else:
+                self._has_pages = True  # The node may be upgraded by the next time.
+                answer = yield from answered(self._client, asked)
             if answer is not None:
                 self._query["cursor"], found = answer
                 return [self._convert(found)]
@@ -55,7 +66,9 @@ class Observer(_Observer[T]):
 
     def started(self) -> Self:
         """Wait for the first state, so that the caller's next write is seen as a change.  `next` raises any error."""
-        if self._asked is not None:
+        if self._asked is not None and isinstance(self._asked.exception(), QueryFailed):
+            self._has_pages = False
+            self._asked = self._ask(end_of(self._timeout))
             self._asked.exception()
         return self
 

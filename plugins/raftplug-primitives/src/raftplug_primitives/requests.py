@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import threading
 import weakref
+from contextlib import suppress
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed, Unavailable
+from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, RaftplugError, TransitionFailed, Unavailable
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import clock
+from raftplug_primitives.pages import WHOLE
 
 REQUEST_S: Final = 10.0
 """The default timeout of a request."""
@@ -19,12 +21,15 @@ TRY_S: Final = 2.0
 _GRACE_S: Final = 0.5  # For the reply that a node sends at the caller's timeout.
 _TIMER_S: Final = 2.0  # A timer cannot be cancelled, so long ones would accumulate.
 _INFO_S: Final = 2.0
+_RESTARTS: Final = 8  # Of a listing that the node has dropped, or that a new leader does not have.
 
 
 def answered(client: Client, request: Future) -> Steps[Any]:
     """The result of a request.  If the group refused it because it runs another state machine, the error says so."""
     try:
         return (yield request)
+    except QuotaExceeded:
+        raise
     except (TransitionFailed, QueryFailed) as error:
         try:
             name = (yield client.info_async(_INFO_S))["machine"]
@@ -38,16 +43,43 @@ def answered(client: Client, request: Future) -> Steps[Any]:
 
 
 def proposed(client: Client, transition: dict[str, Any], timeout: float | None = REQUEST_S) -> Steps[Any]:
-    """The result of a transition.  A refusal by the state machine is raised as InvalidArgument."""
+    """The result of a transition.  A refusal by the state machine is raised as InvalidArgument or QuotaExceeded."""
     try:
         return (yield from answered(client, client.propose_async(transition, timeout)))
+    except QuotaExceeded:
+        raise
     except TransitionFailed as error:
         raise InvalidArgument(error.message) from None
 
 
 def read(client: Client, query: dict[str, Any], timeout: float | None = REQUEST_S) -> Steps[Any]:
-    """The answer to a query."""
+    """The answer to a query.  A listing is read in pages, and each has the timeout."""
+    if query["op"] in WHOLE:
+        with suppress(QueryFailed):  # A node of release 0.1 has no pages.
+            first = yield client.read_async(page_of(query), timeout)
+            return (yield from completed(client, query, first, timeout))
     return (yield from answered(client, client.read_async(query, timeout)))
+
+
+def page_of(query: dict[str, Any], after: list[int] | None = None) -> dict[str, Any]:
+    """The query for a page of a listing."""
+    return {"op": "page", "query": query, "after": after}
+
+
+def completed(client: Client, query: dict[str, Any], page: Any, timeout: float | None = REQUEST_S) -> Steps[Any]:
+    """The whole answer that begins with a page; None if the query waits."""
+    for _ in range(_RESTARTS):
+        if page is None:
+            return None
+        rows = []
+        while page is not None:
+            head, more, after = page
+            rows += more
+            if after is None:
+                return WHOLE[query["op"]](head, rows)
+            page = yield client.read_async(page_of(query, after), timeout)
+        page = yield client.read_async(page_of(query), timeout)
+    raise Unavailable("the listing was interrupted repeatedly: too many clients are reading large listings")
 
 
 def end_of(timeout: float | None) -> float:

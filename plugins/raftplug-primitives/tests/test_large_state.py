@@ -1,0 +1,131 @@
+"""A full state refuses only growth, and a large one is read back whole."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+from raftplug_primitives import Counter, Lease, Lock, Map, Primitives, Queue, items, pages
+from raftplug_primitives.requests import page_of
+
+from raftplug import ApplyContext, Client, Node, Settings
+from raftplug.errors import QuotaExceeded
+from raftplug.kit.state import packed, unpacked
+
+FIRST = page_of({"op": "map", "name": "m", "cursor": None})
+
+
+class State:
+    def __init__(self):
+        self.machine, self.at = Primitives(), ApplyContext()
+        self.at.version = 2
+        self.machine.upgraded(self.at)
+
+    def apply(self, op, **fields):
+        self.at.index += 1
+        return self.machine.apply_at({"op": op, **fields}, self.at)
+
+    def store(self, put, remove=False, owner=None):
+        pairs = list(map(list, put.items()))
+        self.apply("store", name="m", expect=[], put=pairs, remove=None if remove else [], owner=owner)
+
+    def acquire(self, ticket, kind="group"):
+        return self.apply(
+            "acquire", kind=kind, name="a", ticket=ticket, ttl=9, limit=0, holder="", value=None, wait=True
+        )
+
+
+def test_a_state_above_its_quota_can_be_emptied():
+    state = State()
+    state.acquire(1)
+    state.store({"k": "long"})
+    state.apply("put", name="a", values=["job"], priority=0)
+    state.at.max_state_bytes, before = 1, state.machine.digest()
+    for grow in (
+        lambda: state.store({"k": "longer"}),
+        lambda: state.acquire(2),
+        lambda: state.apply("update", ticket=1, value="more"),
+        lambda: state.apply("put", name="b", values=[1], priority=0),
+        lambda: state.apply("group_create", name="g"),
+    ):
+        with pytest.raises(QuotaExceeded):
+            grow()
+    assert state.machine.digest() == before
+    state.store({"k": "same"})
+    assert state.apply("renew", tickets=[1]) == [] and state.acquire(3, "queue")["item"] == "job"
+    assert state.apply("consume", ticket=3) and state.apply("release", ticket=1)
+    state.store({}, remove=True)
+    assert state.machine.state_sizes()["state"] == 0
+
+
+def test_every_primitive_raises_the_quota_as_its_own_error(tmp_path):
+    url, options = f"memory://{tmp_path.name}", {"state_machine": Primitives(), "settings": Settings(max_state_bytes=1)}
+    with Node("n1", peers=["n1"], url=url, data_dir=tmp_path / "n1", bootstrap=True, **options), Client(url) as client:
+        for grow in (
+            Lock(client, "a").acquire,
+            Lease(client, "a", 10).obtain,
+            Counter(client, "a").add,
+            lambda: Map(client, "a").put(1, 1),
+            lambda: Queue(client, "a").put(1),
+        ):
+            with pytest.raises(QuotaExceeded):
+                grow()
+
+
+@pytest.mark.parametrize("clears", [False, True])
+def test_removing_many_items_hashes_none(clears):
+    state = State()
+    state.acquire(1)
+    state.store(dict.fromkeys(range(100)), owner=1)
+    with patch.object(items, "hash_of", side_effect=AssertionError):
+        state.store({}, remove=clears)
+        state.apply("release", ticket=1)
+    assert (state.machine.digest(), state.machine.size()) == (Primitives().digest(), 0)
+
+
+def test_pages_show_one_moment_and_an_abandoned_listing_is_dropped(monkeypatch):
+    monkeypatch.setattr(pages, "_PAGE_ROWS", 1)
+    monkeypatch.setattr(pages, "_KEPT_BYTES", 1000)
+    state = State()
+    state.store(dict.fromkeys("abc", 1))
+    *_, after = state.machine.query(FIRST)
+    state.store({"b": 2}, remove=True)
+    _, rows, after = state.machine.query({**FIRST, "after": after})
+    assert rows == [["b", 1]]
+    state.store({"b": bytes(1000)})
+    assert state.machine.query({**FIRST, "after": after}) is None
+
+
+def test_a_map_larger_than_a_reply_is_read_observed_and_replaced(client):
+    large, expected = Map(client, "large"), dict.fromkeys(range(12), "v" * 800_000)
+    for key, value in expected.items():
+        large[key] = value
+    assert large.copy() == next(large.observe()) == expected
+    large.update(dict.fromkeys(expected))
+    assert large.copy() == dict.fromkeys(expected)
+
+
+def test_a_listing_that_is_gone_is_read_again(client, monkeypatch):
+    monkeypatch.setattr(pages, "_PAGE_ROWS", 1)
+    page, losses = pages.Pages.page, [None]
+    monkeypatch.setattr(pages.Pages, "page", lambda *given: losses.pop() if given[3] and losses else page(*given))
+    Map(client, "again").update({1: 1, 2: 2})
+    assert Map(client, "again").copy() == {1: 1, 2: 2} and not losses
+
+
+def test_a_node_without_pages_is_read_and_observed(client):
+    with patch.object(Primitives, "_ask_page", side_effect=ValueError):
+        old = Map(client, "old")
+        seen = old.observe()
+        old[1] = 1
+        assert [next(seen), next(seen), old.copy()] == [{}, {1: 1}, {1: 1}]
+
+
+def test_a_stream_that_ends_between_records_is_refused():
+    state = State()
+    state.acquire(1)
+    state.store({1: 1, 2: 2})
+    records = list(unpacked(state.machine.stream_snapshot(1, 1)))
+    for count in range(1, len(records)):
+        with pytest.raises(ValueError, match="truncated"):
+            Primitives().load_snapshot(1, 1, packed(records[:count]))
