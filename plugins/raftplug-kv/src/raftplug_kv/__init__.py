@@ -2,7 +2,7 @@
 
 Clients:   client, lease, watching, together, replies; dictionary, catalog, encoding
 Commands:  commands, transfer; the file formats are in dumps and imports
-Machine:   machine, requests, snapshots; its state is in values, store, traces, formats and digests
+Machine:   machine, requests, reads, quota, snapshots; its state is in values, store, blocks, records, traces, formats
 """
 
 from __future__ import annotations

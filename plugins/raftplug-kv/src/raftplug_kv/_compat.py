@@ -40,6 +40,7 @@ class FormerMachine(StateMachine):
     tick = _delegated(Machine.tick)
     upgraded = _delegated(Machine.upgraded)
     restored = _delegated(Machine.restored)
+    state_sizes = _delegated(Machine.state_sizes)
     digest = _delegated(Machine.digest)
     create_snapshot = _delegated(Machine.create_snapshot)
     set_snapshot = _delegated(Machine.set_snapshot)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftplug import Client
-from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed, Unavailable
+from raftplug.errors import InvalidArgument, QueryFailed, TooLarge, TransitionFailed, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
 from raftplug_kv._compat import FormerMachine
+from raftplug_kv.errors import compacted
 from raftplug_kv.lease import Lease as Lease
 from raftplug_kv.lease import stop_renewing
 from raftplug_kv.machine import IN_SEVERAL
@@ -23,6 +24,8 @@ from raftplug_kv.together import batched
 from raftplug_kv.watching import Watching, returns_async_generator, starting
 
 _NO_CLIENT: Any = object()
+_FIRST_KEYS: Final = 1_000  # A range with more is read in pages.
+_SCANS: Final = 5  # Attempts to read all pages between two compactions.
 
 
 class KeyValue(NamedTuple):
@@ -131,16 +134,33 @@ class _Calls:
 
     def _range(self, key: bytes, range_end: bytes, limit: int = 0, revision: int = 0) -> Steps[list[KeyValue]]:
         """The keys from `key` on, and before `range_end`, in their order; see `get`."""
-        request = {"op": "range", "key": key, "range_end": range_end, "limit": limit, "revision": revision}
-        return _kvs((yield from self._ask(request))["kvs"])
+        for _ in range(0 if revision else _SCANS - 1):
+            try:
+                return (yield from self._pages(key, range_end, limit, revision))
+            except InvalidArgument as error:
+                if str(error) != str(compacted()):
+                    raise
+        return (yield from self._pages(key, range_end, limit, revision))
+
+    def _pages(self, key: bytes, range_end: bytes, limit: int, revision: int) -> Steps[list[KeyValue]]:
+        first = _FIRST_KEYS if type(limit) is int and not 0 < limit < _FIRST_KEYS else limit
+        try:
+            answer = yield from self._ask({**get(key, range_end), "limit": first, "revision": revision})
+            found, more, revision = _kvs(answer["kvs"]), answer["more"], max(0, revision) or answer["revision"]
+        except TooLarge:
+            found, more, revision = yield from self._page(key, range_end, max(0, revision))
+        while more and not 0 < limit <= len(found):
+            page, more, _ = yield from self._page(found[-1].key + b"\0", range_end, revision)
+            found += page
+        return found[:limit] if limit > 0 else found
 
     def _prefix(self, prefix: bytes, limit: int = 0, revision: int = 0) -> Steps[list[KeyValue]]:
         """The keys that begin with `prefix`, in their order; see `get`."""
         return (yield from self._range(prefix or ALL, prefix_end(prefix), limit, revision))
 
-    def _count(self, key: bytes, range_end: bytes) -> Steps[int]:
+    def _count(self, key: bytes, range_end: bytes, revision: int = 0) -> Steps[int]:
         """How many keys there are from `key` on, and before `range_end`."""
-        request = {"op": "range", "key": key, "range_end": range_end, "count_only": True}
+        request = {"op": "range", "key": key, "range_end": range_end, "count_only": True, "revision": revision}
         return (yield from self._ask(request))["count"]  # type: ignore[no-any-return]
 
     def _put(self, key: bytes, value: bytes, lease: int = 0) -> Steps[int]:
@@ -155,6 +175,7 @@ class _Calls:
 
         Raises:
             InvalidArgument: an argument is invalid, or there is no such lease; nothing changed.
+            QuotaExceeded: the state would grow beyond `max_state_bytes`; nothing changed.
             Unavailable, Overloaded: the group cannot be reached; nothing changed.
             OutcomeUnknown: the value may have been stored, or not.
         """
@@ -224,10 +245,19 @@ class _Calls:
         ids = (yield from self._ask({"op": "leases"}))["leases"]
         found = []
         for id in ids:
-            state = yield from self._ask({"op": "lease", "id": id, "keys": True})
+            state = yield from self._lease({"op": "lease", "id": id, "keys": True})
             if state["ttl"] >= 0:  # Else it has ended since.
                 found.append(LeaseState(id, state["granted"], state["ttl"], state["keys"]))
         return found
+
+    def _lease(self, query: Request) -> Steps[Any]:
+        try:
+            return (yield from self._ask(query))
+        except TooLarge:
+            keys: list[bytes] = []
+        while (state := (yield from self._ask({**query, "start": b"".join(keys[-1:]) + b"\0"})))["keys"]:
+            keys += state["keys"]
+        return {**state, "keys": keys}
 
     def _ask(self, query: Request) -> Steps[Any]:
         """Send one of the machine's queries for byte keys, and return its answer.  Raises as `get`."""

@@ -9,18 +9,17 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from raftplug import Client
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, QuotaExceeded
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, KeyValue, compare, delete, get, put
 from raftplug_kv.encoding import decoded, encoded, from_text, utf8
-from raftplug_kv.errors import InvalidValue, Unsupported, compacted
+from raftplug_kv.errors import InvalidValue, Unsupported
 from raftplug_kv.requests import MOST_OPERATIONS, Request
 from raftplug_kv.store import ALL, prefix_end
 
 _MISSING: Final[Any] = object()
 _MOST_REMEMBERED: Final = 4_096
-_RETRY_S: Final = 1.0  # While the group is at a version that records no prefixes.
-_SCANS: Final = 5  # Attempts to read all pages between two compactions.
+_RETRY_S: Final = 1.0  # While the group is at a version that records no prefixes, or is full.
 _record_at: WeakKeyDictionary[Client, dict[bytes, float]] = WeakKeyDictionary()
 
 
@@ -159,7 +158,7 @@ class DistributedDict(MutableMapping[str, Any]):
             try:
                 self._catalog.record(self._prefix)
                 self._record_at[self._prefix] = math.inf
-            except Unsupported:
+            except (Unsupported, QuotaExceeded):
                 self._record_at[self._prefix] = time.monotonic() + _RETRY_S
         return self._kv
 
@@ -171,13 +170,7 @@ class DistributedDict(MutableMapping[str, Any]):
         return next(iter(self._reader().range(self._key(key), b"")), None)
 
     def _scan(self) -> list[KeyValue]:
-        for _ in range(_SCANS - 1):
-            try:
-                return list(self._reader().scan(self._prefix))
-            except InvalidArgument as error:
-                if str(error) != str(compacted()):
-                    raise
-        return list(self._kv.scan(self._prefix))
+        return self._reader().prefix(self._prefix)
 
     def _if_unchanged(self, found: KeyValue | None, request: Request) -> bool:
         is_unchanged = compare(request["key"], "MOD", "EQUAL", found.mod_revision if found else 0)

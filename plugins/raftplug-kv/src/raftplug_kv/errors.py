@@ -53,6 +53,15 @@ class OutOfRange(KVError):
     code = 11
 
 
+class ResponseTooLarge(KVError):
+    """The answer could not be delivered, so the request was not executed."""
+
+    code = 8
+
+    def __init__(self, message: str = "the response would exceed 8 MiB: use a limit, or a smaller range") -> None:
+        super().__init__(message)
+
+
 def compacted() -> OutOfRange:
     """The revision was forgotten."""
     return OutOfRange("etcdserver: mvcc: required revision has been compacted")

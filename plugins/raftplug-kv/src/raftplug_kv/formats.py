@@ -8,6 +8,7 @@ from typing import Any, Final
 from sortedcontainers import SortedSet
 
 from raftplug.kit.state import hashed
+from raftplug_kv.quota import KEY_BYTES
 from raftplug_kv.store import ALL, Store, prefix_end
 
 MOST_PREFIX_BYTES: Final = 1_024
@@ -20,13 +21,14 @@ class Formats:
     Attributes:
         prefixes: of the dicts.
         typed: key and mod revision of each value that was entered as text but is also valid msgpack, such as `8`.
-        digest: of the prefixes.
+        digest, size: of the prefixes.
     """
 
     def __init__(self, prefixes: Iterable[bytes] = (), typed: Iterable[Any] = (), prune_at: int = _SPARE) -> None:
         self.prefixes: SortedSet[bytes] = SortedSet(prefixes)
         self.typed: dict[tuple[bytes, int], None] = dict.fromkeys(map(tuple, typed))
         self.digest = sum(hashed(prefix, None) for prefix in self.prefixes)
+        self.size = sum(len(prefix) + KEY_BYTES for prefix in self.prefixes)
         self._prune_at = prune_at
 
     def add(self, prefix: bytes, store: Store) -> None:
@@ -39,12 +41,14 @@ class Formats:
             self._prune_at = 2 * len(self.prefixes) + _SPARE
         self.prefixes.add(prefix)
         self.digest += hashed(prefix, None)
+        self.size += len(prefix) + KEY_BYTES
 
     def remove(self, prefix: bytes) -> None:
         """Drop the record of a dict, if there is one."""
         if prefix in self.prefixes:
             self.prefixes.remove(prefix)
             self.digest -= hashed(prefix, None)
+            self.size -= len(prefix) + KEY_BYTES
 
     def of(self, key: bytes, revision: int) -> str:
         """The format of the value that a key got at a revision: "text", "dict" or "raw"."""

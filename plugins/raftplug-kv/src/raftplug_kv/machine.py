@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterator
-from itertools import islice
+from functools import partial
 from random import Random
 from typing import Any, Final
 
 import msgpack
 
 from raftplug import ApplyContext, Snapshot, StateMachine, Wait
+from raftplug.errors import QuotaExceeded
 from raftplug.kit.ops import short
 from raftplug.kit.state import digest_of
 from raftplug.leases import LeaseExists, Leases, UnknownLease
-from raftplug_kv import errors, snapshots, values
+from raftplug_kv import errors, quota, reads, snapshots, values
 from raftplug_kv.formats import MOST_PREFIX_BYTES, Formats
+from raftplug_kv.records import HEAD, numbers, row
 from raftplug_kv.requests import Request, complete
-from raftplug_kv.store import ALL, Event, Store, Version
+from raftplug_kv.store import ALL, Store
 from raftplug_kv.traces import Traces
 from raftplug_kv.values import Values, kind
 
@@ -31,7 +34,10 @@ _PROGRESS: Final = 1_000  # After so many revisions a watch gets another cursor,
 # A running watch is a round trip behind the writers.  This much compacted history stays for it, for this long.
 _GRACE_BYTES: Final = 1 << 20
 _GRACE_US: Final = 10_000_000
-_MOST_BYTES: Final = 1 << 20  # In an answer: a page ends there, and events end after the revision.
+_SWEEP_KEYS: Final = 2_000  # Whose compacted versions one step frees.
+_SWEEP_US: Final = 5_000  # Between two steps.
+_MOST_TOPICS: Final = 1_000  # A revision with more keys wakes all watches instead.
+_MOST_VISITS: Final = 100_000  # Keys that the ranges and compares of a request may look at, beside one scan.
 _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys are bytes.
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
@@ -55,6 +61,8 @@ class Machine(StateMachine):
         self._formats = Formats()
         self._version = 1  # At which the group applies.
         self._grace_ends: int | None = None
+        self._sweep_at = 0
+        self._visits = 0  # Of the request that is being executed.
 
     def upgraded(self, at: ApplyContext) -> None:
         """Switch to the behaviour and the snapshot layout of the group's new version."""
@@ -78,33 +86,78 @@ class Machine(StateMachine):
             return self._values.apply(transition)
         op = _op(transition, _TRANSITIONS if self._version < 2 else _TRANSITIONS_2)
         if op in values.CHANGES and (op != "put" or type(transition.get("key")) is not bytes):
-            return self._values.apply(transition)
+            return self._values.apply(transition, partial(self._admit, at=at) if self._version >= 2 else None)
         answer = getattr(self, f"_{op}")(complete(transition), at)
         self._end(at)
         return answer
 
     def _several(self, several: Request, at: ApplyContext) -> list[Any]:
         """Apply transitions one after the other, as if each had come by itself."""
-        return _each(several["requests"], IN_SEVERAL, lambda transition: self.apply_at(transition, at))
+        return self._each(several["requests"], IN_SEVERAL, lambda transition: self.apply_at(transition, at))
+
+    def _each(self, requests: list[Any], known: frozenset[str], execute: Callable[[Any], Any]) -> list[Any]:
+        """The answer to each request, or the name and the text of its error.
+
+        Once there are too many bytes of answers, or too many keys were visited, the rest gets None and is not executed.
+        """
+        answers: list[Any] = []
+        size = self._visits = 0
+        pack = msgpack.Packer().pack
+        for request in requests:
+            answer = None
+            if size <= reads.PAGE_BYTES and self._visits <= _MOST_VISITS // 4:
+                try:
+                    _op(request, known)
+                    answer = execute(request)
+                    size += len(pack(answer))
+                except QuotaExceeded as error:
+                    answer = [error.kind, error.message]
+                except ValueError as error:
+                    answer = [type(error).__name__, str(error)]
+            answers.append(answer)
+        return answers
+
+    def _admit(self, growth: int, at: ApplyContext) -> None:
+        if self._version >= 2:
+            quota.admit(growth, self.size(), at.max_state_bytes)
+
+    def _admit_puts(self, requests: list[Request], at: ApplyContext) -> None:
+        most = self.size()
+        for each in requests:
+            most += len(each["key"]) + len(each.get("value", b"")) + quota.KEY_BYTES
+        if 0 < at.max_state_bytes < most:
+            self._admit(quota.growth(self._store, requests), at)
 
     def _txn(self, txn: Request, at: ApplyContext) -> Request:
         """Execute one of two lists of requests."""
-        path = self._path(txn)
-        for op in ("put", "range"):  # Of several errors, etcd tells of the first put first.
-            self._check(txn, iter(path), op)
+        most = self._visits + len(self._store) + _MOST_VISITS
+        path = self._path(txn, most)
+        requests = list(_taken(txn, iter(path)))
+        ranges = [each for each in requests if each["op"] == "range"]
+        for each in requests:  # Of several errors, etcd tells of the first put first.
+            if each["op"] == "put":
+                self._check_put(each)
+        for each in ranges:
+            if each["revision"] < min(0, self._store.compacted):  # Elsewhere that is the present one.
+                raise errors.compacted()
+            self._store.check_revision(each["revision"])
+        if self._version >= 2:
+            self._visit(ranges, most)
+            reads.check_answers(self._store, requests)
+            self._admit_puts(requests, at)
         return self._run_txn(txn, iter(path))
 
-    def _put(self, put: Request, at: ApplyContext | None = None) -> Request:
+    def _put(self, put: Request, at: ApplyContext) -> Request:
         if put["lease"] and put["lease"] not in self._leases:  # As in etcd, the first error; in a txn it is the last.
             raise errors.LeaseNotFound
         self._check_put(put)
+        self._admit_puts([put], at)
         return self._run_put(put)
 
-    def _delete_range(self, request: Request, at: ApplyContext | None = None) -> Request:
-        found = [key for key, _ in self._store.range(request["key"], request["range_end"])]
-        before = [(key, self._delete(key)) for key in found]
-        answer = {"revision": self._revision(), "deleted": len(found)}
-        return {**answer, "prev_kvs": [_kv(*each) for each in before]} if request["prev_kv"] else answer
+    def _delete_range(self, request: Request, at: ApplyContext) -> Request:
+        if self._version >= 2:
+            reads.check_answers(self._store, [request])
+        return self._run_delete(request)
 
     def _compact(self, request: Request, at: ApplyContext) -> Request:
         self._compact_to(request["revision"], at, _GRACE_BYTES)
@@ -117,21 +170,29 @@ class Machine(StateMachine):
         self._store.compact(revision)
         if self._version < 2:  # Its snapshots have no traces, so watches rely on history that is freed one step late.
             self._store.forget(previous)
+            self._store.sweep(sys.maxsize)
             self._store.drop_traces()
         else:
-            self._forget(spare_bytes)
+            self._forget(at, spare_bytes)
         at.touch(_COMPACTION)
 
-    def _forget(self, spare_bytes: int = 0) -> None:
+    def _forget(self, at: ApplyContext, spare_bytes: int = 0) -> None:
         self._store.forget(self._store.compacted, spare_bytes)
-        self._formats.prune(self._store)
+        self._sweep(at)
+
+    def _sweep(self, at: ApplyContext) -> None:
+        self._store.sweep(_SWEEP_KEYS)
+        self._sweep_at = at.time_us + _SWEEP_US
+        if not self._store.unswept:
+            self._formats.prune(self._store)
 
     def _dict(self, request: Request, at: ApplyContext) -> Request:
         """Record the prefix of a DistributedDict, or drop the record."""
         prefix = request["prefix"][:MOST_PREFIX_BYTES]
         if request["remove"]:
             self._formats.remove(prefix)
-        else:
+        elif prefix not in self._formats.prefixes:
+            self._admit(len(prefix) + quota.KEY_BYTES, at)
             self._formats.add(prefix, self._store)
         return {"revision": self._store.revision}
 
@@ -140,9 +201,10 @@ class Machine(StateMachine):
         items = request["items"]
         if any(type(each) is not list or [*map(type, each)] != [bytes, bytes] or not each[0] for each in items):
             raise errors.InvalidRequest("put_all: items must be a list of [key, value], with keys that are not empty")
-        put = complete({"op": "put", "key": ALL})
-        for put["key"], put["value"] in dict(items).items():
-            self._run_put(put)
+        puts = [{"op": "put", "key": key, "value": value} for key, value in dict(items).items()]
+        self._admit_puts(puts, at)
+        for put in puts:
+            self._store_value(put["key"], put["value"], 0)
         return {"revision": self._revision()}
 
     def _typed(self, request: Request, at: ApplyContext) -> Request:
@@ -151,8 +213,8 @@ class Machine(StateMachine):
             raise errors.InvalidRequest("typed: keys must be a list of bytes")
         answer = self._txn(complete({**request["txn"], "op": "txn"}), at)
         for key in request["keys"]:
-            if (found := self._store.get(key)) and found.mod > self._store.revision:
-                self._formats.typed[key, found.mod] = None
+            if (found := self._store.get(key)) and (mod := numbers(found)[0]) > self._store.revision:
+                self._formats.typed[key, mod] = None
         return answer
 
     def _lease_grant(self, request: Request, at: ApplyContext) -> Request:
@@ -162,6 +224,7 @@ class Machine(StateMachine):
             raise errors.OutOfRange("etcdserver: too large lease TTL")
         while not id or (id in self._leases and not request["id"]):
             id = random.getrandbits(62 if self._version < 2 else 53)  # Random, so a restore repeats none.
+        self._admit(0 if id in self._leases else quota.LEASE_BYTES, at)
         try:
             self._leases.grant(id, ttl, at)
         except LeaseExists:
@@ -186,44 +249,38 @@ class Machine(StateMachine):
 
     def due(self) -> int | None:
         due, grace = self._leases.due(), self._grace_ends
+        if self._store.unswept:
+            due = self._sweep_at if due is None else min(due, self._sweep_at)
         return due if grace is None else grace if due is None else min(due, grace)
 
     def tick(self, at: ApplyContext) -> None:
         """End the leases that are due, and remove their keys, each lease's at one revision."""
         if self._grace_ends is not None and self._grace_ends <= at.time_us:
             self._grace_ends = None
-            self._forget()
+            self._forget(at)
+        elif self._store.unswept and self._sweep_at <= at.time_us:
+            self._sweep(at)
         for _, keys in self._leases.expire(at):
             self._remove(keys)
             self._end(at)
 
     # -- requests in a txn -----------------------------------------------------------------------------------------
 
-    def _path(self, txn: Request) -> list[bool]:
+    def _path(self, txn: Request, most_visits: int) -> list[bool]:
         """Whether the compares hold: those of the txn, then of each txn in the branch that is taken."""
-        path = [all(map(self._holds, txn["compare"]))]
+        if self._version >= 2:
+            self._visit(txn["compare"], most_visits)
+        path = [all(reads.holds(self._store, each) for each in txn["compare"])]
         for request in txn["success" if path[0] else "failure"]:
             if request["op"] == "txn":
-                path += self._path(request)
+                path += self._path(request, most_visits)
         return path
 
-    def _holds(self, compare: Request) -> bool:
-        found = [version for _, version in self._store.range(compare["key"], compare["range_end"])]
-        if not found and compare["target"] == "VALUE":
-            return False
-        return all(_compare(version, compare) for version in found or [_NOTHING])
-
-    def _check(self, txn: Request, path: Iterator[bool], op: str) -> None:
-        """Refuse puts or ranges that would fail, before the state changes."""
-        for request in txn["success" if next(path) else "failure"]:
-            if request["op"] == "txn":
-                self._check(request, path, op)
-            elif request["op"] == op == "put":
-                self._check_put(request)
-            elif request["op"] == op:
-                if request["revision"] < min(0, self._store.compacted):  # Elsewhere that is the present one.
-                    raise errors.compacted()
-                self._store.check_revision(request["revision"])
+    def _visit(self, requests: list[Request], most: int) -> None:
+        for each in requests:
+            self._visits += reads.visits(self._store, each)
+            if self._visits > most:
+                raise errors.InvalidRequest("the ranges and compares of this txn scan too many keys: split it")
 
     def _check_put(self, put: Request) -> None:
         if (put["ignore_value"] or put["ignore_lease"]) and self._store.get(put["key"]) is None:
@@ -234,9 +291,9 @@ class Machine(StateMachine):
     def _run_txn(self, txn: Request, path: Iterator[bool]) -> Request:
         succeeded, responses = next(path), []
         run: dict[str, Callable[[Request], Request]] = {
-            "range": self._ask_range,
+            "range": lambda request: reads.ranged(self._store, request, None),
             "put": self._run_put,
-            "delete_range": self._delete_range,
+            "delete_range": self._run_delete,
             "txn": lambda request: self._run_txn(request, path),
         }
         for request in txn["success" if succeeded else "failure"]:
@@ -244,27 +301,33 @@ class Machine(StateMachine):
         return {"revision": self._revision(), "succeeded": succeeded, "responses": responses}
 
     def _run_put(self, put: Request) -> Request:
-        key, before = put["key"], self._store.get(put["key"])
-        value = before.value if put["ignore_value"] and before else put["value"]
-        lease = before.lease if put["ignore_lease"] and before else put["lease"]
-        if before is not None and before.lease != lease:
-            self._leases.detach(before.lease, key)
+        key, value, lease = put["key"], put["value"], put["lease"]
+        if (put["ignore_value"] or put["ignore_lease"]) and (found := self._store.get(key)):
+            value = found[HEAD:] if put["ignore_value"] else value
+            lease = numbers(found)[3] if put["ignore_lease"] else lease
+        before = self._store_value(key, value, lease)
+        answer = {"revision": self._store.revision + 1}
+        return {**answer, "prev_kv": row(key, before) if before else None} if put["prev_kv"] else answer
+
+    def _store_value(self, key: bytes, value: bytes, lease: int) -> bytes | None:
+        before = self._store.put(key, value, lease)
+        if before is not None and (former := numbers(before)[3]) != lease:
+            self._leases.detach(former, key)
         if lease:
             self._leases.attach(lease, key)
-        self._store.put(key, value, lease)
-        answer = {"revision": self._revision()}
-        return {**answer, "prev_kv": _kv(key, before) if before else None} if put["prev_kv"] else answer
-
-    def _delete(self, key: bytes) -> Version:
-        before = self._store.delete(key)
-        if before.lease:
-            self._leases.detach(before.lease, key)
         return before
+
+    def _run_delete(self, request: Request) -> Request:
+        store, key, end = self._store, request["key"], request["range_end"]
+        before = {"prev_kvs": [row(*each) for each in store.range(key, end)]} if request["prev_kv"] else {}
+        for lease, each in store.leased(key, end):
+            self._leases.detach(lease, each)
+        count = store.delete_range(key, end)
+        return {"revision": self._revision(), "deleted": count, **before}
 
     def _remove(self, keys: list[Any]) -> None:
         """Remove the keys of a lease that has ended."""
-        for key in sorted(keys):
-            self._store.delete(key)
+        self._store.delete_all(sorted(keys))
 
     def _revision(self) -> int:
         """The revision of the changes so far."""
@@ -273,8 +336,15 @@ class Machine(StateMachine):
     def _end(self, at: ApplyContext) -> None:
         """Give the changes a revision, and compact what is too old."""
         self._time_us = at.time_us
-        at.touch(*self._store.end())
         store = self._store
+        changed = store.end()
+        at.touch(*(changed if len(changed) <= _MOST_TOPICS else [_COMPACTION]))
+        if store.unswept and changed and not store.revision % max(1, _SWEEP_KEYS // 2 // len(changed)):
+            self._sweep(at)  # Keeps pace with the writes, however rare ticks are.
+        if 0 < at.history_bytes * 9 // 8 < store.history and self._version >= 2:
+            oldest = store.keeping(at.history_bytes)
+            if oldest > max(store.compacted, store.first):
+                self._compact_to(oldest, at)
         if store.revision - store.compacted >= KEPT_REVISIONS + _STEP:
             oldest = store.ordinal(store.revision) - KEPT_REVISIONS
             if oldest - store.ordinal(store.compacted) >= _STEP:
@@ -292,87 +362,52 @@ class Machine(StateMachine):
         return self._values.get(request) if op == "get" else getattr(self, f"_ask_{op}")(complete(request))
 
     def _ask_range(self, request: Request) -> Request:
-        """The keys of a range.  `count` is that of the whole range."""
-        store, key, end, revision = self._store, request["key"], request["range_end"], request["revision"]
-        store.check_revision(revision)
-        answer: Request = {"revision": self._revision(), "count": 0, "more": False, "kvs": []}
-        if revision <= 0 or (revision == store.revision and not store.is_changing()):
-            answer["count"] = store.count(key, end)
-        else:
-            answer["count"] = sum(1 for _ in store.range(key, end, revision))
-        if request["count_only"]:
-            return answer
-        found: Any = store.range(key, end, max(0, revision))
-        limit, order, target = request["limit"], request["sort_order"], request["sort_target"]
-        if limit > 0 and order == "NONE" and not any(request[name] for each in _BOUNDS for name in each[:2]):
-            found = islice(found, limit + 1)  # As in etcd, only these are sorted then.
-        for least, most, field in _BOUNDS:
-            if request[least] or request[most]:
-                low, high = request[least], request[most] or (1 << 63)
-                found = [each for each in found if low <= getattr(each[1], field) <= high]
-        if order == "DESCEND" or target != "KEY":
-            found = sorted(found, key=_SORTED[target], reverse=order == "DESCEND")
-        kvs = list(islice(found, limit + 1) if limit > 0 else found)
-        answer["more"] = 0 < limit < len(kvs)
-        for key, version in kvs[:limit] if limit > 0 else kvs:
-            answer["kvs"].append(_kv(key, version, not request["keys_only"]))
-        return answer
+        self._visits += reads.visits(self._store, request)
+        return reads.ranged(self._store, request, reads.ANSWER_BYTES)
 
     def _ask_several(self, several: Request) -> list[Any]:
-        return _each(several["requests"], frozenset(("range",)), self.query)
+        return self._each(several["requests"], frozenset(("range",)), self.query)
 
     def _ask_page(self, request: Request) -> Request:
-        """The first keys of a range, as many as fit into an answer.  Unlike `range` it counts nothing."""
-        store, revision = self._store, request["revision"]
-        store.check_revision(revision)
-        answer: Request = {"revision": store.revision, "more": False, "kvs": []}
-        size = 0
-        for key, version in store.range(request["key"], request["range_end"], max(0, revision)):
-            if size > _MOST_BYTES:
-                answer["more"] = True
-                break
-            answer["kvs"].append(_kv(key, version))
-            size += _size(key, version)
-        return answer
+        return reads.page(self._store, request)
 
     def _ask_watch(self, request: Request) -> Any:
         """The events from a revision on, and a cursor for those that follow.
 
         An int as the cursor is the first revision, or 0 for the next one, and is answered at once.  A list is the
-        cursor of an earlier answer, which waits for events.
+        cursor of an earlier answer, which waits for events.  With `fragment` an answer may end within a revision.
         """
         store, key, end, cursor = self._store, request["key"], request["range_end"], request["cursor"]
         is_first = type(cursor) is int
-        first = cursor if is_first else _revision_of(cursor)
+        first, start = (cursor, 0) if is_first else _position(cursor)
         if first and ((is_first and first < store.compacted) or store.has_missed(key, end, first)):
             raise errors.compacted()
-        following, size, events = max(first, store.revision + 1), 0, []
-        for revision in store.changed_at(key, end, first) if first else ():
-            for event in store.events(revision, key, end):
-                if not request["no_put" if event.now.version else "no_delete"]:
-                    events.append(_event(event))
-                    size += _size(event.key, event.now) + (_size(event.key, event.before) if event.before else 0)
-            if size >= _MOST_BYTES:
-                following = revision + 1
-                break
-        if events or is_first or following - first >= _PROGRESS or first <= store.compacted:
-            return [[following], {"revision": min(following - 1, store.revision), "events": events}]
+        events, following = reads.events(store, request, first, start)
+        if len(following) > 1:
+            return [following, {"revision": following[0], "events": events, "fragment": True}]
+        is_behind = following[0] <= store.revision or following[0] - first >= _PROGRESS or first <= store.compacted
+        if events or is_first or start or is_behind:
+            return [following, {"revision": min(following[0] - 1, store.revision), "events": events}]
         prefix = b"" if end == ALL else os.path.commonprefix([key, end])  # noqa: RUF071  (That is wanted.)
         return Wait(_COMPACTION, *([] if end else [key]), prefixes=[prefix] if end else [])
 
     def _ask_lease(self, request: Request) -> Request:
-        """The remaining and the whole TTL of a lease, in seconds, and its keys; -1 if there is none."""
+        """The remaining and the whole TTL of a lease, in seconds, -1 if there is none; its keys, or a page of them."""
         id = request["id"]
         if id not in self._leases:
             return {"revision": self._store.revision, "id": id, "ttl": -1, "granted": 0, "keys": []}
         left = max(0, self._leases.expires_at(id) - self._time_us) // 1_000_000
-        keys = sorted(self._leases.keys(id)) if request["keys"] else []
+        keys: list[Any] = self._leases.keys(id) if request["keys"] else []
+        if request["start"]:
+            keys = _page(iter(sorted([key for key in keys if key >= request["start"]])), 4 * reads.PAGE_BYTES)
+        elif sum(map(len, keys)) > reads.ANSWER_BYTES:
+            raise errors.ResponseTooLarge("the keys of the lease exceed 8 MiB: read them in pages")
         return {
             "revision": self._store.revision,
             "id": id,
             "ttl": left,
             "granted": int(self._leases.ttl(id)),
-            "keys": keys,
+            "keys": sorted(keys),
         }
 
     def _ask_leases(self, request: Request) -> Request:
@@ -403,11 +438,15 @@ class Machine(StateMachine):
 
     def digest(self) -> bytes:
         """Return 16 bytes that are the same wherever the items are."""
-        return digest_of(self._values.sum.value(), self._store.sum.value(), self._store.revision, self._formats.digest)
+        return digest_of(self._values.sum.value(), self._store.sum, self._store.revision, self._formats.digest)
 
     def size(self) -> int:
-        """The encoded bytes of the present keys and values, without history."""
-        return self._values.sum.size() + self._store.sum.size()
+        """The bytes that count towards the quota: present keys and values, and leases; no history."""
+        return self._values.size + self._store.size + self._formats.size + quota.LEASE_BYTES * len(self._leases)
+
+    def state_sizes(self) -> dict[str, int]:
+        """The bytes of the present state and of the history."""
+        return {"state": self.size(), "history": self._store.history}
 
     def create_snapshot(self, last_included_index: int, last_included_term: int) -> Snapshot:
         return Snapshot(last_included_index, last_included_term, snapshots.to_plain(self._capture()))
@@ -444,6 +483,7 @@ class Machine(StateMachine):
                 "gaps": store.gaps,
                 "traces": [store.traces.horizon, store.traces.spans],
                 "grace_ends": self._grace_ends,
+                "unswept": [self._sweep_at, [*map(list, store.unswept)]],
                 "formats": self._formats.snapshot(),
             }
         leases = [self._time_us, self._leases.snapshot()]
@@ -451,14 +491,17 @@ class Machine(StateMachine):
 
     def _adopt(self, state: snapshots.State) -> None:
         header = state.header
-        self._values.restore(iter(state.values.items()))
+        self._values.restore(state.values)
         self._time_us, leases = state.leases
         self._leases.restore(leases)
-        self._store.restore(state.store)
+        self._store = Store()
+        self._store.restore(state.store, header.get("gaps", []))
+        self._sweep_at, unswept = header.get("unswept", (0, ()))
+        self._store.unswept += map(tuple, unswept)
         self._version, self._grace_ends = header.get("version", 1), header.get("grace_ends")
         self._formats = Formats(*header.get("formats", ()))
         if header:
-            self._store.gaps, self._store.traces = header["gaps"], Traces(*header["traces"])
+            self._store.traces = Traces(*header["traces"])
 
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
@@ -517,21 +560,6 @@ class Machine(StateMachine):
         )
 
 
-_NOTHING: Final = Version(b"", 0, 0, 0, 0)
-_FIELD: Final = {"VERSION": "version", "CREATE": "create", "MOD": "mod", "VALUE": "value", "LEASE": "lease"}
-_BOUNDS: Final = (
-    ("min_mod_revision", "max_mod_revision", "mod"),
-    ("min_create_revision", "max_create_revision", "create"),
-)
-_SORTED: Final[dict[str, Callable[[tuple[bytes, Version]], Any]]] = {
-    "KEY": lambda each: each[0],
-    "VERSION": lambda each: each[1].version,
-    "CREATE": lambda each: each[1].create,
-    "MOD": lambda each: each[1].mod,
-    "VALUE": lambda each: each[1].value,
-}
-
-
 def _op(request: Any, known: frozenset[str]) -> str:
     if type(request) is not dict:
         raise ValueError(f'a dict like {{"op": …, "key": …}} is wanted, not {kind(request)}')
@@ -541,61 +569,30 @@ def _op(request: Any, known: frozenset[str]) -> str:
     return op
 
 
-def _each(requests: list[Any], known: frozenset[str], execute: Callable[[Any], Any]) -> list[Any]:
-    """The answer to each request, or the name and the text of its error; None once there are too many bytes of answers.
-
-    What has None was not executed.
-    """
-    answers: list[Any] = []
-    size = 0
-    for request in requests:
-        answer = None
-        if size <= _MOST_BYTES:
-            try:
-                _op(request, known)
-                answer = execute(request)
-                size += len(msgpack.packb(answer))
-            except ValueError as error:
-                answer = [type(error).__name__, str(error)]
-        answers.append(answer)
-    return answers
+def _taken(txn: Request, path: Iterator[bool]) -> Iterator[Request]:
+    """The puts, deletes and ranges that a txn will execute."""
+    for request in txn["success" if next(path) else "failure"]:
+        if request["op"] == "txn":
+            yield from _taken(request, path)
+        else:
+            yield request
 
 
-def _compare(version: Version, compare: Request) -> bool:
-    found, value = getattr(version, _FIELD[compare["target"]]), compare["value"]
-    outcomes = {"EQUAL": found == value, "NOT_EQUAL": found != value, "GREATER": found > value, "LESS": found < value}
-    return bool(outcomes[compare["result"]])
-
-
-def _size(key: bytes, version: Version) -> int:
-    """About how many bytes of an answer a key needs."""
-    return len(key) + len(version.value) + 40
-
-
-def _kv(key: bytes, version: Version, has_value: bool = True) -> list[Any]:
-    """The key, and the fields of `Version`."""
-    return [key, version.value if has_value else b"", *version[1:]]
-
-
-def _event(event: Event) -> list[Any]:
-    """What the key has since, and what it had before; version 0 is a deletion."""
-    return [_kv(event.key, event.now), None if event.before is None else _kv(event.key, event.before)]
-
-
-def _revision_of(cursor: Any) -> int:
-    if type(cursor) is not list or len(cursor) != 1 or type(cursor[0]) is not int or cursor[0] < 1:
+def _position(cursor: Any) -> tuple[int, int]:
+    """The revision of a cursor, and the position among its changes."""
+    if type(cursor) is not list or [*map(type, cursor)] not in ([int], [int, int]) or min(cursor) < 1:
         raise errors.InvalidRequest(
             f"watch: the cursor is that of an earlier answer, or a revision, not {short(cursor)}"
         )
-    return cursor[0]
+    return cursor[0], sum(cursor[1:])
 
 
-def _page(items: Iterator[Any]) -> list[Any]:
+def _page(items: Iterator[Any], most: int = reads.PAGE_BYTES) -> list[Any]:
     """The first items, as many as fit into an answer."""
-    page, size = [], 0
+    page, size, pack = [], 0, msgpack.Packer().pack
     for item in items:
         page.append(item)
-        size += len(msgpack.packb(item))
-        if size > _MOST_BYTES:
+        size += len(pack(item))
+        if size > most:
             break
     return page

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, RaftplugError, TooLarge, TransitionFailed
 from raftplug.facade import Steps
 from raftplug.kit.ops import short
 from raftplug_kv.errors import KVError, Unsupported
@@ -23,7 +23,11 @@ def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]
     """
     try:
         answer = yield future
+    except QuotaExceeded:
+        raise
     except (QueryFailed, TransitionFailed) as error:
+        if error.kind == "ResponseTooLarge":
+            raise TooLarge(error.message) from None
         if error.kind in OWN_ERRORS:
             raise InvalidArgument(error.message) from None
         problem = error.message

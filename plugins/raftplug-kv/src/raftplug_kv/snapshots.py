@@ -44,8 +44,8 @@ def from_plain(data: Any) -> State:
         raise ValueError("this is no snapshot of a kv machine")
     match data:
         case {"values": dict(), "leases": [int(), list()], "store": [[int(), int(), int(), int()], *_]}:
-            return State(header, data["values"], data["leases"], iter(data["store"]))
-    return _text_only(header, data)
+            return State(header, dict(data["values"]), data["leases"], iter(data["store"]))
+    return _text_only(header, dict(data))
 
 
 def to_stream(state: State) -> Iterator[bytes]:

@@ -1,51 +1,38 @@
 """`Store`: keys and values of bytes with revisions, as etcd has them.  A data structure of the state machine.
 
 Each change of the store has a revision, which counts from 2 on.  The versions of a key that later revisions replaced
-stay readable until `compact`, and in memory until `forget`.  A restore leaves a gap in the revisions.
+stay readable until `compact`, and in memory until `forget` and `sweep`.  A restore leaves a gap in the
+revisions.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
-from heapq import merge
+from bisect import bisect_left, bisect_right, insort
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, compress, islice
+from operator import lt
 from typing import Any, Final, NamedTuple
 
-from sortedcontainers import SortedDict, SortedSet
+import msgpack
 
-from raftplug.kit.state import ItemSum
+from raftplug_kv.blocks import Block, Blocks, within
 from raftplug_kv.errors import compacted, future
+from raftplug_kv.records import HASH, HEAD, OVERHEAD, cost, costs, numbers, pack, row, stamp
 from raftplug_kv.traces import Traces
 
 ALL: Final = b"\0"
 """As the end of a range: it has no end."""
-_VERSION_BYTES: Final = 100  # Counted for a version beside its key and value.
-
-
-class Version(NamedTuple):
-    """What a key had from one revision on.
-
-    Attributes:
-        value: bytes.
-        create: the revision at which the key came to be.
-        mod: the revision of this version.
-        version: how many versions the key has had since it came to be; 0 is a deletion.
-        lease: with which the key ends; 0 is none.
-    """
-
-    value: bytes
-    create: int
-    mod: int
-    version: int
-    lease: int
+_FEW: Final = 32  # Revisions that are quicker to visit than to select.
+_MANY: Final = 1_000  # Keys of a revision that are quicker to bisect than to visit.
 
 
 class Event(NamedTuple):
-    """A change of a key, and what it had before; None if that is nothing, or was compacted."""
+    """A key's new record and its previous one; None if that is nothing, or was compacted."""
 
     key: bytes
-    now: Version
-    before: Version | None
+    now: bytes
+    before: bytes | None
 
 
 class Store:
@@ -57,74 +44,90 @@ class Store:
         first: the first revision whose changes are there.
         gaps: for each restore, the last revision before it and the first after it.  Those between them are lost.
         traces: of the changes before `first` that no stored version shows.
-        sum: digest and size of the present versions.
+        sum, size: the hashes and the bytes of the present versions.
+        history: the bytes of the versions that were replaced after `first`.
+        unswept: groups of keys that may still have versions which `forget` gave up.
     """
 
     def __init__(self) -> None:
         self.revision = 1
         self.compacted = -1
-        self._live: SortedDict[bytes, Version] = SortedDict()
-        self._old: dict[bytes, list[Version]] = {}  # By key, the oldest first.  Only ever appended to, or replaced.
-        self._gone: SortedSet[bytes] = SortedSet()  # The deleted ones among these.
         self.first = 2
         self.gaps: list[list[int]] = []
         self.traces = Traces()
-        self._changes: list[list[bytes]] = []  # The keys that each revision changed, from `first` on.
+        self.sum = self.size = self.history = 0
+        self.unswept: deque[tuple[bytes, ...]] = deque()
+        self._blocks = Blocks()
+        self._count = 0
+        self._changes: list[tuple[bytes, ...]] = []  # The keys that each revision changed, from `first` on.
+        self._costs: list[int] = []  # The bytes that each of them replaced.
         self._changing: list[bytes] = []
-        self.sum = ItemSum(lambda key, default: self._live.get(key, default), lambda: self._live)
+        self._replaced = 0
+        self._is_sorted: dict[int, bool] = {}  # Of the large revisions that watches have read.
 
     def __len__(self) -> int:
-        return len(self._live)
+        return self._count
 
     # -- reads -----------------------------------------------------------------------------------------------------
 
-    def get(self, key: bytes) -> Version | None:
-        """The present version of a key."""
-        return self._live.get(key)  # type: ignore[no-any-return]
+    def get(self, key: bytes) -> bytes | None:
+        """The present record of a key."""
+        return self._blocks.find(key).live.get(key)
 
-    def at(self, key: bytes, revision: int) -> Version | None:
-        """The version that a key had at a revision which is not compacted."""
-        found = self._live.get(key)
-        if found is None or found.mod > revision:
-            versions = self._old.get(key, ())
-            place = bisect_right(versions, revision, key=_mod)
-            found = versions[place - 1] if place else None
-        return found if found is not None and found.version else None
+    def at(self, key: bytes, revision: int) -> bytes | None:
+        """The record that a key had at a revision which is not compacted."""
+        block, later = self._blocks.find(key), stamp(revision + 1)
+        found = block.live.get(key)
+        if found is None or found > later:
+            records = block.old.get(key, ())
+            place = bisect_left(records, later)
+            found = records[place - 1] if place else b""
+        return found if len(found) >= HEAD else None
 
-    def range(self, key: bytes, end: bytes, revision: int = 0) -> Iterator[tuple[bytes, Version]]:
-        """The keys of a range with their versions, in their order.
+    def range(self, key: bytes, end: bytes, revision: int = 0, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The keys of a range with their records, in their order.
 
         Args:
             key: the first key.
             end: the first key behind the range; empty: `key` alone; `ALL`: there is none.
             revision: 0 is the present one.
+            reverse: begin with the last key.
         """
-        if revision in (0, self.revision) and not self._changing:
-            revision = 0
         if not end:
-            found = self.get(key) if not revision else self.at(key, revision)
-            if found is not None:
-                yield key, found
-            return
-        last = None if end == ALL else end
-        if last is not None and last <= key:
-            return
-        keys = self._live.irange(key, last, (True, False))
-        if not revision:
-            for each in keys:
-                yield each, self._live[each]
-            return
-        for each in merge(keys, self._gone.irange(key, last, (True, False))):
-            found = self.at(each, revision)
-            if found is not None:
-                yield each, found
+            found = self.at(key, revision) if revision else self.get(key)
+            return iter([(key, found)] if found else ())
+        last, step = limit_of(key, end), -1 if reverse else 1
 
-    def count(self, key: bytes, end: bytes) -> int:
-        """How many keys a range has now."""
+        def items(block: Block) -> Iterator[tuple[bytes, bytes]]:
+            keys, records = block.view(revision)
+            keys = within(keys, key, last)[::step]
+            return zip(keys, map(records.__getitem__, keys), strict=True)
+
+        blocks = self._blocks.between(key, last)[::step]
+        return chain.from_iterable(items(block) for block in blocks if revision or block.keys)
+
+    def count(self, key: bytes, end: bytes, revision: int = 0) -> int:
+        """How many keys a range has."""
         if not end:
-            return int(key in self._live)
-        last = len(self._live) if end == ALL else self._live.bisect_left(end)
-        return max(0, last - self._live.bisect_left(key))
+            return int((self.at(key, revision) if revision else self.get(key)) is not None)
+        last = limit_of(key, end)
+        blocks = self._blocks.between(key, last)
+        edges = sum(len(within(block.view(revision)[0], key, last)) for block in _edges(blocks))
+        return edges + sum([block.count(revision) for block in blocks[1:-1]])
+
+    def size_of(self, key: bytes, last: bytes | None) -> int:
+        """The part of `size` that lies in [key, last)."""
+        blocks = self._blocks.between(key, last)
+        edges = {each: block.live[each] for block in _edges(blocks) for each in within(block.keys, key, last)}
+        return costs(edges) + sum(block.size for block in blocks[1:-1])
+
+    def leased(self, key: bytes, end: bytes) -> Iterator[tuple[int, bytes]]:
+        """The lease and the key of each present key of a range that has one."""
+        last = limit_of(key, end)
+        for block in self._blocks.between(key, last):
+            for each in within(block.keys, key, last) if block.has_leases else ():
+                if lease := numbers(block.live[each])[3]:
+                    yield lease, each
 
     def check_revision(self, revision: int) -> None:
         """Raise OutOfRange if nothing can be read at that revision."""
@@ -140,10 +143,13 @@ class Store:
         if max(cursor, 2) >= self.first:
             return False
         if not end and (found := self.at(key, self.first - 1)):
-            return found.mod >= cursor
-        if self.traces.may_have_changed(key, None if end == ALL else end or key + b"\0", cursor):
+            return found > stamp(max(0, cursor))
+        last, low, high = limit_of(key, end), stamp(max(0, cursor)), stamp(self.first)
+        if self.traces.may_have_changed(key, last, cursor):
             return True
-        return any(version.mod >= cursor for _, version in self.range(key, end, self.first - 1))
+        blocks = [block for block in self._blocks.between(key, last) if block.newest >= cursor]
+        edges = (_since(block, each, low, 1) for block in _edges(blocks) for each in within(block.known(), key, last))
+        return any(low < each < high for each in chain.from_iterable(chain(edges, map(Block.records, blocks[1:-1]))))
 
     def ordinal(self, revision: int) -> int:
         """The number that a revision would have without gaps.  A lost one counts as the last before its gap."""
@@ -158,66 +164,105 @@ class Store:
                 ordinal += new - last - 1
         return ordinal
 
-    def changed_at(self, key: bytes, end: bytes, first: int) -> Iterable[int]:
-        """The revisions from `first` on that changed a range, in their order; there may be others among them."""
-        first = max(first, self.first)
+    def changed_at(self, key: bytes, end: bytes, first: int, most: int) -> Iterable[int]:
+        """The next `most` revisions from `first` on that may have changed a range, in their order."""
+        first, keys = max(first, self.first), [key]
         if end:
-            ordinals = range(self.ordinal(first - 1) + 1, self.ordinal(self.revision) + 1)
-            last = None if end == ALL else end
-            gone = (len(self._gone) if last is None else self._gone.bisect_left(last)) - self._gone.bisect_left(key)
-            if self.count(key, end) + gone >= len(ordinals):
+            ordinals = range(self.ordinal(first - 1) + 1, self.ordinal(self.revision) + 1)[:most]
+            if len(ordinals) <= _FEW:
                 return map(self.numbered, ordinals)
-            keys = merge(*(each.irange(key, last, (True, False)) for each in (self._live, self._gone)))
-        found: set[int] = set()
-        for each in keys if end else (key,):
-            versions, now = self._old.get(each, ()), self._live.get(each)
-            found.update(version.mod for version in versions[bisect_left(versions, first, key=_mod) :])
-            if now is not None and now.mod >= first:
-                found.add(now.mod)
-        return sorted(found)
+            last = limit_of(key, end)
+            blocks = (block for block in self._blocks.between(key, last) if block.newest >= first)
+            keys = [*islice((each for block in blocks for each in within(block.known(), key, last)), len(ordinals))]
+            if len(keys) == len(ordinals):
+                return map(self.numbered, ordinals)
+        low, find = stamp(first), self._blocks.find  # A key has at most two records at one revision.
+        return sorted({numbers(record)[0] for each in keys for record in _since(find(each), each, low, 2 * most)})[
+            :most
+        ]
 
-    def events(self, revision: int, key: bytes, end: bytes) -> list[Event]:
-        """The changes of a range that have this revision, in their order."""
-        found = []
-        places: dict[bytes, int] = {}  # Of each key's next version: a txn may change a key more than once.
-        changes = self._changes[self.ordinal(revision) - self.ordinal(self.first)]
-        for each in [each for each in changes if covers(key, end, each)] if end else [key] * changes.count(key):
-            versions, now = self._old.get(each, []), self._live.get(each)
-            first = bisect_left(versions, revision, key=_mod)
-            place = places.get(each, first)
-            places[each] = place + 1
-            if place < len(versions):
-                now = versions[place]
-            if now is not None and now.mod == revision:  # Else it was a deletion, which was compacted.
-                found.append(Event(each, now, versions[first - 1] if first and versions[first - 1].version else None))
-        return found
+    def changed(self, revision: int) -> tuple[bytes, ...]:
+        """The keys that a revision changed, in their order."""
+        return self._changes[self.ordinal(revision) - self.ordinal(self.first)]
+
+    def events(self, revision: int, key: bytes, end: bytes, start: int = 0) -> Iterator[tuple[int, Event]]:
+        """The changes of a range at a revision, with their positions in it, from the position `start` on."""
+        changes, last = self.changed(revision), limit_of(key, end)
+        low, high, stop = stamp(revision), stamp(revision + 1), len(changes)
+        if stop > _MANY:
+            if revision not in self._is_sorted:
+                self._is_sorted[revision] = all(map(lt, changes, islice(changes, 1, None)))
+            if self._is_sorted[revision]:
+                start, stop = max(start, bisect_left(changes, key)), bisect_left(changes, last) if last else stop
+        for position in range(start, stop):
+            each = changes[position]
+            if key <= each and (last is None or each < last):
+                block = self._blocks.find(each)
+                records = block.old.get(each, ())
+                place, found = bisect_left(records, low), _since(block, each, low, 2)
+                before = records[place - 1] if place and len(records[place - 1]) >= HEAD else None
+                if len(found) > 1 and found[1] < high and changes.index(each) < position:  # A txn changed it twice.
+                    del found[0]
+                if found and found[0] < high:  # Else it was a deletion, which was compacted.
+                    yield position, Event(each, found[0], before)
 
     # -- changes: several, then `end` ------------------------------------------------------------------------------
 
-    def put(self, key: bytes, value: bytes, lease: int) -> Version | None:
-        """Store a value.  Returns what the key had before."""
-        before, revision = self.get(key), self.revision + 1
-        create, version = (revision, 0) if before is None else (before.create, before.version)
-        self._replace(key, before)
-        if before is None:
-            self._gone.discard(key)
-        self._live[key] = Version(value, create, revision, version + 1, lease)
-        return before
-
-    def delete(self, key: bytes) -> Version:
-        """Remove a key, which must be there.  Returns what it had."""
-        before: Version = self._live[key]
-        self._replace(key, before)
-        del self._live[key]
-        self._gone.add(key)
-        self._old[key].append(Version(b"", 0, self.revision + 1, 0, 0))
-        return before
-
-    def _replace(self, key: bytes, before: Version | None) -> None:
-        self.sum.note(key)
+    def put(self, key: bytes, value: bytes, lease: int) -> bytes | None:
+        """Store a value.  Returns the key's previous record."""
+        block, revision = self._blocks.own(key), self.revision + 1
+        before = block.live.get(key)
         self._changing.append(key)
-        if before is not None:
-            self._old.setdefault(key, []).append(before)
+        if before is None:
+            self._insert(block, key, pack(key, value, revision, revision, 1, lease))
+        else:
+            _, create, version, _ = numbers(before)
+            record = block.live[key] = pack(key, value, create, revision, version + 1, lease)
+            block.retire(key, before)
+            self._replaced += len(key) + len(before) + OVERHEAD
+            self._add(block, int.from_bytes(record[HASH]) - int.from_bytes(before[HASH]), len(record) - len(before))
+        block.newest = revision
+        if lease:
+            block.has_leases = True
+        if before is None:
+            self._blocks.split(block)
+        return before
+
+    def _insert(self, block: Block, key: bytes, record: bytes) -> None:
+        block.live[key] = record
+        insort(block.keys, key)
+        self._count += 1
+        self._add(block, int.from_bytes(record[HASH]), len(key) + len(record) + OVERHEAD)
+
+    def _add(self, block: Block, total: int, size: int) -> None:
+        block.sum += total
+        block.size += size
+        self.sum += total
+        self.size += size
+
+    def delete_range(self, key: bytes, end: bytes) -> int:
+        """Delete the keys of a range.  Returns their number."""
+        last, count = limit_of(key, end), self._count
+        for block in self._blocks.between(key, last):
+            if keys := block.keys and within(block.keys, key, last):
+                self._delete(keys)
+        return count - self._count
+
+    def delete_all(self, keys: list[bytes]) -> None:
+        """Delete sorted keys, which must be there."""
+        start = 0
+        while start < len(keys):
+            stop = bisect_right(keys, self._blocks.find(keys[start]).keys[-1], start)
+            self._delete(keys[start:stop])
+            start = stop
+
+    def _delete(self, keys: list[bytes]) -> None:
+        total, size = self._blocks.own(keys[0]).delete(keys, self.revision + 1)
+        self.sum -= total
+        self.size -= size
+        self._replaced += size
+        self._count -= len(keys)
+        self._changing += keys
 
     def is_changing(self) -> bool:
         """Whether there are changes without a revision."""
@@ -228,14 +273,18 @@ class Store:
         changed, self._changing = self._changing, []
         if changed:
             self.revision += 1
-            self._changes.append(changed)
+            self._changes.append(tuple(changed))
+            self._costs.append(self._replaced if self._costs else 0)
+            self.history += self._costs[-1]
+            self._replaced = 0
         return changed
 
     def jump(self, revision: int) -> None:
         """Continue at a higher revision, which changes no key."""
         self.gaps = [*self.gaps, [self.revision, revision]]
         self.revision = revision
-        self._changes.append([])
+        self._changes.append(())
+        self._costs.append(0)
 
     def compact(self, revision: int) -> None:
         """Refuse reads of what was replaced at or before a revision; what the keys had then stays readable.
@@ -249,41 +298,63 @@ class Store:
             raise future()
         self.compacted = revision
 
+    def keeping(self, size: int) -> int:
+        """The last revision after which at least `size` bytes of history lie."""
+        count, left = 0, self.history
+        for each in islice(self._costs, 1, None):
+            left -= each
+            if left < size:
+                break
+            count += 1
+        return self.numbered(self.ordinal(self.first) + count)
+
     def forget(self, revision: int, spare_bytes: int = 0) -> None:
-        """Free what was replaced at or before a revision, except for the newest `spare_bytes` of that history."""
+        """Give up what was replaced at or before a revision, except for the newest `spare_bytes` of that history."""
         base = self.ordinal(self.first)
         count = self.ordinal(revision) - base
         while count > 0 and spare_bytes > 0:
-            previous = self.numbered(base + count - 1)
-            for key in self._changes[count]:
-                before = self.at(key, previous)
-                spare_bytes -= _VERSION_BYTES + len(key) + (len(before.value) if before else 0)
-                if spare_bytes < 0:
-                    break
-            else:
-                count -= 1
+            spare_bytes -= self._costs[count] or OVERHEAD * len(self._changes[count])
+            count -= spare_bytes >= 0
         if count <= 0:
             return
         self.first = self.numbered(base + count)
-        keys = {key for keys in self._changes[: count + 1] for key in keys}
-        self.traces.add([(key, hidden) for key in keys if (hidden := self._forget(key))])
-        self._changes = self._changes[count:]
+        replaced = self._costs[1 : count + 1]
+        self.unswept += compress(self._changes, [1, *replaced])  # The deletions at the former `first` go now.
+        self.history -= sum(replaced)
+        del self._changes[:count], self._costs[:count]
+        self._is_sorted.clear()
 
-    def _forget(self, key: bytes) -> int:
+    def sweep(self, most: int) -> None:
+        """Free what `forget` gave up, for about `most` keys."""
+        keys: list[bytes] = []
+        while self.unswept and len(keys) < most:
+            group = self.unswept.popleft()
+            keys += group[:most]
+            self.unswept.extendleft(group[start : start + most] for start in range(most, len(group), most)[::-1])
+        if traces := [(key, hidden) for key in dict.fromkeys(keys) if (hidden := self._sweep(key))]:
+            self.traces.add(traces)
+
+    def _sweep(self, key: bytes) -> int:
         """Free a key's versions that were replaced by `first`.  Returns the revision that needs a trace, or 0."""
-        versions, now = self._old.get(key, []), self._live.get(key)
-        place, hidden = bisect_left(versions, self.first, key=_mod), 0
-        following = versions[place] if place < len(versions) else now
-        if place and (following is None or following.mod >= self.first):
-            if following is not None and following.mod > self.first and versions[place - 1].version:
+        block, first = self._blocks.own(key), stamp(self.first)
+        old, hidden = block.old, 0
+        records = old.get(key, ())
+        if not (place := bisect_left(records, first)):
+            return 0
+        following = records[place] if place < len(records) else block.live.get(key)
+        if following is None or following > first:
+            if following is not None and following > stamp(self.first + 1) and len(records[place - 1]) >= HEAD:
                 place -= 1  # Its value at `first`.
             else:
-                hidden = versions[place - 1].mod
-        if place < len(versions):
-            self._old[key] = versions[place:]
+                hidden = numbers(records[place - 1])[0]
+        if place < len(records):
+            old[key] = records[place:]
         else:
-            self._old.pop(key, None)
-            self._gone.discard(key)
+            del old[key]
+            if not old:
+                old.clear()  # Frees its table.
+            if following is None:
+                self._blocks.merge(key)
         return hidden
 
     def drop_traces(self) -> None:
@@ -295,40 +366,67 @@ class Store:
     def snapshot(self) -> Iterator[list[Any]]:
         """The store as plain data, in parts, which later changes do not alter."""
         head = [self.revision, self.compacted, self.first]
-        return _parts(head, list(self._changes), dict.copy(self._live), dict.copy(self._old))
+        return _parts(head, list(self._changes), self._blocks.share())
 
-    def restore(self, parts: Iterator[list[Any]]) -> None:
-        """Replace the whole store by what `snapshot` returned."""
+    def restore(self, parts: Iterator[list[Any]], gaps: list[list[int]]) -> None:
+        """Fill an empty store with what `snapshot` returned."""
         self.revision, self.compacted, self.first, count = next(parts)
-        self._changes = [next(parts) for _ in range(count)]
-        self._changing, self._old, live = [], {}, {}
-        for key, *found in parts:
-            versions = [Version(*each) for each in found]
-            if versions[-1].version:
-                live[key] = versions.pop()
-            if versions:
-                self._old[key] = versions
-        self._live = SortedDict(live)
-        self._gone = SortedSet(self._old.keys() - live.keys())
-        self.sum.reset()
-        self.gaps = []
+        changes = deque([msgpack.packb(next(parts)) for _ in range(count)])  # Until their keys can be shared.
+        self.gaps, self._costs = gaps, [0] * count
+        base = self.ordinal(self.first)
+        for key, *versions in parts:
+            block, records = self._blocks.own(key), [pack(key, *each) for each in versions]
+            for place in range(1, len(records)):
+                if versions[place][2] > self.first and versions[place - 1][3]:
+                    self._costs[self.ordinal(versions[place][2]) - base] += cost(key, records[place - 1])
+            _, _, mod, version, lease = versions[-1]
+            block.newest, block.has_leases = max(block.newest, mod), block.has_leases or bool(lease)
+            if version:
+                self._insert(block, key, records.pop())
+            if records:
+                block.retire(key, *records)
+            self._blocks.split(block)
+        self._changes = [tuple(map(self._shared, msgpack.unpackb(changes.popleft()))) for _ in range(count)]
+        self.history = sum(self._costs)
         self.drop_traces()
 
+    def _shared(self, key: bytes) -> bytes:
+        block = self._blocks.find(key)
+        return block.keys[bisect_left(block.keys, key)] if key in block.live else key
 
-def _parts(
-    head: list[int], changes: list[list[bytes]], live: dict[bytes, Version], old: dict[bytes, list[Version]]
-) -> Iterator[list[Any]]:
-    """The revisions, the keys that each revision changed, then each key with its versions.
 
-    The lists in `old` may have got further versions since.
-    """
+def _parts(head: list[int], changes: list[tuple[bytes, ...]], blocks: list[Block]) -> Iterator[list[Any]]:
+    """The revisions, the keys that each revision changed, then each key with its versions."""
     yield [*head, len(changes)]
-    yield from changes
-    for key, now in live.items():
-        versions = old.pop(key, ())
-        yield [key, *map(list, versions[: bisect_left(versions, now.mod, key=_mod)]), list(now)]
-    for key, versions in old.items():
-        yield [key, *map(list, versions[: bisect_right(versions, head[0], key=_mod)])]
+    yield from map(list, changes)
+    blocks.reverse()
+    while blocks:
+        block = blocks.pop()
+        old, live = block.old, block.live
+        for key in block.known():
+            part: list[Any] = [key]
+            if key in old:
+                part += [row(key, record)[1:] for record in old[key]]
+            if key in live:
+                part.append(row(key, live[key])[1:])
+            yield part
+
+
+def _since(block: Block, key: bytes, low: bytes, most: int) -> list[bytes]:
+    """A key's first records after a stamp."""
+    old, now = block.old.get(key, ()), block.live.get(key, b"")
+    place = bisect_left(old, low)
+    found = list(old[place : place + most])
+    return [*found, now] if len(found) < most and now > low else found
+
+
+def _edges(blocks: Sequence[Block]) -> Sequence[Block]:
+    return (blocks[0], blocks[-1]) if len(blocks) > 1 else blocks
+
+
+def limit_of(key: bytes, end: bytes) -> bytes | None:
+    """The first key behind a range; None if there is none."""
+    return None if end == ALL else end or key + b"\0"
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -340,7 +438,3 @@ def prefix_end(prefix: bytes) -> bytes:
 def covers(key: bytes, end: bytes, other: bytes) -> bool:
     """Whether a range has the key `other`."""
     return key == other if not end else key <= other and (end == ALL or other < end)
-
-
-def _mod(version: Version) -> int:
-    return version.mod

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from raftplug import Client, Future
-from raftplug.errors import RaftplugError
+from raftplug.errors import QuotaExceeded, RaftplugError
 from raftplug.kit.batching import RETRY, Batcher
 from raftplug.kit.batching import batches as batches
 from raftplug_kv.requests import Request
@@ -22,7 +22,9 @@ def several(requests: list[Request]) -> Request:
 
 def outcome(failed: Failed, item: Any) -> Any:
     """Decode an item of its answer: a result, the name and text of an error, or None if it was not executed."""
-    return failed(*item) if type(item) is list else RETRY if item is None else item
+    if type(item) is list:
+        return QuotaExceeded(item[1]) if item[0] == "QuotaExceeded" else failed(*item)
+    return RETRY if item is None else item
 
 
 def batched(client: Client, send: Callable[[Request], Future], failed: Failed) -> Callable[[Request], Future]:

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from heapq import nsmallest
+from collections.abc import Callable, Iterator
+from itertools import islice, takewhile
 from typing import Any, Final
+
+import msgpack
+from sortedcontainers import SortedList
 
 from raftplug.kit.ops import Field, Ops, anything, short
 from raftplug.kit.state import ItemSum, copied
+from raftplug_kv.quota import KEY_BYTES
 
 CHANGES: Final = ("append", "cas", "delete", "put")
+_MOST_APPENDED: Final = 6 << 20  # Such a value still fits into an answer, after a page of others.
+
+Admit = Callable[[int], None]
+"""Raises if the state may not grow by so many bytes."""
 
 
 def _string(value: Any, what: str) -> None:
@@ -38,10 +46,12 @@ class Values:
 
     def __init__(self) -> None:
         self._values: dict[str, Any] = {}
+        self._keys: SortedList[str] = SortedList()
+        self.size = 0
         self.sum = ItemSum(lambda key, default: self._values.get(key, default), lambda: self._values)
 
-    def apply(self, transition: dict[str, Any]) -> Any:
-        """Apply a put, delete, append or cas (see README.md).
+    def apply(self, transition: dict[str, Any], admit: Admit | None = None) -> Any:
+        """Apply a put, delete, append or cas (see README.md).  Without `admit` no size is limited.
 
         Raises:
             ValueError: a field is wrong, or does not fit what is stored; nothing was changed.
@@ -49,19 +59,20 @@ class Values:
         op = transition["op"]
         key = _OPS.fields(op, transition)["key"]
         if op == "put":
-            self._store(key, copied(transition["value"]))
+            self._store(key, copied(transition["value"]), admit)
             return None
         if op == "delete":
             found = key in self._values
             if found:
                 self.sum.note(key)
-                del self._values[key]
+                self.size -= _size(key, self._values.pop(key))
+                self._keys.remove(key)
             return found
         if op == "append":
-            return self._append(key, transition["value"])
+            return self._append(key, transition["value"], admit)
         if not same(self._values.get(key), transition["expect"]):
             return False
-        self._store(key, copied(transition["value"]))
+        self._store(key, copied(transition["value"]), admit)
         return True
 
     def get(self, request: dict[str, Any]) -> Any:
@@ -75,30 +86,45 @@ class Values:
 
     def items(self, start: str, prefix: str, limit: int) -> Iterator[list[Any]]:
         """The first `limit` items from the key `start` on whose keys have a prefix, sorted."""
-        keys = nsmallest(limit, (key for key in self._values if key >= start and key.startswith(prefix)))
-        return ([key, copied(self._values[key])] for key in keys)
+        keys = takewhile(lambda key: key.startswith(prefix), self._keys.irange(max(start, prefix)))
+        return ([key, copied(self._values[key])] for key in islice(keys, max(0, limit)))
 
     def snapshot(self) -> dict[str, Any]:
         """The items, which later changes do not alter."""
         return dict(self._values)
 
-    def restore(self, items: Iterator[tuple[str, Any]]) -> None:
-        """Replace all items."""
-        self._values = dict(items)
+    def restore(self, items: dict[str, Any]) -> None:
+        """Replace all items by a dict that nobody else uses."""
+        self._values, self._keys = items, SortedList(items)
         self.sum.reset()
+        self.size = self.sum.size() + KEY_BYTES * len(items)
 
-    def _append(self, key: str, addition: str) -> str:
+    def _append(self, key: str, addition: str, admit: Admit | None) -> str:
         value = self._values.get(key)
         if value is None:
             value = ""
         if type(value) is not str:
             raise ValueError(f"append: the value of {short(key)} is not a string but {kind(value)}")
-        self._store(key, value + addition)
-        return value + addition
+        value += addition
+        if admit is not None and _size(key, value) > _MOST_APPENDED:
+            raise ValueError(f"append: the value of {short(key)} would exceed {_MOST_APPENDED >> 20} MiB")
+        self._store(key, value, admit)
+        return value
 
-    def _store(self, key: str, value: Any) -> None:
+    def _store(self, key: str, value: Any, admit: Admit | None) -> None:
+        is_new = key not in self._values
+        growth = _size(key, value) - (0 if is_new else _size(key, self._values[key]))
+        if admit is not None:
+            admit(growth)
+        if is_new:
+            self._keys.add(key)
         self.sum.note(key)
         self._values[key] = value
+        self.size += growth
+
+
+def _size(key: str, value: Any) -> int:
+    return len(msgpack.packb([key, value])) + KEY_BYTES
 
 
 def same(a: Any, b: Any) -> bool:

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 from raftplug import Client, Future
 from raftplug.arguments import seconds
-from raftplug.errors import QueryFailed
+from raftplug.errors import QueryFailed, TooLarge
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_kv.replies import OWN_ERRORS, checked
 from raftplug_kv.requests import Request
@@ -50,15 +50,38 @@ class Watching:
         self._period = _PROBE_S if require_leader else math.inf
         if not require_leader and timeout is not None:
             timeout = None if idle is None else max(idle, timeout)
+        self._events: list[Any] = []  # Of fragments, until their revision is whole.
+        self._is_large = False  # Whether the next answer was refused for its size.
         self.first: Future | None = client.read_async(query, timeout=timeout)
 
     def _next(self) -> Steps[Request | None]:
-        """The next answer that has events; None after the idle timeout."""
+        """The next answer that has events, with whole revisions; None after the idle timeout."""
+        while True:
+            try:
+                found = yield from self._fragment()
+            except (QueryFailed, TooLarge) as error:
+                is_large = isinstance(error, TooLarge) or error.kind == "ResponseTooLarge"
+                if is_large and "fragment" not in self._query and not self._is_large:
+                    self._query["fragment"] = self._is_large = True
+                elif "unknown field 'fragment'" in str(error) and not self._events:  # A node of an earlier release.
+                    del self._query["fragment"]
+                else:
+                    raise
+                self.first = None
+                continue
+            if found is None:
+                return None
+            self._events += found["events"]
+            if self._events and not found.get("fragment"):
+                found["events"], self._events, self._is_large = self._events, [], False
+                return found
+
+    def _fragment(self) -> Steps[Request | None]:
         client, deadline = self._client, time.monotonic() + self._idle
         while True:
             if self.first is not None:
                 answer = yield from self._started(self.first)
-                self.first = None
+                self.first, self._query["fragment"] = None, True
             else:
                 wait = max(0.0, min(deadline - time.monotonic(), self._period))
                 answer = yield client.wait_async(self._query, None if wait == math.inf else wait)
@@ -66,7 +89,7 @@ class Watching:
                 answer = yield client.read_async(self._query, timeout=self._timeout)
             if answer is not None:
                 self._query["cursor"], found = answer
-                if found["events"]:
+                if found["events"] or self._events:
                     return cast("Request", found)
             elif time.monotonic() >= deadline:
                 return None
