@@ -273,3 +273,23 @@ def test_a_group_with_another_machine_is_named():
         for call in (lambda: kv.put(b"a", b""), lambda: kv.get(b"a"), lambda: next(kv.watch(b"a"))):
             with pytest.raises(InvalidArgument, match=r"Silent', not 'kv'"):
                 call()
+
+
+def test_what_exceeds_an_answer_is_read_in_parts(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftplug_kv.reads.PAGE_BYTES", 1_000)
+    monkeypatch.setattr("raftplug_kv.reads.ANSWER_BYTES", 8_000)
+    kv, keys = KV(client), [b"large/%0100d" % number for number in range(100)]
+    lease = kv.grant(60, renew=False)
+    running = kv.watch_revisions(b"large/", b"large0")
+    revision = kv.txn([], [put(key, b"value", lease.id) for key in keys]).revision
+    assert [each.keys for each in kv.leases() if each.id == lease.id] == [keys]
+    with pytest.raises(TooLarge):
+        kv.txn([], [get(b"large/", b"large0")])
+    kv.revoke(lease)
+    for watch in (running, kv.watch_revisions(b"large/", b"large0", revision)):
+        assert [[event.kv.key for event in next(watch)[1]] for _ in range(2)] == [keys, keys]
+    for first in (1_000, 7):
+        monkeypatch.setattr("raftplug_kv.client._FIRST_KEYS", first)
+        assert [each.key for each in kv.prefix(b"large/", revision=revision)] == keys
+        assert [each.key for each in kv.prefix(b"large/", 90, revision)] == keys[:90]
+    assert kv.count(b"large/", b"large0", revision) == 100

@@ -213,3 +213,12 @@ def test_a_dump_is_read_as_it_was_written(pairs, key, value):
     items = [dumps.Item(0, *each) for each in sorted(pairs.items())]
     items.append(dumps.Item(0, key.encode(), encoding.encoded(value), "text"))
     assert list(dumps.read({"version": 2}, ((0, line) for line in dumps.write(items)))) == items
+
+
+@pytest.mark.parametrize(("head", "text"), [(b"", "not JSON"), (b"[", "512 MiB")])
+def test_a_huge_file_is_refused_before_it_is_read(shell: Shell, tmp_path: Path, head: bytes, text: str) -> None:
+    with (tmp_path / "huge").open("wb") as file:
+        file.write(head)
+        file.truncate(1 << 30)
+    done = shell.run("load", file.name)
+    assert done.exit_code and text in done.stderr

@@ -139,7 +139,7 @@ def delete(name: bytes, range_end: bytes, target: Target, timeout: float, as_jso
 @click.option("--end", type=KEY, metavar="KEY", help="The exclusive end of a range that starts at KEY.")
 @click.option("--limit", type=click.IntRange(0), default=0, metavar="N", help="At most N keys; 0 is no limit.")
 @click.option("--revision", type=click.IntRange(0), default=0, metavar="N", help="Read at this revision.")
-@click.option("--count", is_flag=True, help="Print only the current number of keys.")
+@click.option("--count", is_flag=True, help="Print only the number of keys.")
 @_raw
 @request_options()
 def range_(
@@ -163,7 +163,7 @@ def range_(
     with target.connect() as client:
         store = KV(client, timeout)
         if count:
-            emit({"count": store.count(name or ALL, range_end)}, as_json)
+            emit({"count": store.count(name or ALL, range_end, revision)}, as_json)
         else:
             found = store.range(name or ALL, range_end, limit, revision)
             emit(list(map(_row, Catalog(store, raw).shown(found))), as_json)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterable, Iterator
-from heapq import nlargest, nsmallest
-from itertools import islice
+from itertools import compress, islice, repeat
 from typing import Any, Final
 
 from raftplug_kv.errors import ResponseTooLarge
 from raftplug_kv.records import FIELDS, HEAD, deletion, numbers, row, stamp
 from raftplug_kv.requests import Request
-from raftplug_kv.store import Store
+from raftplug_kv.store import Event, Store
 
 PAGE_BYTES: Final = 1 << 20
 """A page or a fragment ends with the item that exceeds this."""
@@ -20,6 +19,8 @@ ANSWER_BYTES: Final = 8 << 20
 _ROW_BYTES: Final = 9  # The least that an answer needs for a key, beside the key and its value.
 _MOST_REVISIONS: Final = 5_000  # Visited for one answer to a watch.
 _MOST_KEYS: Final = 50_000  # In these revisions.
+_SAMPLE: Final = 8
+_record: Final = operator.itemgetter(1)
 _BOUNDS: Final = (
     ("min_mod_revision", "max_mod_revision", FIELDS["MOD"]),
     ("min_create_revision", "max_create_revision", FIELDS["CREATE"]),
@@ -54,16 +55,21 @@ def selected(store: Store, request: Request, room: int | None) -> tuple[list[Ite
     elif limit > 0 and order == "NONE":
         found = islice(found, limit + 1)  # As in etcd, only these are sorted then.
     if target != "KEY":
-        field = FIELDS[target]
-        if limit <= 0:
-            found = _fitting(found, request, room)
-        choose, count = nlargest if order == "DESCEND" else nsmallest, limit + 1 if limit > 0 else 1 << 62
-        if count > 1_000:
-            found = sorted(found, key=lambda item: item[1][field], reverse=order == "DESCEND")
-        else:
-            found = choose(count, found, key=lambda item: item[1][field])
+        found = _sorted(found if limit > 0 else _fitting(found, request, room), target, order == "DESCEND", limit)
     rest = iter(found)
     return _fitting(islice(rest, limit) if limit > 0 else rest, request, room), next(rest, None) is not None
+
+
+def _sorted(items: Iterable[Item], target: str, reverse: bool, limit: int) -> Iterator[Item]:
+    found, field = list(items), operator.itemgetter(FIELDS[target])
+    values: list[Any] = [*map(field, map(_record, found))]
+    if target != "VALUE":
+        values = [*map(int.from_bytes, values)]
+    places: Iterable[int] = range(len(found))
+    if 0 < limit < len(found) // _SAMPLE:  # Nothing beyond the limit of a sample is within the limit of all.
+        edge = sorted(values[::_SAMPLE], reverse=reverse)[limit]
+        places = compress(places, map(operator.ge if reverse else operator.le, values, repeat(edge)))
+    return map(found.__getitem__, sorted(places, key=values.__getitem__, reverse=reverse))
 
 
 def _interval(request: Request) -> tuple[bytes, bytes, int]:
@@ -121,11 +127,11 @@ def visits(store: Store, request: Request) -> int:
 def holds(store: Store, compare: Request) -> bool:
     """Whether a compare is true for all keys of its range."""
     test, value = _RESULTS[compare["result"]], compare["value"]
-    records = [record for _, record in store.range(compare["key"], compare["range_end"])]
+    records = [*map(_record, store.range(compare["key"], compare["range_end"]))]
     if compare["target"] == "VALUE":
         return bool(records) and all(test(each[HEAD:], value) for each in records)
     place = [*FIELDS].index(compare["target"])
-    return all(test(each[place], value) for each in map(numbers, records or [deletion(0)]))
+    return all(map(test, map(operator.itemgetter(place), map(numbers, records or [deletion(0)])), repeat(value)))
 
 
 def page(store: Store, request: Request) -> Request:
@@ -144,8 +150,13 @@ def page(store: Store, request: Request) -> Request:
 
 def events(store: Store, watch: Request, first: int, start: int) -> tuple[list[Any], list[int]]:
     """A watch's events from a revision and a position in it, and the cursor of the next ones."""
+    found, cursor = _events(store, watch, first, start)
+    return [[row(key, now), before and row(key, before)] for key, now, before in found], cursor
+
+
+def _events(store: Store, watch: Request, first: int, start: int) -> tuple[list[Event], list[int]]:
     key, end = watch["key"], watch["range_end"]
-    found: list[Any] = []
+    found: list[Event] = []
     size = least = keys = 0
     for number, revision in enumerate(store.changed_at(key, end, first, _MOST_REVISIONS) if first else (), 1):
         whole = len(found)
@@ -154,8 +165,10 @@ def events(store: Store, watch: Request, first: int, start: int) -> tuple[list[A
                 return found, [revision, position]
             size += len(each) + len(now) + (len(each) + len(before) if before else 0)
             if not watch["no_put" if len(now) >= HEAD else "no_delete"]:
-                found.append([row(each, now), before and row(each, before)])
-                least += sum([len(kv[0]) + len(kv[1]) + _ROW_BYTES for kv in found[-1] if kv])
+                found.append((each, now, before))
+                least += len(each) + max(0, len(now) - HEAD) + _ROW_BYTES
+                if before:
+                    least += len(each) + len(before) - HEAD + _ROW_BYTES
                 if whole and least > 2 * PAGE_BYTES:  # A large revision gets an answer of its own.
                     return found[:whole], [revision]
                 if least > ANSWER_BYTES:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, compress, islice
 from operator import lt
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgpack
 
@@ -26,13 +26,8 @@ ALL: Final = b"\0"
 _FEW: Final = 32  # Revisions that are quicker to visit than to select.
 _MANY: Final = 1_000  # Keys of a revision that are quicker to bisect than to visit.
 
-
-class Event(NamedTuple):
-    """A key's new record and its previous one; None if that is nothing, or was compacted."""
-
-    key: bytes
-    now: bytes
-    before: bytes | None
+Event = tuple[bytes, bytes, bytes | None]
+"""A key, its new record, and its previous one unless there was none or it was compacted."""
 
 
 class Store:
@@ -199,12 +194,13 @@ class Store:
             if key <= each and (last is None or each < last):
                 block = self._blocks.find(each)
                 records = block.old.get(each, ())
-                place, found = bisect_left(records, low), _since(block, each, low, 2)
+                place = bisect_left(records, low)
+                found = [*records[place : place + 2], block.live.get(each, high)]
                 before = records[place - 1] if place and len(records[place - 1]) >= HEAD else None
                 if len(found) > 1 and found[1] < high and changes.index(each) < position:  # A txn changed it twice.
                     del found[0]
-                if found and found[0] < high:  # Else it was a deletion, which was compacted.
-                    yield position, Event(each, found[0], before)
+                if low < found[0] < high:  # Else it was a deletion, which was compacted.
+                    yield position, (each, found[0], before)
 
     # -- changes: several, then `end` ------------------------------------------------------------------------------
 

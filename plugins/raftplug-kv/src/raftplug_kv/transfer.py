@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -31,7 +30,9 @@ from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL, prefix_end
 from raftplug_kv.together import batches
 
-_DOCUMENT_BYTES: Final = 512 << 20  # Of a line, or of an export, which is parsed in memory.
+_DOCUMENT_BYTES: Final = 512 << 20  # Of an export, which is parsed in memory.
+_LINE_BYTES: Final = 48 << 20  # Of a dump: the largest message, with each byte escaped.
+_HEAD_BYTES: Final = 64 << 10  # Tell the format of a file.
 _MOST_KEYS: Final = 128  # Of a batch, as of every transaction.
 _MOST_BYTES: Final = 256 << 10
 _UNDER_WAY: Final = 16  # Batches without an answer.
@@ -131,7 +132,7 @@ def load(file: IO[bytes], first: int, target: Target, timeout: float, as_json: b
     with ExitStack() as stack:
         if not file.seekable():
             source, file = file, stack.enter_context(TemporaryFile())
-            shutil.copyfileobj(source, file)
+            _spool(source, file)
         total = sum(_validated(item, limit).kind != "dict" for item in _read(file, omitted) if item.line >= first)
         client, advance = stack.enter_context(target.connect()), stack.enter_context(_progress("load", total))
         items = (item for item in _read(file, Counter()) if item.line >= first)
@@ -140,20 +141,47 @@ def load(file: IO[bytes], first: int, target: Target, timeout: float, as_json: b
     emit({"loaded": count}, as_json)
 
 
+def _is_dump(head: bytes) -> bool:
+    """Whether a file begins as a dump, rather than as an export.  Raises InvalidArgument if it can be neither."""
+    start = head.replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xfe\xff \t\r\n")  # Also in UTF-16.
+    if len(head) < _HEAD_BYTES and not start:
+        raise InvalidArgument("the file is empty")
+    if len(head) == _HEAD_BYTES and not start.startswith((b"{", b"[")):
+        raise InvalidArgument("the file is not JSON: expected a kv dump, `etcdctl get -w json` or `consul kv export`")
+    return dumps.FORMAT.encode() in start[:200].partition(b"\n")[0]
+
+
+def _check_export(size: int) -> None:
+    if size > _DOCUMENT_BYTES:
+        raise InvalidArgument(f"an export may have {_DOCUMENT_BYTES >> 20} MiB: export one prefix at a time")
+
+
+def _spool(source: IO[bytes], file: IO[bytes]) -> None:
+    """Copy a pipe, unless it turns out to be something that cannot be loaded."""
+    data = source.read(_HEAD_BYTES)
+    is_dump, line = _is_dump(data), 0
+    while data:
+        file.write(data)
+        line = 0 if b"\n" in data else line + len(data)
+        if not is_dump:
+            _check_export(file.tell())
+        elif line > _LINE_BYTES:
+            raise InvalidArgument(f"a line of a dump may have {_LINE_BYTES >> 20} MiB")
+        data = source.read(_HEAD_BYTES)
+
+
 def _read(file: IO[bytes], omitted: Counter[str]) -> Iterator[Item]:
     """The items of a file in any of the formats."""
     file.seek(0)
-    lines = reading.lines(file, "the file", max_line_bytes=_DOCUMENT_BYTES)
-    _, line = next(lines, (0, ""))
-    if not line:
-        raise InvalidArgument("the file is empty")
-    if dumps.FORMAT in line[:200]:
+    if _is_dump(file.read(_HEAD_BYTES)):
+        file.seek(0)
+        lines = reading.lines(file, "the file", max_line_bytes=_LINE_BYTES)
+        _, line = next(lines)
         with suppress(InvalidArgument):
             head = parse_json(line, "the first line")
             if type(head) is dict and head.get("format") == dumps.FORMAT:
                 return dumps.read(head, lines)
-    if file.seek(0, os.SEEK_END) > _DOCUMENT_BYTES:
-        raise InvalidArgument(f"an export may have {_DOCUMENT_BYTES >> 20} MiB: export one prefix at a time")
+    _check_export(file.seek(0, os.SEEK_END))
     file.seek(0)
     text = reading.decode(file.read(), "the file")
     return imports.read(parse_json(text, "the file"), omitted)

@@ -52,6 +52,8 @@ class Watching:
             timeout = None if idle is None else max(idle, timeout)
         self._events: list[Any] = []  # Of fragments, until their revision is whole.
         self._is_large = False  # Whether the next answer was refused for its size.
+        if query["cursor"]:  # Else the first answer has no events, and must not be delayed by a refusal.
+            query["fragment"] = True
         self.first: Future | None = client.read_async(query, timeout=timeout)
 
     def _next(self) -> Steps[Request | None]:
