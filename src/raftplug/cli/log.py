@@ -65,7 +65,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug import codec, constants
     from raftplug.apply_context import Tick
     from raftplug.core import decode_open, decode_transition
-    from raftplug.protocol import Protocol
+    from raftplug.protocol import Protocol, StateLimits
 
     try:
         if kind == constants.SESSION_TRANSITION:
@@ -75,6 +75,8 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
         if kind == constants.SESSION_CLOSE:
             return "session-close", int.from_bytes(payload, "little")
         if kind == constants.TICK:
+            if (limits := StateLimits.in_tick(payload)) is not None:
+                return "limits", limits._asdict()
             if (protocol := Protocol.in_tick(payload)) is not None:
                 return "protocol", protocol._asdict()
             tick = Tick.decode(payload)
