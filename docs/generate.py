@@ -206,7 +206,6 @@ def settings() -> Iterator[str]:
 def limits() -> Iterator[str]:
     hour_us = 3_600 * 10**6
     yield "# Limits"
-    yield "[Plain data](../plugins/machines.md#rules) and the plugin packages have further limits on their own pages."
     yield "## Fixed"
     yield table(
         ("limit", "value", "beyond it"),
@@ -221,11 +220,12 @@ def limits() -> Iterator[str]:
         ],
     )
     yield "## Configurable"
-    bounds = {name: value for name, value in asdict(Settings()).items() if name.startswith("max_")}
+    bounds = {name: value for name, value in asdict(Settings()).items() if re.search("^max_|_bytes$", name)}
     yield table(
         ("setting", "default"),
         ((f"[`{name}`](settings.md#{name})", amount(value, name)) for name, value in bounds.items()),
     )
+    yield (DOCS / "limits.inc").read_text().strip()  # The limits that are rules, not single constants.
 
 
 def errors() -> Iterator[str]:

@@ -23,7 +23,7 @@ from raftplug.ids import Id
 def command(id: Id | None, target: options.Target, timeout: float, as_json: bool) -> None:
     """Take a snapshot and compact the log.
 
-    The snapshot covers all applied entries. Nodes take one automatically every snapshot_entries entries; use this
+    The snapshot covers all applied entries. Nodes take one automatically as their logs grow; use this
     command before a disk-level backup or before adding a node.
 
     \b

@@ -1,0 +1,80 @@
+## Nodes
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| transition or query | `max_transition_bytes` | `TooLarge` |
+| nesting of [plain data](../plugins/machines.md#rules) | 100 levels; 300 in snapshots | refused |
+| state of kv or primitives | `max_state_bytes` | `QuotaExceeded` for writes that add bytes |
+| pending reads per group | `max_pending`, `max_uncommitted_bytes` | `Overloaded` |
+| waiting queries per group | `max_waiting`, `max_uncommitted_bytes` | `Overloaded` |
+| requests held during an election | `max_pending`, `max_uncommitted_bytes` | `NotLeader` or `Overloaded` |
+| calls queued for the event loop | `max_pending`; `max_uncommitted_bytes`, at least 64 MiB | `Overloaded` |
+| events per observer | 10,000, 16 MiB | the oldest are replaced by a `lost` event |
+| one `apply_batch` | 1,024 entries, 4 MiB | another batch |
+| log since the last snapshot | half its size; at least 10,000 entries or 16 MiB | a snapshot begins |
+| log behind a snapshot | `keep_entries`, 16 MiB | a follower gets the snapshot |
+| log kept for a follower that fetches a snapshot | its size, at least 64 MiB | it fetches the newer one |
+
+The log has no bound in bytes if `snapshot_entries` is set, or while a state machine's snapshots fail.
+
+## Transports
+
+[Operations](../operations.md#redis-memory) has the formula for the size of the Redis.
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| read messages in a Redis inbox | 64 KiB | the reader trims them |
+| inbox, when a message of up to 4 KiB arrives | about 4,096 units | the oldest are dropped |
+| inbox, when a larger one arrives | about 256 units | the oldest are dropped |
+| a node's unread messages above 4 KiB, to all clients | 32 MiB, 30 to 60 s | dropped |
+| lifetime of a dead process's inbox | 10 min | it expires |
+| messages that the Redis has not acknowledged | 16 MiB per connection | new ones are dropped |
+| messages held without a connection | 256 KiB | the oldest are dropped |
+| silence of a connection | 3 s, plus 1 s per 32 KiB of a message being sent | it is reopened |
+| `memory://` inbox | 65,536 messages, 64 MiB | new ones are dropped |
+| large messages waiting to be sent | 32 MiB per target, 64 MiB for all clients | dropped |
+| fragments being reassembled | 64 MiB per process | dropped |
+
+A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about 32 MiB. Dropped messages are retried.
+
+## Commands
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| line of `propose -` | 16 × `max_transition_bytes`, at least 16 MiB | refused |
+| lines of `propose -` in flight | `--window`, 4 MiB | reading pauses |
+| settings file; token file; key file | 16 MiB; 1 MiB; 4 KiB | refused |
+| `kv load`: line of a dump; foreign export | 48 MiB; 512 MiB | refused |
+
+## raftplug-kv
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| history | 100,000 revisions; `history_bytes` plus an eighth or one revision | compacted |
+| `KV.range`, `prefix`, watches, commands | none | pages of 1 MiB |
+| response to one `range` request, txn or `prev_kv` | 8 MiB | `TooLarge` |
+| entries in each list of a txn | 128 | `InvalidArgument` |
+| keys that one txn scans | the whole store plus 100,000 | `InvalidArgument` |
+| text value that grows by `append` | 6 MiB | refused |
+
+## raftplug-primitives
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| TTL | 24 h | refused |
+| listing of a map, set, members or locks | none | pages of 512 KiB or 4,000 rows |
+| unfinished listings per node | 256, 64 MiB | the least recently read restarts |
+
+## raftplug-http
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| connections | 10,000, and half of `ulimit -n` | idle ones make room |
+| concurrent requests; streams | 1,000; 10,000 (`requests=`, `streams=`) | 429 |
+| request headers | 64 KiB | refused |
+| request body | 2 MiB | 400 |
+| all request bodies above 32 KiB | 32 MiB | 429 |
+| all unsent responses above 32 KiB | 32 MiB | they wait; readers over 2 s behind 512 KiB/s are disconnected |
+| range in key order, `/keys`, a watched revision | none | streamed in pages |
+| response to another range, txn or `prev_kv` | 8 MiB | 429 |
+| nesting of a txn | 48 levels | refused |
