@@ -55,6 +55,10 @@ class Await(NamedTuple):
     """The caller has an answer from the state at this index; 0 is none."""
 
 
+class Keep(NamedTuple):
+    """The answer to the query with the same counter is still wanted.  It has no reply."""
+
+
 class ChangeMembers(NamedTuple):
     """Change the members; asked of the leader."""
 
@@ -93,6 +97,7 @@ Operation = (
     | ReadIndex
     | Ask
     | Await
+    | Keep
     | ChangeMembers
     | ShowLeadership
     | TransferLeadership
@@ -107,6 +112,7 @@ _OPERATIONS: Final[dict[str, tuple[type[Operation], tuple[Any, ...]]]] = {
     "index": (ReadIndex, (bool,)),
     "read": (Ask, (bytes, str)),
     "wait": (Await, (bytes, int, int)),
+    "keep": (Keep, ()),
     "members": (ChangeMembers, (str, list, int)),
     "leadership": (ShowLeadership, ()),
     "transfer": (TransferLeadership, (object, int, int)),

@@ -61,7 +61,8 @@ class Settings:
     max_pending: int = 100_000
     """Maximum number of proposals and reads in flight per process. Further ones are rejected with `Overloaded`."""
     max_uncommitted_bytes: int = 64 << 20
-    """Maximum size of a leader's uncommitted entries. Further proposals are rejected with `Overloaded`."""
+    """Maximum size of a leader's uncommitted entries. Further proposals are rejected with `Overloaded`. The same
+    bound applies to each of a group's pending reads, waiting queries, and requests held during an election."""
     max_sessions: int = 10_000
     """Maximum number of named sessions per group, and separately of anonymous ones. The least recently used session is
     evicted. The leader's value is logged and applies on every replica."""

@@ -337,6 +337,9 @@ class StateMachine:
 
         Return `Wait` for "not yet".  Called in the machine's thread, between transitions.
 
+        A slow query can capture the state that it needs and return a new `concurrent.futures.Future` of the answer:
+        transitions are applied while another thread computes it.  The future is cancelled if the caller gives up.
+
         Raises:
             NotOverridden: the machine answers no queries.
         """

@@ -90,7 +90,7 @@ def test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over(core
     world.cut.clear()
     world.until(lambda: all(future.done() for future in futures))
     assert all(isinstance(error_of(future), OutcomeUnknown) for future in futures)
-    assert told.codes() == {1: UNKNOWN}
+    assert told.codes() == {-1: OK, 1: UNKNOWN}  # -1: a progress report.
 
 
 def test_the_rejection_by_another_directory_confirms_no_read(core: Any) -> None:
@@ -261,7 +261,7 @@ def test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown(wo
     own = world.propose(old, {"add": 1}, timeout_ms=600_000)
     world.until(lambda: world.raft(old).role != LEADER)
     world.run(1)
-    assert told.codes() == {1: UNKNOWN, 2: REFUSED_NOT_LEADER}
+    assert told.codes() == {-1: OK, 1: UNKNOWN, 2: REFUSED_NOT_LEADER}  # -1: a progress report.
     assert not own.done(), "it knows its log: it waits until the entry is committed or replaced"
     world.cut.clear()
     new = world.elect()

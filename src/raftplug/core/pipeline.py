@@ -20,6 +20,7 @@ if not cython.compiled:
 
 
 _DONE: Final = (OK, None)
+_CALL_BYTES = cython.declare(cython.longlong, 64 << 20)  # The queue serves all groups, so it takes at least so many.
 _LEAST: Final = -(1 << 63)
 _MOST: Final = (1 << 63) - 1
 
@@ -66,6 +67,7 @@ class Calls:
 
     sleeping: bool = cython.declare(cython.bint, visibility="public")
     closed: bool = cython.declare(cython.bint, visibility="public")
+    _bytes: cython.longlong  # Admitted since the loop last woke up; each turn takes all calls that came before it.
     _queue: Any
     _add: Any
     _clock: Any
@@ -74,6 +76,7 @@ class Calls:
 
     def __init__(self, clock: Callable[[], int], wake: Callable[[], None], late: Callable[[], None]) -> None:
         self._queue = deque()
+        self._bytes = 0
         self._add = self._queue.append
         self._clock = clock
         self._wake = wake
@@ -96,6 +99,13 @@ class Calls:
         elif self.sleeping:
             self._wake()
 
+    def admit(self, size: cython.longlong, most: cython.longlong, most_bytes: cython.longlong) -> cython.bint:
+        """Whether there is room for a call of `size` bytes; if so, they are counted."""
+        if len(self._queue) >= most or (size and self._bytes > max(most_bytes, _CALL_BYTES)):
+            return False
+        self._bytes += size
+        return True
+
     def propose(self, driver: Any, transition: bytes, timeout: Seconds) -> Future:
         """Add a proposal whose future ends after `timeout` seconds at the latest; None sets no limit.
 
@@ -115,6 +125,7 @@ class Calls:
     @cython.ccall
     def end_sleep(self) -> None:
         """The loop is awake."""
+        self._bytes = 0
         self.sleeping = False
 
     @cython.ccall

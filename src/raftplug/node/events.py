@@ -21,8 +21,8 @@ from typing import Any, Final
 
 from raftplug import forks, threads
 from raftplug.arguments import seconds, whole
-from raftplug.core import Future
-from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.core import Future, encode
+from raftplug.errors import InvalidArgument, InvalidTransition, Unavailable
 from raftplug.foreign import log_raised, short, type_name
 from raftplug.forks import OfOneProcess, follow
 from raftplug.ids import Id
@@ -31,6 +31,7 @@ from raftplug.plugins import Plugins
 _logger = logging.getLogger("raftplug")
 _HOOK = "raftplug_"
 _QUEUE: Final = 10_000
+_QUEUE_BYTES: Final = 16 << 20
 _MOST_EVENTS: Final = 10_000_000
 _RETRY_S: Final = 1.0  # After a thread could not be started, the next attempt waits so long.
 KINDS: Final = (
@@ -69,8 +70,8 @@ class Event:
 class Subscription(OfOneProcess):
     """The queue of one observer.  It ends when the node stops, or after `close`.  Any thread.
 
-    Iterate over it, in a thread or with `async for`, or call `get`.  At most 10,000 events wait; then the oldest are
-    dropped, and an event of kind LOST says how many.
+    Iterate over it, in a thread or with `async for`, or call `get`.  At most 10,000 events or 16 MB wait; then the
+    oldest are dropped, and an event of kind LOST says how many.
 
     Raises:
         InvalidArgument: there is no such kind of event; or, from each method, this is a forked child.
@@ -85,8 +86,8 @@ class Subscription(OfOneProcess):
         self.kinds = frozenset(kinds or KINDS)
         self._node = node
         self._most = whole(most, "most", 1, _MOST_EVENTS)
-        self._waiting: deque[Event] = deque()
-        self._dropped = 0
+        self._waiting: deque[tuple[Event, int]] = deque()  # With its size.
+        self._dropped = self._bytes = 0
         self._lock = threading.RLock()  # Reentrant: a signal handler may call `close` during `_take`.
         self._news: Future | None = None  # Done with the next event, or the end; `get` waits for it.
         self._closed = False
@@ -94,13 +95,15 @@ class Subscription(OfOneProcess):
 
     def put(self, event: Event) -> None:
         """Add an event.  Never blocks."""
+        size = _size_of(event.details.get("transition_id"))  # The only detail that a state machine chooses.
         with self._lock:
             if self._closed:
                 return
-            if len(self._waiting) >= self._most:
-                self._waiting.popleft()
+            while len(self._waiting) >= self._most or self._bytes > _QUEUE_BYTES:
+                self._pop()
                 self._dropped += 1
-            self._waiting.append(event)
+            self._waiting.append((event, size))
+            self._bytes += size
             news, self._news = self._news, None
         if news is not None:
             news.set_result(None)
@@ -133,6 +136,11 @@ class Subscription(OfOneProcess):
         if news is not None:
             news.set_result(None)
 
+    def _pop(self) -> Event:
+        event, size = self._waiting.popleft()
+        self._bytes -= size
+        return event
+
     def _take(self) -> Event | Future | None:
         """The next event, or a future that is done when there is one; None at the end."""
         self._require_own_process()
@@ -141,7 +149,7 @@ class Subscription(OfOneProcess):
                 count, self._dropped = self._dropped, 0
                 return Event(LOST, None, self._node, {"count": count})
             if self._waiting:
-                return self._waiting.popleft()
+                return self._pop()
             self._news = self._news or Future()
             return (
                 None if self._closed else self._news
@@ -282,6 +290,14 @@ class Events:
             return
         more = {} if event.group is None else {"group": event.group}
         self._plugins.events(_HOOK + event.kind, only=plugin, node=event.node, **more, **event.details)
+
+
+def _size_of(value: object) -> int:
+    """The encoded size of plain data; 0 for other objects."""
+    try:
+        return len(encode(value))
+    except InvalidTransition:
+        return 0
 
 
 def call_for_each(subscription: Subscription, callback: Callable[[Event], object]) -> None:

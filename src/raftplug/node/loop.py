@@ -280,6 +280,7 @@ class NodeLoop:
                     used=executors.used,
                     is_watched=is_watched,
                     wall_us=lambda: 1000 * wall_ms(),
+                    call=functools.partial(self.call, None),
                 ),
                 node=view,
                 core=self.core,

@@ -380,7 +380,7 @@ class Node(forks.OfOneProcess):
         encoded = encode(transition)
         if len(encoded) > self._settings.max_transition_bytes:
             raise self._too_large(encoded)
-        loop = self._enter()
+        loop = self._enter(len(encoded))
         future: Future = loop.calls.propose(self._driver(loop, group), encoded, timeout)
         return future
 
@@ -417,15 +417,16 @@ class Node(forks.OfOneProcess):
         self, query: Any, *, timeout: float | None = 5.0, group: str | None = None, consistency: str = LINEARIZABLE
     ) -> Future:
         """As `read`, but returns a future."""
-        look = query if callable(query) else _asking(encode(query))
+        encoded = b"" if callable(query) else encode(query)
+        look = query if callable(query) else _asking(encoded)
         if iscoroutinefunction(look):
             raise InvalidArgument("a function that reads must be a plain one: no async def")
         consistency = check_consistency(consistency)
         until = ends_at(chosen_core.now_us(), timeout)
-        loop = self._enter()
+        loop = self._enter(len(encoded))
         future = Future()
         driver = self._driver(loop, group)
-        loop.call(driver, driver.read, look, future, until, consistency)
+        loop.call(driver, driver.read, look, future, until, consistency, len(encoded))
         return future
 
     def read(
@@ -448,6 +449,7 @@ class Node(forks.OfOneProcess):
             QueryFailed: the function, or `query`, raised.
             InvalidTransition: the query is not plain data.
             Unavailable: no leader confirmed the read in time.
+            Overloaded: too many reads wait on this node.
             InvalidArgument: no such group, `timeout` is no number of seconds, or a state machine called this.
         """
         limit = seconds(timeout)
@@ -475,7 +477,7 @@ class Node(forks.OfOneProcess):
         """
         encoded = encode(query)
         until = ends_at(chosen_core.now_us(), timeout)
-        loop, future = self._enter(), Future()
+        loop, future = self._enter(len(encoded)), Future()
         driver = self._driver(loop, group)
         loop.call(driver, driver.wait, encoded, future, until)
         return future
@@ -564,12 +566,12 @@ class Node(forks.OfOneProcess):
             raise Unavailable("this node is not running" + (f": {text_of(self.failure)}" if self.failure else ""))
         return self._loop
 
-    def _enter(self) -> NodeLoop:
-        """The loop, if it accepts one more call."""
+    def _enter(self, size: int = 0) -> NodeLoop:
+        """The loop, if it accepts one more call of `size` bytes."""
         loop = self._loop
         if loop is None or self._stopping or self.failure is not None:
             loop = self._running()  # Raises the reason.
-        if len(loop.calls) >= self._settings.max_pending:
+        if not loop.calls.admit(size, self._settings.max_pending, self._settings.max_uncommitted_bytes):
             raise Overloaded("too many calls wait for this node's event loop: try again later")
         return loop
 
@@ -702,4 +704,4 @@ class Node(forks.OfOneProcess):
 
 def _asking(query: bytes) -> Query:
     """A call of the machine's `query`.  Request and answer are copies, as for a client."""
-    return lambda machine: decode(results.ask(machine, query))
+    return lambda machine: results.ask(machine, query, lambda answer, _: decode(answer))

@@ -57,6 +57,7 @@ if not cython.compiled:
 _logger = logging.getLogger("raftplug")
 _RUN_ENTRIES: Final = 1_024
 _STRETCH_ENTRIES: Final = 64
+_LONG_RUN_US: Final = 50_000
 _DIGEST_BYTES: Final = 16
 _MACHINE_DIGEST_BYTES: Final = 64
 
@@ -112,6 +113,9 @@ class Applier:
     budget_us: int = cython.declare(cython.longlong, visibility="readonly")
     size: int = cython.declare(cython.longlong, visibility="readonly")
     most_at_once: int = cython.declare(cython.longlong, visibility="readonly")
+    has_fixed_cost: bool = cython.declare(cython.bint, visibility="readonly")
+    _fixed_us: cython.longlong
+    _batched: cython.longlong
     _group: Name
     _clock: Callable[[], int]
     _batches: cython.bint
@@ -158,7 +162,12 @@ class Applier:
         self.budget_us = settings.apply_budget_us
         self._digest_entries = settings.digest_entries if self.abilities.has_digest else 0
         # Entries between two looks at the clock, at once if the machine takes batches: as many as a turn has time for.
-        self.size, self.most_at_once = (16, _RUN_ENTRIES) if self.abilities.batches else (1, _STRETCH_ENTRIES)
+        self.size = 16 if self._batches else 1
+        self.has_fixed_cost = self._batches or self.abilities.on_disk
+        """Whether each run may have a cost that does not depend on its length, such as a commit."""
+        self.most_at_once = _RUN_ENTRIES if self.has_fixed_cost else _STRETCH_ENTRIES
+        self._fixed_us = 0  # That cost: the shortest run since the last one with a single transition.
+        self._batched = 0  # Transitions in the batches of this run.
         self._outcomes = []  # Of the entries that are being applied.
         self._run = []  # Where the outcome goes, transition, session's.
         self._first = 0  # The index of the first of them.
@@ -229,21 +238,29 @@ class Applier:
             if self._digest_entries and self.applied % self._digest_entries == 0:
                 self._take_digest()
             now = self.pace.did(end - done)
-            took_us, is_small = now - began, self._batches and end - done < self.size
+            self._adapt(now - began, end - done)
             began, done = now, end
-            if not is_small or took_us <= self.budget_us:  # A small batch may take as long as a large one.
-                self._adapt(took_us)
         self._outcomes = []
         if abilities.has_deadlines:
             self._look_at_deadlines()
         return outcomes
 
     @cython.cfunc
-    def _adapt(self, took_us: cython.longlong) -> None:
-        """A run took so long, µs: the next one may be longer, or must be shorter."""
-        if took_us > self.budget_us:
+    def _adapt(self, took_us: cython.longlong, count: cython.longlong) -> None:
+        """A run of `count` entries took so long, µs: the next one may be longer, or must be shorter."""
+        budget_us: cython.longlong = self.budget_us
+        if self.has_fixed_cost:
+            transitions, self._batched = self._batched if self._batches else count, 0
+            if transitions == 1 or (transitions and took_us < self._fixed_us):
+                self._fixed_us = took_us
+            if count >= self.size:  # A shorter run saves none of the fixed cost, so only the rest counts.
+                took_us -= self._fixed_us
+                budget_us = max(budget_us, min(4 * self._fixed_us, _LONG_RUN_US), self._fixed_us // 2)
+            elif took_us > budget_us:
+                return  # A short run may take as long as a full one.
+        if took_us > budget_us:
             self.size = max(1, self.size // 2)
-        elif self.size < self.most_at_once and took_us < self.budget_us // 4:
+        elif self.size < self.most_at_once and took_us < budget_us // 4:
             self.size = min(self.most_at_once, 2 * self.size)
 
     @cython.ccall
@@ -401,6 +418,7 @@ class Applier:
     def _execute_run(self) -> None:
         run, self._run = self._run, []
         if run:
+            self._batched += len(run)
             if self.abilities.has_time:
                 context, first = self._context, self._first
                 context.indexes = [first + at for at, _, _ in run]

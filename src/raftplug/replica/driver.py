@@ -353,19 +353,22 @@ class Driver:
         except NotLeader:
             self.states.refuse(transition)
 
-    def read(self, query: Query, future: AnyFuture, deadline: int, consistency: Name = LINEARIZABLE) -> None:
+    def read(
+        self, query: Query, future: AnyFuture, deadline: int, consistency: Name = LINEARIZABLE, size: int = 0
+    ) -> None:
         """Read: the future gets query(machine), run where transitions are applied.
 
         Args:
             query: looks at the machine and changes nothing.
-            future: gets what it returns, or QueryFailed, Unavailable.
+            future: gets what it returns, or QueryFailed, Unavailable, Overloaded.
             deadline: when the future gets an error at the latest; microseconds of the clock.
             consistency: LINEARIZABLE, LEASE or STALE.
+            size: bytes that `query` holds.
         """
         if self._closed or self.diverged is not None or self.is_witness:
             future.set_exception(self._refusal())
         else:
-            self.reads.read(query, future, deadline, consistency)
+            self.reads.read(query, future, deadline, consistency, size)
 
     def wait(self, query: bytes, future: AnyFuture, deadline: int) -> None:
         """Ask the state machine until its answer is more than "not yet".  The future gets it, or an error as of `read`.
@@ -458,7 +461,10 @@ class Driver:
     @cython.cfunc
     def _check_progress(self, now: cython.longlong) -> cython.bint:
         """Returns False if this leader gives up leadership, since its disk or state machine is stuck."""
-        stuck = self.stuck.turn(now, self.job.since, self.divergences.known)
+        since = self.job.since
+        if since is not None and self.raft.commit <= self.execution.applied and self.reads.looking:
+            since = None  # A slow query that delays no entry.
+        stuck = self.stuck.turn(now, since, self.divergences.known)
         if stuck is not None:
             _logger.error("group %s: the %s of this node is stuck: it gives up leadership", self.group, stuck)
         return stuck is None

@@ -40,6 +40,7 @@ class Environment:
         used: measures what a job costs its thread; None takes all time for CPU time.
         is_watched: whether an observer wants to know the state of every transition.
         wall_us: the wall clock, µs since 1970.
+        call: has the loop call a function in its next turn; any thread.  It may do nothing, which costs latency only.
     """
 
     clock: Callable[[], int]
@@ -53,6 +54,7 @@ class Environment:
     used: Used | None = None
     is_watched: Callable[[], bool] = lambda: False
     wall_us: Callable[[], int] = lambda: 0
+    call: Callable[[Callable[[], None]], None] = lambda function: None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -25,6 +25,7 @@ if not cython.compiled:
     from raftplug.replica.waits import Waits
 
 _THREAD_BUDGET_US = cython.declare(cython.longlong, 10_000)  # Of one job in a thread of its own.
+_BATCH_BYTES = cython.declare(cython.longlong, 4 << 20)
 
 
 @cython.final
@@ -68,6 +69,10 @@ class Execution:
     _states: TransitionStates
     _proposals: Proposals
     _reads: Reads
+    _waiting_reads: Any
+    _ready_reads: Any
+    _look_began: cython.longlong
+    _writes_until: cython.longlong  # Other jobs come before reads until then, one at least; 0 once that is over.
     _installer: Installer
     _compaction: Compaction
     _waits: Waits
@@ -107,7 +112,8 @@ class Execution:
         self._divergences = divergences
         self._states = states
         self._proposals = proposals
-        self._reads = reads
+        self._reads, self._waiting_reads, self._ready_reads = reads, reads.waiting, reads.ready
+        self._look_began = self._writes_until = 0
         self._installer = installer
         self._compaction = compaction
         self._waits = waits
@@ -156,7 +162,7 @@ class Execution:
         loading = self._installer.loading
         if self._job.since is not None or (loading is not None and self._installer.is_overtaken()):
             return False
-        if self._states.notes or (self._reads.waiting and self._reads.may_look(self.applied)):
+        if self._states.notes or self._has_reads():
             return True
         if self.applied >= self._compaction.due_from and self._is_snapshot_due():
             return True
@@ -201,6 +207,21 @@ class Execution:
                 return True
         return False
 
+    @cython.cfunc
+    def _has_reads(self) -> cython.bint:
+        return bool(self._ready_reads or (self._waiting_reads and self._reads.may_look(self.applied)))
+
+    @cython.cfunc
+    def _is_turn_of_writes(self) -> cython.bint:
+        """After reads, entries and snapshots get as much time as the reads took, so that neither starves the other."""
+        if not self._writes_until or self._membership.is_witness is not False:
+            return False
+        if self._clock() >= self._writes_until:
+            self._writes_until = 0
+        if self._raft.applicable() > self.applied:
+            return True
+        return self.applied >= self._compaction.due_from and self._is_snapshot_due()
+
     def _pass_over(self) -> None:
         """As a witness, count what is committed as applied, and the snapshot as loaded; no hook is called for it."""
         raft, install = self._raft, self._installer.loading
@@ -232,7 +253,8 @@ class Execution:
         elif self._states.notes:
             notes = self._states.take_notes()
             job.run(lambda: applier.tell_all(notes), lambda _: None)
-        elif self._reads.waiting and self._reads.may_look(self.applied):
+        elif self._has_reads() and not self._is_turn_of_writes():
+            self._look_began = self._clock()
             looks = self._reads.begin_to_look(self.applied)
             job.run(lambda: applier.look(looks, until), self._end_look)
         elif self.applied >= self._compaction.due_from and self._is_snapshot_due():
@@ -248,6 +270,8 @@ class Execution:
         log = self._raft.log
         first: cython.longlong = self.applied + 1
         end: cython.longlong = min(log.fit(first, self._job_bytes), self._raft.applicable() + 1, first + JOB_ENTRIES)
+        if self._applier.has_fixed_cost:
+            end = max(end, min(log.fit(first, _BATCH_BYTES), self._raft.applicable() + 1, first + self._applier.size))
         tell: cython.bint = self._states.are_wanted()
         wanted: cython.bint = len(self._proposals.pending) > 0
         decoded = None
@@ -287,6 +311,7 @@ class Execution:
             self._proposals.answer(pended[2], pended[0], term, code, value)
 
     def _end_look(self, found: list[tuple[Any, BaseException | None]]) -> None:
+        self._writes_until = max(1, 2 * self._clock() - self._look_began)
         self._reads.end_to_look(found, self._refusal if self._divergences.own is not None else None)
 
     def _end_load(self, install: SnapshotInstall) -> None:

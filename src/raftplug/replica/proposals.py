@@ -53,6 +53,8 @@ class Proposals:
     _divergences: Divergences
     _is_behind: Callable[[], bool]
     _ticks: Ticks | None
+    _report_at: cython.longlong  # When slow proposals are next reported to their callers; 0 if none is pending.
+    _report_up_to: cython.longlong
 
     def __init__(
         self,
@@ -72,6 +74,7 @@ class Proposals:
         self._divergences = divergences
         self._is_behind = is_behind
         self._ticks = ticks
+        self._report_at = self._report_up_to = 0
 
     # -- appending ---------------------------------------------------------------------------------------------------
 
@@ -105,6 +108,23 @@ class Proposals:
         if self._states.are_wanted():
             self._states.note(index, kind, term, payload, TransitionState.Queued)
         self.pending[index] = (term, NEVER, caller)
+        if not self._report_at:
+            self._arm_report()
+
+    def _arm_report(self) -> None:
+        self._report_at = self._raft.now + 333 * self._settings.election_timeout_ms
+        self._report_up_to = self._raft.log.last_index
+        self.expires_at = min(self.expires_at, self._report_at)
+
+    def _report_progress(self) -> None:
+        """Keep the callers of slow proposals from retrying, which would log their transitions again."""
+        remote = [(index, each[2]) for index, each in self.pending.items() if isinstance(each[2], RemoteCaller)]
+        for index, caller in remote:
+            if index <= self._report_up_to:
+                caller.report_progress()
+        self._report_at = 0
+        if remote:
+            self._arm_report()
 
     @cython.ccall
     def room(self) -> tuple[str, int, int]:
@@ -172,6 +192,9 @@ class Proposals:
         for caller in past:
             _fail(caller, OutcomeUnknown("no quorum confirmed the transition in time"), UNKNOWN)
         deadlines = [deadline for _, deadline, _ in self.pending.values()] + [each[2] for each in self.truncated]
+        if 0 < self._report_at <= now:
+            self._report_progress()
+        deadlines.append(self._report_at or NEVER)
         self.expires_at = min(deadlines, default=NEVER)
 
     def step_down(self) -> None:

@@ -3,12 +3,16 @@
 A linearizable read waits until a quorum confirms that this leader still leads, then until the entries that were
 committed when it was asked are applied; then it looks at the state machine (ReadIndex, Ongaro 2014 §6.4).  A follower
 asks its leader for that index.  With a lease the leader need not ask the quorum (§6.4.1).  A stale read only looks.
+
+While a query of another process is slow, its caller gets progress reports instead of retrying, and answers each with
+`Keep`.  So the query runs once, and lasts as long as its caller waits.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent import futures
 from functools import partial
 from typing import Any, Final
 
@@ -18,11 +22,13 @@ from raftplug.errors import (
     InvalidArgument,
     InvariantViolated,
     NotLeader,
+    Overloaded,
     QueryFailed,
     RaftplugError,
     Unavailable,
 )
-from raftplug.foreign import is_interrupt, text_of, type_name
+from raftplug.foreign import text_of, type_name
+from raftplug.ids import Id
 from raftplug.operations import ReadIndex
 from raftplug.replica import results
 from raftplug.replica.applier import Query
@@ -30,6 +36,7 @@ from raftplug.replica.environment import Context
 from raftplug.replica.remote_caller import RemoteCaller
 
 _REMOTE_TIMEOUTS: Final = 4  # Election timeouts after which another process has asked again.
+_QUEUED_TIMEOUTS: Final = 8  # Behind a query that has run for so long, callers are left to try another node.
 _MOST_LOOKS: Final = 256  # In one job: the state machine seldom has time for more.
 
 Finish = Callable[[RaftplugError | None, Any], None]
@@ -60,12 +67,17 @@ class Read:
     def answer(self, error: RaftplugError | None, value: Any = None) -> None:
         """Answer; only the first answer counts."""
         finish, self._finish = self._finish, None
+        self.look = None  # The rules may hold the read for longer.
         if finish is not None:
             finish(error, value)
 
+    def is_open(self) -> bool:
+        """Whether it has no answer yet."""
+        return self._finish is not None
+
 
 class Reads:
-    """The reads of one replica, each in one of three queues.  The loop's thread calls all of it.
+    """The reads of one replica, each in one of five queues.  The loop's thread calls all of it.
 
     Args:
         context: see `Context`.
@@ -74,7 +86,9 @@ class Reads:
     Attributes:
         confirming: the rules have them, for a quorum to confirm.
         waiting: until their index is applied; ascending.
+        ready: for the state machine, in the order in which they became so.
         looking: the state machine answers them now.
+        deferred: another thread of the state machine finishes them.
         expires_at: no read has an earlier deadline; µs.
         closed: whether a read that this replica could not answer is not tried again.
     """
@@ -82,29 +96,40 @@ class Reads:
     def __init__(self, context: Context, requester: Requester) -> None:
         self.confirming: dict[Read, None] = {}
         self.waiting: deque[Read] = deque()
+        self.ready: deque[Read] = deque()
         self.looking: list[Read] = []
+        self.deferred: dict[Read, futures.Future[Any]] = {}
         self.expires_at = NEVER
         self.closed = False
         self._raft = context.raft
         self._settings = context.settings
         self._requester = requester
+        self._call = context.environment.call
+        self._election_us = 1000 * context.settings.election_timeout_ms
+        self._count = self._bytes = 0  # Of the admitted reads that have no answer.
+        self._remote: dict[tuple[Id, int, int], tuple[Read, RemoteCaller, int]] = {}  # With the time of arrival.
+        self._finished: deque[tuple[Read, Any, BaseException | None]] = deque()  # Any thread appends.
+        self._report_at = NEVER
+        self._looked_at = -NEVER  # When the state machine last began to look.
 
     # -- asking ------------------------------------------------------------------------------------------------------
 
-    def read(self, query: Query, future: Future, deadline: int, consistency: str) -> None:
+    def read(self, query: Query, future: Future, deadline: int, consistency: str, size: int = 0) -> None:
         """See `Driver.read`."""
 
         def finish(error: RaftplugError | None, value: Any) -> None:
             if isinstance(error, NotLeader) and self._raft.now < deadline and not self.closed:
                 self.begin(Read(query, finish, deadline), consistency)
-            elif error is not None:
+                return
+            self._release(size)
+            if error is not None:
                 future.set_exception(error)
             else:
                 future.set_result(value)
 
         try:
-            self.begin(Read(query, finish, deadline), consistency)
-        except InvalidArgument as error:
+            self._admit(Read(query, finish, deadline), consistency, size)
+        except (InvalidArgument, Overloaded) as error:
             future.set_exception(error)
 
     def answer_query(self, caller: RemoteCaller, query: bytes, consistency: str) -> None:
@@ -112,21 +137,42 @@ class Reads:
 
         Raises:
             InvalidArgument: there are no leases.
+            Overloaded: too many reads wait.
         """
-
-        def look(machine: Any) -> tuple[int, Any]:
-            try:
-                return OK, results.ask(machine, query)
-            except BaseException as raised:
-                if is_interrupt(raised):
-                    raise
-                return FAILED, [type_name(raised), text_of(raised)]
+        key, now = caller.key(), self._raft.now
 
         def finish(error: RaftplugError | None, value: Any) -> None:
-            caller.reply(*((REFUSED_NOT_LEADER, self._raft.leader) if error is not None else value))
+            self._release(len(query))
+            self._remote.pop(key, None)
+            if error is None:
+                caller.reply(OK, value)
+            elif isinstance(error, QueryFailed):
+                caller.reply(FAILED, [error.kind, error.message])
+            else:
+                caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
 
-        deadline = self._raft.now + 1000 * _REMOTE_TIMEOUTS * self._settings.election_timeout_ms
-        self.begin(Read(look, finish, deadline), consistency)
+        read = Read(lambda machine: results.ask(machine, query), finish, now + _REMOTE_TIMEOUTS * self._election_us)
+        self._admit(read, consistency, len(query))
+        if read.is_open():
+            self._remote[key] = read, caller, now
+            self._arm_report()
+
+    def keep(self, caller: RemoteCaller) -> None:
+        """The caller of a slow query still waits: extend the deadline."""
+        if (found := self._remote.get(caller.key())) is not None:
+            found[0].deadline = self._raft.now + _REMOTE_TIMEOUTS * self._election_us
+
+    def _admit(self, read: Read, consistency: str, size: int) -> None:
+        settings = self._settings
+        if self._count >= settings.max_pending or self._bytes > settings.max_uncommitted_bytes:
+            raise Overloaded(f"{self._count} reads of {self._bytes} bytes wait on this node already: try again later")
+        self.begin(read, consistency)
+        self._count += 1
+        self._bytes += size
+
+    def _release(self, size: int) -> None:
+        self._count -= 1
+        self._bytes -= size
 
     def answer_index(self, caller: RemoteCaller, lease: bool) -> None:
         """Give a follower the read index; this replica leads."""
@@ -150,7 +196,7 @@ class Reads:
         if lease and not self._settings.lease_ms:
             raise InvalidArgument("leases are off: set lease_ms on every node, and read what it assumes of clocks")
         if consistency == STALE:
-            self.waiting.appendleft(read)
+            self.ready.append(read)
         elif self._raft.role == LEADER:
             self._raft.read(read, lease)
             self.confirming[read] = None
@@ -200,8 +246,12 @@ class Reads:
 
     def begin_to_look(self, applied: int) -> list[Query]:
         """The first queries that the state machine may answer now; `end_to_look` must follow."""
-        while len(self.looking) < _MOST_LOOKS and self.may_look(applied):
-            self.looking.append(self.waiting.popleft())
+        self._looked_at = self._raft.now
+        while self.may_look(applied):
+            self.ready.append(self.waiting.popleft())
+        while self.ready and len(self.looking) < _MOST_LOOKS:
+            if (read := self.ready.popleft()).is_open():
+                self.looking.append(read)
         return [read.look for read in self.looking if read.look is not None]
 
     def end_to_look(self, found: list[tuple[Any, BaseException | None]], refusal: Refusal | None) -> None:
@@ -212,33 +262,84 @@ class Reads:
             refusal: makes the answers instead, where the state turned out to be wrong.
         """
         looking, self.looking = self.looking, []
-        self.waiting.extendleft(reversed(looking[len(found) :]))
+        self.ready.extendleft(filter(Read.is_open, reversed(looking[len(found) :])))
         for read, (value, raised) in zip(looking, found, strict=False):
             if refusal is not None:
                 read.answer(refusal())
-            elif raised is not None:
-                read.answer(QueryFailed(type_name(raised), text_of(raised)))
+            elif type(value) is not results.Deferred:
+                _answer(read, value, raised)
+            elif read.is_open():
+                self.deferred[read] = value.future
+                self._arm_report()
+                value.future.add_done_callback(partial(self._finish_deferred, read, value.finish))
             else:
-                read.answer(None, value)
+                value.future.cancel()
+
+    # -- slow queries ------------------------------------------------------------------------------------------------
+
+    def _finish_deferred(self, read: Read, finish: Callable[..., Any], future: futures.Future[Any]) -> None:
+        """Any thread: encode the answer, and hand it to the loop."""
+        if not read.is_open():
+            return
+        try:
+            self._finished.append((read, finish(future.result), None))
+        except BaseException as raised:
+            self._finished.append((read, None, raised))
+        self._call(self._collect)
+
+    def _collect(self) -> None:
+        while self._finished and not self.closed:
+            read, value, raised = self._finished.popleft()
+            self.deferred.pop(read, None)
+            _answer(read, value, raised)
+
+    def _arm_report(self) -> None:
+        if self._report_at == NEVER:
+            self._report_at = self._raft.now + self._election_us // 4
+            self.expires_at = min(self.expires_at, self._report_at)
+
+    def _report_progress(self, now: int) -> None:
+        """Report the reads that run or wait for other reads; not those that wait for a leader or a stuck machine."""
+        running = {*self.looking, *self.deferred}
+        if now - self._looked_at < self._election_us * (_QUEUED_TIMEOUTS if self.looking else 1):
+            running.update(self.ready, (read for read in self.waiting if read.index <= self._raft.commit))
+        for read, caller, since in self._remote.values():
+            if read in running and now - since >= self._election_us // 4:
+                caller.report_progress()
+        self._report_at = NEVER
+        if self._remote or self.deferred:
+            self._arm_report()
 
     # -- ending ------------------------------------------------------------------------------------------------------
 
     def refuse(self, refusal: Refusal) -> None:
         """Answer those that wait to look at the state machine: it is wrong, or there is none."""
-        for read in self.waiting:
+        for read in (*self.ready, *self.waiting, *self.deferred):
             read.answer(refusal())
-        self.waiting.clear()
+        self._drop_answered()
+
+    def _drop_answered(self) -> None:
+        self.confirming = dict.fromkeys(filter(Read.is_open, self.confirming))
+        for queue in (self.waiting, self.ready):  # In place: `Execution` holds them.
+            kept = list(filter(Read.is_open, queue))
+            queue.clear()
+            queue.extend(kept)
+        for read in [read for read in self.deferred if not read.is_open()]:
+            self.deferred.pop(read).cancel()
 
     def expire(self, now: int) -> None:
-        """Answer the reads past their deadline; `now` is in µs."""
+        """Answer the reads past their deadline, and report the progress of slow ones; `now` is in µs."""
+        self._collect()
         late = [read for read in (*self.confirming, *self.waiting, *self.looking) if read.deadline <= now]
-        if late:
-            self.confirming = {read: None for read in self.confirming if read.deadline > now}
-            self.waiting = deque(read for read in self.waiting if read.deadline > now)
+        late += [read for read in (*self.ready, *self.deferred) if read.deadline <= now]
         for read in late:
-            read.answer(Unavailable("this replica did not hear in time of what it was to show"))
-        reads = (*self.confirming, *self.waiting, *self.looking)
-        self.expires_at = min((read.deadline for read in reads if read.deadline > now), default=NEVER)
+            read.answer(Unavailable("this replica did not answer the read in time"))
+        if late:
+            self._drop_answered()
+        if now >= self._report_at:
+            self._report_progress(now)
+        reads = (*self.confirming, *self.waiting, *self.ready, *self.looking, *self.deferred)
+        self.expires_at = min([self._report_at, *(read.deadline for read in reads if read.deadline > now)])
 
     def close(self, failed: Sequence[Read], refusal: Refusal) -> None:
         """Answer all; `failed` are those that the rules had.
@@ -247,5 +348,8 @@ class Reads:
         """
         for read in (*failed, *self.confirming, *self.waiting, *self.looking):
             read.answer(refusal())
-        self.confirming.clear()
-        self.waiting.clear()
+        self.refuse(refusal)
+
+
+def _answer(read: Read, value: Any, raised: BaseException | None) -> None:
+    read.answer(None if raised is None else QueryFailed(type_name(raised), text_of(raised)), value)

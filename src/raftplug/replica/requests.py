@@ -30,6 +30,7 @@ from raftplug.operations import (
     Await,
     ChangeMembers,
     CloseSession,
+    Keep,
     MakeSnapshot,
     OpenSession,
     Operation,
@@ -84,6 +85,7 @@ class Requests:
     ) -> None:
         self.held: list[tuple[Id, int, bytes]] = []
         """Source, its nonce and the request, in the order in which they came."""
+        self._held_bytes = 0
         self._raft = context.raft
         self._settings = context.settings
         self._bounds = context.settings.max_sessions, context.settings.max_session_bytes
@@ -128,7 +130,7 @@ class Requests:
                 return isinstance(operation, Propose | OpenSession | ReadIndex)
         except NotLeader:
             if self._leadership.is_moving() and len(self.held) < self._settings.max_pending:
-                self.held.append((source, nonce, request))
+                self._hold(caller, request)
             else:
                 caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
                 return True
@@ -139,6 +141,13 @@ class Requests:
         except RaftplugError as error:
             caller.reply(MALFORMED, str(error))
         return False
+
+    def _hold(self, caller: RemoteCaller, request: bytes) -> None:
+        if self._held_bytes > self._settings.max_uncommitted_bytes:
+            caller.reply(REFUSED_OVERLOADED, f"{self._held_bytes} bytes wait for a leader already: try again later")
+        else:
+            self._held_bytes += len(request)
+            self.held.append((caller.source, caller.nonce, request))
 
     def turn(self) -> None:
         """Answer those that are held, once leadership has moved."""
@@ -151,7 +160,7 @@ class Requests:
 
     def release(self) -> None:
         """Answer those that are held."""
-        held, self.held = self.held, []
+        held, self.held, self._held_bytes = self.held, [], 0
         for request in held:
             self.receive(*request)
 
@@ -183,6 +192,8 @@ class Requests:
                 self._ask(caller, query, check_consistency(consistency))
             case Await(query, hold_ms, seen):
                 self._wait(caller, query, hold_ms, seen)
+            case Keep():
+                self._reads.keep(caller)
             case ChangeMembers(action, members, index):
                 leadership.require()
                 self._membership.change(caller, action, members, index)

@@ -10,7 +10,9 @@ handled, or because of it, or that groups one of them, is no better.
 from __future__ import annotations
 
 import sys
-from typing import Any, Final
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -193,8 +195,20 @@ def undeliverable(reply: bytes) -> bytes:
     return data
 
 
-def ask(machine: Any, query: bytes) -> bytes:
-    """The encoded answer of a machine to an encoded query.
+class Deferred(NamedTuple):
+    """The result of a read that another thread finishes.
+
+    Attributes:
+        future: of the answer.
+        finish: makes the read's value from `future.result`, which it is given once the future is done.
+    """
+
+    future: Future[Any]
+    finish: Callable[[Callable[[], Any]], Any]
+
+
+def ask(machine: Any, query: bytes, make: Callable[[bytes, Wait | None], Any] = lambda answer, wait: answer) -> Any:
+    """`make` of a machine's encoded answer to an encoded query, and of its `Wait`; or a `Deferred` of that.
 
     Raises:
         BaseException: whatever the machine raises.
@@ -202,11 +216,15 @@ def ask(machine: Any, query: bytes) -> bytes:
         NotOverridden: it answers no queries.
     """
     found = call_query(machine, query)
-    return encode(found.answer if type(found) is Wait else found)
+    if type(found) is Wait:
+        return make(encode(found.answer), found)
+    if is_a(found, Future):
+        return Deferred(found, lambda result: make(encode(result()), None))
+    return make(encode(found), None)
 
 
 def call_query(machine: Any, query: bytes) -> Any:
-    """The answer itself, or `Wait`.  Raises as `ask`."""
+    """The answer itself, a `Wait` or a future.  Raises as `ask`."""
     method = getattr(machine, "query", None)
     if method is None:
         raise NotOverridden(f"{type_name(machine)} answers no queries: write query, or read with a function")

@@ -17,9 +17,8 @@ from typing import Any, Final, Protocol
 
 from raftplug.apply_context import Topic
 from raftplug.constants import FAILED, LINEARIZABLE, NEVER, OK, REFUSED_NOT_LEADER, STALE
-from raftplug.core import Future, decode, encode
+from raftplug.core import Future, decode
 from raftplug.errors import NotLeader, Overloaded, QueryFailed, RaftplugError, Unavailable
-from raftplug.foreign import is_interrupt, text_of, type_name
 from raftplug.replica import results
 from raftplug.replica.environment import Context
 from raftplug.replica.reads import Read, Reads, Refusal
@@ -105,9 +104,10 @@ class _Query:
         self.encoded = encoded
         self.callers = callers
         self.expiry = 0  # While it is parked: the number of its entry among the deadlines.
-        self.wait = _NOTHING  # While it is parked: the last answer.
+        self.wait = _NOTHING  # While it is parked: the topics, without the answer, which may be large.
 
 
+_ANSWER_BYTES: Final = 8 << 20  # Of the copies of one answer that are made at once.
 _TIDY: Final = 64  # Entries that answered queries may leave behind, beside two a parked one.
 
 
@@ -130,7 +130,8 @@ class Waits:
         self._patience_us = 1000 * context.settings.election_timeout_ms
         self._reads = reads
         self._applied = applied
-        self._count = 0
+        self._count = self._bytes = 0
+        self._most_bytes = context.settings.max_uncommitted_bytes
         self._parked: dict[bytes, _Query] = {}
         self._by_topic: dict[Topic, dict[bytes, None]] = {}  # The keys of _parked; in their order, the same everywhere.
         self._by_prefix: dict[Topic, dict[bytes, None]] = {}
@@ -159,7 +160,10 @@ class Waits:
         """
         if self._count >= self._most:
             raise Overloaded(f"{self._count} queries wait on this node already: try again later")
+        if self._bytes > self._most_bytes:
+            raise Overloaded(f"queries of {self._bytes} bytes wait on this node already: try again later")
         self._count += 1
+        self._bytes += len(query)
         is_there = 0 < seen <= self._applied() and self._raft.leader is not None
         self._numbers += 1
         query_of_one = _Query(query, [(caller.deadline, self._numbers, caller)])
@@ -208,7 +212,9 @@ class Waits:
         self._reads.begin(read, consistency)
 
     def _take_answer(self, query: _Query, consistency: str, error: RaftplugError | None, found: Any) -> None:
-        if error is not None:
+        if isinstance(error, QueryFailed):
+            found = None, FAILED, [error.kind, error.message]
+        elif error is not None:
             self._take_error(query, consistency, error)
             return
         wait, code, value = found
@@ -216,11 +222,19 @@ class Waits:
             answered, query.callers = query.callers, []
         else:
             answered = _take_late(query.callers, self._raft.now)
-        self._count -= len(answered)
+        most = 1 + _ANSWER_BYTES // len(value)
+        answered, later = answered[:most], sorted(answered[most:])
+        self._release(query, len(answered))
         for _, _, caller in answered:
             caller.answer(code, value, wait is None, self._applied())
+        if later:
+            self._look(_Query(query.encoded, later), STALE)
         if query.callers:
             self._park(query, wait)
+
+    def _release(self, query: _Query, callers: int) -> None:
+        self._count -= callers
+        self._bytes -= callers * len(query.encoded)
 
     def _set_deadline(self) -> None:
         self.expires_at = self._deadlines[0][0] if self._deadlines else NEVER
@@ -236,14 +250,14 @@ class Waits:
         if self._reads.closed or not looks_again:
             late += query.callers
             query.callers = []
-        self._count -= len(late)
+        self._release(query, len(late))
         for _, _, caller in late:
             caller.refuse(error)
         if query.callers:
             self._look(query, consistency)
 
     def _refuse(self, query: _Query, error: RaftplugError) -> None:
-        self._count -= len(query.callers)
+        self._release(query, len(query.callers))
         for _, _, caller in query.callers:
             caller.refuse(error)
 
@@ -253,7 +267,7 @@ class Waits:
             few, query.callers = sorted((query.callers, self._take(encoded).callers), key=len)
             for caller in few:
                 heapq.heappush(query.callers, caller)
-        query.wait = wait
+        query.wait = wait if wait.answer is None else Wait(*wait.topics, prefixes=wait.prefixes)
         self._set_expiry(query)
         self._set_deadline()
         self._parked[encoded] = query
@@ -311,13 +325,6 @@ def _take_late(callers: list[_Caller], now: int) -> list[_Caller]:
     return late
 
 
-def _ask(query: bytes, machine: Any) -> tuple[Wait | None, int, Any]:
+def _ask(query: bytes, machine: Any) -> Any:
     """The answer "not yet" or None, and a reply code and the value that a caller gets now."""
-    try:
-        found = results.call_query(machine, query)
-        wait = found if type(found) is Wait else None
-        return wait, OK, encode(found if wait is None else wait.answer)
-    except BaseException as raised:
-        if is_interrupt(raised):
-            raise
-        return None, FAILED, [type_name(raised), text_of(raised)]
+    return results.ask(machine, query, lambda answer, wait: (wait, OK, answer))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from itertools import zip_longest
 from typing import Any, Final
 
@@ -74,6 +75,8 @@ class Replica:
         """The answer "not yet" or None, and a copy of the answer that a caller gets now."""
         try:
             found = results.call_query(self.machine, query)
+            if isinstance(found, Future):
+                return None, codec.decode(codec.encode(found.result(timeout=60)))
             wait = found if type(found) is Wait else None
             return wait, codec.decode(codec.encode(found if wait is None else wait.answer))
         except Exception as raised:
