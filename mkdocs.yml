@@ -12,6 +12,7 @@ theme:
 hooks: [docs/site_hooks.py]
 exclude_docs: |
   *.py
+  *.inc
   __pycache__/
 validation:
   omitted_files: warn
