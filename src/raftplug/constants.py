@@ -152,10 +152,14 @@ class ItemKind(IntEnum):
     """A node asks a client to count its boots from a higher number, or another node its frames."""
     MACHINE_VERSION = 45
     """A leader asks for the version of a member's state machine, or a member tells it."""
+    FRAGMENT = 46
+    """A part of a large item, or a request for a receipt: see `raftplug.replica.lanes`."""
+    RECEIPT = 47
 
 
 REQUEST, REPLY, QUIESCE, QUIESCE_RESPONSE, NODE_HEARTBEAT, DIGESTS, PIECE_REQUEST, PIECE = map(int, list(ItemKind)[:8])
-DISPLACED, INCARNATIONS_WANTED, INCARNATIONS, GREETING, RENEW, MACHINE_VERSION = map(int, list(ItemKind)[8:])
+DISPLACED, INCARNATIONS_WANTED, INCARNATIONS, GREETING, RENEW, MACHINE_VERSION = map(int, list(ItemKind)[8:14])
+FRAGMENT, RECEIPT = map(int, list(ItemKind)[14:])
 NO_GROUP: Final = 0
 """The group of an item that belongs to none."""
 

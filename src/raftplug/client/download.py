@@ -70,6 +70,10 @@ class Download:
         """When `step` is due, µs."""
         return min(self._fetch.deadline(), self._deadline if self._reader is not None else NEVER)
 
+    def on_progress(self, source: Id, now: int) -> None:
+        """A fragment of a piece has arrived."""
+        self._fetch.on_progress(source, now)
+
     def take(self, source: Id, body: bytes, now: int) -> None:
         """Take the body of a PIECE; one that is damaged, or of another snapshot, is ignored."""
         try:

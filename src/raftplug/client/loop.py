@@ -18,13 +18,27 @@ from raftplug.client.download import Download
 from raftplug.client.status import info_in
 from raftplug.client.status_request import StatusRequest
 from raftplug.client.waiting import Waiting
-from raftplug.constants import LINEARIZABLE, PIECE, PIECE_REQUEST, RENEW, REPLY, REQUEST, UNKNOWN
+from raftplug.constants import (
+    FRAGMENT,
+    LINEARIZABLE,
+    NO_GROUP,
+    NODE_HEARTBEAT,
+    PIECE,
+    PIECE_REQUEST,
+    RECEIPT,
+    RENEW,
+    REPLY,
+    REQUEST,
+    UNKNOWN,
+)
 from raftplug.core import Future, Requester, decode
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
 from raftplug.foreign import described
 from raftplug.ids import NO_CLUSTER, Id, as_known, group_number
+from raftplug.node.releases import Releases
 from raftplug.operations import Ask, Operation, ShowStatus
 from raftplug.replica.bulk import Request
+from raftplug.replica.lanes import Lanes
 from raftplug.replica.results import decode_reply
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
@@ -115,6 +129,16 @@ class ClientLoop:
         """The time of this turn, µs."""
         self.patience_us = 1000 * settings.election_timeout_ms
         """The time after which a node's answer is late, µs."""
+        self._releases = Releases(own_id, lambda id: self._nonces.get(id, 0), self._send_release)
+        self._greeted: set[int] = set()  # The nonces of the nodes that were asked anything since the last look.
+        self.lanes = Lanes(
+            self._outbox,
+            self._sender.nonce,
+            self.patience_us,
+            lambda: self.now,
+            self._releases.protocol_of,
+            self._on_progress,
+        )
         self._calls: deque[tuple[Any, ...]] = deque()
         self._status_requests: list[StatusRequest] = []
         self._downloads: list[Download] = []
@@ -224,6 +248,8 @@ class ClientLoop:
             function(*arguments)
         if now >= self._look_at or self._searches():
             self._look(now)
+            self._greeted.clear()
+            self.lanes.tick()
         if self._status_requests or self._downloads or self._sleeps:
             self._step_others(now)
         self.requester.tick(now)
@@ -391,15 +417,35 @@ class ClientLoop:
         if frame.boot >= self._boots.get(frame.source, 0):  # Else it is a late frame from before a restart.
             self._address_sender_of(frame)
         for group, kind, body in frame.items:
-            if kind == RENEW:
-                self._sender.boot = boot_to_use(body, self._sender)
-            elif group != self._number:
-                continue
-            elif kind == REPLY:
+            if kind == REPLY and group == self._number:  # The usual case.
                 self._take_reply(frame, body)
-            elif kind == PIECE:
-                for download in self._downloads:
-                    download.take(frame.source, body, self.now)
+            else:
+                self._take_item(frame, group, kind, body)
+
+    def _take_item(self, frame: Frame, group: int, kind: int, body: bytes) -> None:
+        if kind in (FRAGMENT, RECEIPT):
+            try:
+                kind, body = self.lanes.receive(frame.source, frame.nonce, group, kind, body) or (kind, body)
+            except MalformedMessage:
+                return  # The request is repeated.
+        if kind == RENEW:
+            self._sender.boot = boot_to_use(body, self._sender)
+        elif kind == NODE_HEARTBEAT:
+            self._releases.receive(frame.source, frame.nonce, body)
+        elif kind == REPLY and group == self._number:
+            self._take_reply(frame, body)
+        elif kind == PIECE and group == self._number:
+            for download in self._downloads:
+                download.take(frame.source, body, self.now)
+
+    def _on_progress(self, node: Id, group: int, kind: int) -> None:
+        self.requester.on_progress(node)
+        if kind == PIECE:
+            for download in self._downloads:
+                download.on_progress(node, self.now)
+
+    def _send_release(self, node: Id, body: bytes) -> None:
+        self._outbox.add(node, NO_GROUP, NODE_HEARTBEAT, body)
 
     def _address_sender_of(self, frame: Frame) -> None:
         self._nonces[frame.source], self._boots[frame.source] = frame.nonce, frame.boot
@@ -420,6 +466,9 @@ class ClientLoop:
             target = self.known_id(target)
         nonce = self._nonces.get(target, 0)
         self._outbox.add(target, self._number, REQUEST, address(body, nonce))
+        if nonce not in self._greeted:
+            self._greeted.add(nonce)
+            self._releases.greet(target)
         return nonce != 0
 
 

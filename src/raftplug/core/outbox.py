@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgpack
 
-from raftplug.constants import FRAME_PURPOSE, NO_MAC
+from raftplug.constants import FRAME_PURPOSE, NO_MAC, REPLY
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 
@@ -120,11 +120,17 @@ class Outbox:
         items: (group number, kind, body) of each item, in order, by target.
         traffic: frames and bytes that were sent to each target that the owner has put in.
         tap: for the simulator; called with a target and its items, it returns the items to send.
+        pace: likewise, for bulk: see `raftplug.replica.lanes`.
+        bulk_bytes: more for one target are bulk; so is a quarter of it in replies, which no window bounds here.
+        paced: the targets for which bulk waits; all their items go through `pace`.
     """
 
     items: dict[Any, Any] = cython.declare(dict, visibility="readonly")
     traffic: dict[Any, Any] = cython.declare(dict, visibility="readonly")
     tap: Any = cython.declare(object, visibility="public")
+    pace: Any = cython.declare(object, visibility="public")
+    paced: set[Any] = cython.declare(set, visibility="readonly")
+    bulk_bytes: int = cython.declare(cython.longlong, visibility="public")
     _cluster: Any
     _sender: Sender
     _frame_bytes: cython.longlong
@@ -132,7 +138,9 @@ class Outbox:
     def __init__(self, cluster: Any, sender: Sender, frame_bytes: cython.longlong) -> None:
         self.items = {}
         self.traffic = {}
-        self.tap = None
+        self.tap = self.pace = None
+        self.paced = set()
+        self.bulk_bytes = 60 << 10  # A full append has more.
         self._cluster = cluster
         self._sender = sender
         self._frame_bytes = frame_bytes
@@ -163,6 +171,12 @@ class Outbox:
         self.items = {}
         for target, queued in waiting.items():
             items = queued if self.tap is None else self.tap(target, queued)
+            size = 0
+            for item in items:
+                size += len(item[2])
+            is_bulk: cython.bint = 4 * size > self.bulk_bytes and (size > self.bulk_bytes or items[-1][1] == REPLY)
+            if (is_bulk or target in self.paced) and self.pace is not None:
+                items = self.pace(target, items)
             if not items:
                 continue
             cluster_id = None if cluster_id_for is None else cluster_id_for(target)

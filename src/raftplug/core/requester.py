@@ -74,6 +74,9 @@ ATTEMPTS: Final = 8
 _MOST_SILENT: Final = 64
 GATHER_US: Final = 10_000
 """A new write, or read, waits for others for this time at most, while more of its kind are under way than wait."""
+FLIGHT_BYTES: Final = 4 << 20
+"""Of the writes in flight, and again of the reads with their expected answers; more wait in the queue."""
+_FIRST_ANSWER_BYTES: Final = 64 << 10  # Expected of an answer until one has arrived.
 _TIDY: Final = 64  # Entries that ended calls may leave behind, beside two a live one.
 
 _PROPOSE: Final = 0
@@ -146,6 +149,9 @@ class _Call:
     tainted: cython.bint
     blind: cython.bint
     refusal: Any
+    working: cython.bint
+    moves: cython.longlong
+    barrier: cython.longlong
 
     def __init__(
         self,
@@ -181,6 +187,9 @@ class _Call:
         self.tainted = False  # An attempt will never be settled.
         self.blind = False  # An attempt went to whatever process now has the target's id.
         self.refusal = None  # The last certain one.
+        self.working = False  # The target has said that it works on the call, since the call was last due.
+        self.moves = 0  # `Requester._moves` when it was last sent or due.
+        self.barrier = 0  # The newest counter of all calls when this one began to wait for the link; else 0.
 
     @cython.cfunc
     def unsettled(self) -> cython.bint:
@@ -214,7 +223,7 @@ class RequesterView(NamedTuple):
 class Requester:
     """Asks one group on behalf of one process.
 
-    Nothing is sent outside `tick`: call it once a turn, after everything else.  Futures are resolved within the calls.
+    No call is sent outside `tick`: call it once a turn, after everything else.  Futures are resolved within the calls.
 
     Args:
         settings: the election timeout, from which the patience with one attempt follows, and the bounds.
@@ -260,6 +269,12 @@ class Requester:
     _writes_sent: cython.longlong
     _reads_sent: cython.longlong
     _bytes: cython.longlong
+    _write_bytes: cython.longlong
+    _read_bytes: cython.longlong
+    _answer_bytes: cython.longlong
+    _moves: cython.longlong
+    _moved: dict[Any, int]
+    _answered: cython.longlong
     _closed: str | None
 
     def __init__(
@@ -301,6 +316,11 @@ class Requester:
         self._writes_sent = 0  # Writes that hold a place in the window.
         self._reads_sent = 0
         self._bytes = 0
+        self._write_bytes = self._read_bytes = 0  # Of the calls that hold a place in the window.
+        self._answer_bytes = 0  # A decaying maximum of the answers to reads.
+        self._moves = 0  # Counts the calls of `on_progress` …
+        self._moved = {}  # … and its value at the last one, by node.
+        self._answered = 0  # The highest counter that got an outcome.
         self._closed = None
 
     def __reduce__(self) -> Any:
@@ -356,7 +376,8 @@ class Requester:
             to: the only node to ask; None asks the leader.
             hold_us: how long the node may hold the answer back, µs.
         """
-        call = self._begin(_ASK, name_of(operation), list(operation), 0, future, deadline_us)
+        size = len(getattr(operation, "query", b""))
+        call = self._begin(_ASK, name_of(operation), list(operation), size, future, deadline_us)
         if call is not None:
             call.to = to
             call.hold_us = hold_us
@@ -433,6 +454,13 @@ class Requester:
             self._target = None
         self._find_target()
 
+    def on_progress(self, node: Id) -> None:
+        """Bulk data is moving to or from a node: calls that may be in it, or behind it, are not retried."""
+        if len(self._moved) >= _MOST_SILENT:
+            self._moved.clear()
+        self._moves += 1
+        self._moved[node] = self._moves
+
     @cython.ccall
     def on_reply(self, source: Id, counter: object, code: object, value: object) -> None:
         """An answer arrived.  One that is unknown, late or makes no sense is ignored."""
@@ -440,6 +468,7 @@ class Requester:
             return
         call: _Call | None = self._counters.get(counter)
         if call is None:
+            self._on_working(source, -counter)
             return
         outcome: tuple[Any, Any] | None = None
         if code in _OUTCOMES:
@@ -451,6 +480,10 @@ class Requester:
         if self._silent:
             self._silent.pop(source, None)
         if outcome is not None:
+            if counter > self._answered:
+                self._answered = counter
+            if call.kind == _READ and type(value) is bytes:
+                self._answer_bytes = max(len(value), self._answer_bytes - self._answer_bytes // 16)
             if self.leader is None and code == OK and call.kind in (_PROPOSE, _OPEN):
                 self.set_leader(source)
             self._finish(call, outcome[0], outcome[1])
@@ -597,12 +630,14 @@ class Requester:
         session = call.session
         if session is not None:
             self._writes_sent -= 1
+            self._write_bytes -= call.size
             # No attempt repeats an anonymous sequence that has ended.  A named one is finished only if it was executed:
             # the caller may repeat any other, and the answer must not be that it was.
             if executed or self._name is None:
                 session.finish(call.sequence)
         elif call.kind == _READ and call.target is not None:
             self._reads_sent -= 1
+            self._read_bytes -= call.size
         elif call.kind == _OPEN:
             self._opening = None
             if error is None:
@@ -650,6 +685,18 @@ class Requester:
         return "no leader answered"
 
     # -- inside: answers -------------------------------------------------------------------------------------------
+
+    def _on_working(self, source: Id, counter: int) -> None:
+        """A node works on an attempt: do not retry, and tell it that the answer to a query is still wanted."""
+        call: _Call | None = self._counters.get(counter)
+        if call is None:
+            return
+        call.working = call.working or source == call.target or call.kind == _READ
+        if source == self._target:
+            self._heard_us = self.now
+        self._silent.pop(source, None)
+        if call.kind in (_READ, _ASK):
+            self._send(source, pack([counter, "keep", []]))
 
     def _on_refusal(self, call: _Call, source: Id, code: int, value: Any, newest: bool) -> None:
         hint: Id | None = None
@@ -710,6 +757,7 @@ class Requester:
             self._finish(call, None, self._session_expired(why), executed=False)
         else:
             self._writes_sent -= 1
+            self._write_bytes -= call.size
             call.session = None
             if self._name is None:
                 call.sequence = 0
@@ -756,6 +804,9 @@ class Requester:
             self._finish(call, None, Unavailable("no write needs the session any more"))
             return
         if call.state == _FLYING:
+            if self._is_on_its_way(call):
+                call.due = self.now + self._patience_us
+                return
             call.silences += 1
         if call.state == _FLYING and call.to is None and call.target == self._target:
             # Silent since the attempt; or lately, if it died just after an answer.
@@ -766,6 +817,16 @@ class Requester:
                 self._silent[call.target] = self.now
                 self._try_next()
         self._make_ready(call)  # In the queue and when ready, a call is due at its deadline only.
+
+    def _is_on_its_way(self, call: _Call) -> bool:
+        """Whether the node works on an unanswered call, or the link is busy, since the call was last due."""
+        working, moves = call.working, call.moves
+        call.working, call.moves = False, self._moves
+        if call.to is None and call.kind != _READ and call.target != self._target:
+            return False  # Another node leads.
+        call.barrier = 0 if working else call.barrier or self._counter
+        # A link keeps the order: once a request from after the barrier is answered, this one is lost.
+        return working or (self._moved.get(call.target, 0) > moves and self._answered <= call.barrier)
 
     @cython.cfunc
     def _make_ready(self, call: _Call) -> None:
@@ -849,6 +910,7 @@ class Requester:
             while self._has_room_for_read():
                 call = self._reads.popleft()
                 self._reads_sent += 1
+                self._read_bytes += call.size
                 self._attempt(call)
         if not self._has_room_for_write() or self.now < self._gathers_until(self._writes, self._writes_sent):
             return
@@ -862,6 +924,7 @@ class Requester:
             call = self._writes.popleft()
             call.session = session
             self._writes_sent += 1
+            self._write_bytes += call.size
             if not call.sequence:
                 call.sequence = session.next
                 session.next += 1
@@ -879,11 +942,15 @@ class Requester:
 
     @cython.cfunc
     def _has_room_for_read(self) -> cython.bint:
-        return _has_waiting(self._reads) and self._reads_sent < WINDOW
+        if not _has_waiting(self._reads) or self._reads_sent >= WINDOW:
+            return False
+        return self._read_bytes + self._reads_sent * (self._answer_bytes or _FIRST_ANSWER_BYTES) < FLIGHT_BYTES
 
     @cython.cfunc
     def _has_room_for_write(self) -> cython.bint:
         if not _has_waiting(self._writes) or self._writes_sent >= WINDOW or self._opening is not None:
+            return False
+        if self._write_bytes >= FLIGHT_BYTES:
             return False
         session = self._session
         return session is None or self._name is not None or session.next - session.below < SPAN
@@ -913,6 +980,7 @@ class Requester:
             call.tainted = True
         call.state = _FLYING
         call.target = target
+        call.moves, call.barrier = self._moves, 0
         call.sent_us = self.now
         patience: cython.longlong = self._patience_us
         if call.silences:

@@ -7,11 +7,13 @@ from typing import Protocol
 
 from raftplug.ids import Id
 from raftplug.replica.driver import Driver
+from raftplug.replica.lanes import Lanes
 
 
 class Housekeeping(Protocol):
     """The work that few turns need.  `NodeLoop` implements and documents it; it is not compiled."""
 
+    lanes: Lanes
     introduced: set[Id]
 
     def check_peers(self, now: int) -> bool: ...

@@ -50,6 +50,7 @@ from raftplug.replica.cluster_identity import ClusterIdentity, greeting
 from raftplug.replica.compiled import on_core
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Environment, NodeView, ignore
+from raftplug.replica.lanes import Lanes
 from raftplug.replica.pace import Used
 from raftplug.settings import Settings
 from raftplug.storage.interface import Storage, Write
@@ -201,6 +202,7 @@ class NodeLoop:
             wall_ms=wall_ms,
         )
         self._turn: Turn = self._make_turn()
+        self.lanes = self._make_lanes(timeout_us)
         self.calls, self.drivers = self._turn.calls, self._turn.drivers
         self._open_groups(machines, settings, generator, is_watched, wall_ms)
 
@@ -217,6 +219,10 @@ class NodeLoop:
             agenda=self._agenda,
             measurements=self._measurements,
         )
+
+    def _make_lanes(self, timeout_us: int) -> Lanes:
+        nonce, turn = self._sender.nonce, self._turn
+        return Lanes(self._outbox, nonce, timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress)
 
     def _make_admission(self, keys: Sequence[Key]) -> Admission:
         is_signed = (lambda data: has_mac(data, keys)) if keys else None
@@ -451,6 +457,7 @@ class NodeLoop:
             self._peers.watch((id for driver in self.drivers.values() for id in driver.requester.nodes), now)
             self._measurements.watch(self._peers.heard)
         self._peers.check(now)
+        self.lanes.tick()
         return True
 
     def _report_peer(self, id: Id, reachable: bool) -> None:

@@ -1,7 +1,7 @@
 """The protocol version of each peer's process, and the processes that are too old for this cluster.
 
 A node asks each new process of a peer in the body of a node heartbeat, until it answers.  A process of protocol 1
-ignores that body, so its silence identifies it.
+ignores that body, so its silence identifies it.  A client repeats its own version once a second while it sends.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ _PATIENCE: Final = 30  # Questions without an answer, after which a process coun
 _SHOWN_US: Final = 1_000_000 * LASTS_S  # How long `status` names a refused process after its last frame.
 _LEARNS_US: Final = 3_000_000
 _MOST: Final = 100
+_MOST_CLIENTS: Final = 10_000
 
 
 class Releases:
@@ -37,6 +38,7 @@ class Releases:
         self._nonce_of = nonce_of
         self._send = send
         self._known: dict[Id, tuple[int, int]] = {}  # Nonce and protocol version.
+        self._clients: dict[Id, tuple[int, int]] = {}  # Likewise; the least recently heard first.
         self._asked: dict[tuple[Id, int], int] = {}  # By process, how often.
         self._strangers: dict[tuple[Id, int], int] = {}  # By process, since when its frames lack the cluster id.
         self._refused: dict[str, int] = {}  # The text for `status`, and until when it stands there.
@@ -45,7 +47,7 @@ class Releases:
         """The highest protocol version of a node's latest process; 0 while that is unknown."""
         if id == self._id:
             return SUPPORTED
-        nonce, version = self._known.get(id, (0, 0))
+        nonce, version = self._known.get(id) or self._clients.get(id, (0, 0))
         return version if nonce == self._nonce_of(id) else 0
 
     def ask(self, reachable: Iterable[Id]) -> None:
@@ -60,11 +62,19 @@ class Releases:
                     self._known[id] = nonce, 1
                     _logger.warning("%s: %s", self._id, _older(id, 1))
 
+    def greet(self, id: Id) -> None:
+        """As a client: tell a node the own version, and ask for its version unless that is known."""
+        self._send(id, _BODY.pack(SUPPORTED, not self.protocol_of(id)))
+
     def receive(self, source: Id, nonce: int, body: bytes) -> None:
         """Take the body of an accepted node heartbeat; a later release may add to its end."""
-        if len(body) >= _BODY.size and not is_client(source):
+        if len(body) >= _BODY.size:
             version, asks = _BODY.unpack_from(body)
-            self._known[source] = nonce, version
+            known = self._clients if is_client(source) else self._known
+            known.pop(source, None)
+            known[source] = nonce, version
+            if len(self._clients) > _MOST_CLIENTS:
+                del self._clients[next(iter(self._clients))]
             if asks:
                 self._send(source, _BODY.pack(SUPPORTED, False))
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug.constants import LEADER, NEXT_CALL_S, REPLY
+from raftplug.constants import FRAGMENT, LEADER, NEXT_CALL_S, PIECE, RECEIPT, REPLY
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id, Name, group_number, is_client
@@ -189,12 +189,27 @@ class Turn:
     @cython.cfunc
     def _deliver(self, source: Id, nonce: Any, number: Any, kind: Any, body: bytes, directory_id: bytes) -> None:
         """Hand an item to the driver of its group."""
+        if FRAGMENT <= kind <= RECEIPT:
+            whole = self._node.lanes.receive(source, nonce, number, kind, body)
+            if whole is None:
+                return
+            kind, body = whole
         driver: Driver | None = self._by_number.get(number)
         if driver is None:
             self._admission.refuse(f"a message for a group that this node does not carry, from {source!r}")
             return
         self.visit_soon(driver)
         driver.receive(source, nonce, kind, body, directory_id)
+
+    def on_progress(self, peer: Id, number: int, kind: int) -> None:
+        """Bulk data of a group is moving to or from a peer: see `Lanes`."""
+        driver: Driver | None = self._by_number.get(number)
+        if driver is None:
+            return
+        if kind != PIECE:
+            driver.requester.on_progress(peer)
+        elif driver.installer.download is not None:
+            driver.installer.download.on_progress(peer, self.now)
 
     def run_all_calls(self) -> None:
         """Make the queued calls, after the last turn.  Any thread."""

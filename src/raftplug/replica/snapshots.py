@@ -30,6 +30,7 @@ from raftplug.core import Sessions
 from raftplug.errors import InvariantViolated, MalformedMessage
 from raftplug.foreign import type_name
 from raftplug.ids import Id
+from raftplug.replica.window import Window
 from raftplug.settings import Settings
 from raftplug.storage.interface import Discarded, Incoming, Piece, StoredGroup, StoredSnapshot
 
@@ -335,14 +336,15 @@ class SnapshotBuilder:
 class SnapshotDownload:
     """A snapshot that is being fetched: which pieces to ask for, and which can be stored.
 
-    Pieces are stored in their order, so their number gives the next one.
+    Pieces are stored in their order, so their number gives the next one.  As many are asked for as the link carries
+    (`Window`), and none a second time while data arrives.
 
     Args:
         snapshot: which; its slot is this disk's.
         source: the process that has it.
         have: so many pieces are stored already.
         window_bytes: how much may be asked for and not stored yet.
-        patience_us: when a piece is asked for again.
+        patience_us: the silence after which pieces are asked for again; it doubles with each retry, up to eightfold.
     """
 
     def __init__(self, snapshot: StoredSnapshot, source: Id, have: int, window_bytes: int, patience_us: int) -> None:
@@ -354,8 +356,12 @@ class SnapshotDownload:
         self.heard_us: int | None = None
         """When the source last gave something, or was first asked."""
         self._window = max(1, window_bytes * snapshot.count // snapshot.size)
-        self._patience_us = patience_us
-        self._asked: dict[int, int] = {}
+        self._piece_bytes = max(1, snapshot.size // snapshot.count)
+        self._link = Window(window_bytes, patience_us)
+        self._patience_us = self._timeout_us = patience_us
+        self._retry_at = NEVER
+        self._asked: set[int] = set()
+        self._flying: dict[int, tuple[int, int]] = {}  # When each was asked for, and the bytes in flight; 0 if retried.
         self._arrived: dict[int, bytes] = {}
 
     def is_complete(self) -> bool:
@@ -368,23 +374,38 @@ class SnapshotDownload:
             return []
         if self.heard_us is None:
             self.heard_us = now
-        due = [
-            number
-            for number in range(self.have, min(self.have + self._window, self.snapshot.count))
-            if number not in self._arrived and self._asked.get(number, -self._patience_us) + self._patience_us <= now
-        ]
-        self._asked.update(dict.fromkeys(due, now))
+        if now >= self.deadline():
+            self._flying.clear()
+            self._timeout_us = min(2 * self._timeout_us, 8 * self._patience_us)
+        if not self._flying:
+            self._retry_at = now + self._timeout_us
+        due = []
+        for number in range(self.have, min(self.have + self._window, self.snapshot.count)):
+            flight = (len(self._flying) + 1) * self._piece_bytes
+            if self._flying and flight > self._link.size:
+                break
+            if number not in self._arrived and number not in self._flying:
+                self._flying[number] = now, 0 if number in self._asked else flight
+                due.append(number)
+        self._asked.update(due)
         return due
 
     def deadline(self) -> int:
         """When a piece is to be asked for again: microseconds."""
-        times = [at for number, at in self._asked.items() if number not in self._arrived]
-        return NEVER if self.gone or not times else min(times) + self._patience_us
+        return NEVER if self.gone or not self._flying else self._retry_at
+
+    def on_progress(self, source: Id, now: int) -> None:
+        """A piece, or a fragment of one, has arrived."""
+        if source == self.source:
+            self.heard_us = now
+            self._retry_at = now + self._timeout_us
 
     def turn_to(self, source: Id) -> None:
         """Ask another process from now on, which offers the same snapshot."""
         self.source, self.gone, self.heard_us = source, False, None
+        self._timeout_us = self._patience_us
         self._asked.clear()
+        self._flying.clear()
 
     def take(self, number: int, data: bytes | None, now: int) -> None:
         """Take a piece, or the answer that the snapshot is gone.  A piece that was not asked for is ignored."""
@@ -393,7 +414,11 @@ class SnapshotDownload:
         if data is None:
             self.gone = True
         else:
-            self.heard_us = now
+            asked_us, flight = self._flying.pop(number, (0, 0))
+            if flight:  # The answer to a retry measures nothing: it may be to either request.
+                self._link.measure(flight, now - asked_us)
+                self._timeout_us = min(max(self._patience_us, 2 * (now - asked_us)), 8 * self._patience_us)
+            self.on_progress(self.source, now)
             self._arrived.setdefault(number, data)
 
     def storable(self) -> list[Piece]:
@@ -401,7 +426,7 @@ class SnapshotDownload:
         pieces = []
         while self.have in self._arrived:
             pieces.append(Piece(self.snapshot.slot, self.have, self._arrived.pop(self.have)))
-            self._asked.pop(self.have, None)  # It may have come before `turn_to`.
+            self._asked.discard(self.have)  # It may have come before `turn_to`.
             self.have += 1
         return pieces
 

@@ -97,7 +97,7 @@ MUTANTS = (
         "a lost piece is not asked for again",
         SNAPSHOTS,
         "SnapshotDownload.wanted",
-        "self._asked.get(number, -self._patience_us) + self._patience_us <= now",
+        "number not in self._flying",
         "number not in self._asked",
         tests=("tests/replica/test_snapshots.py::test_lost_pieces_are_asked_for_again",),
     ),
@@ -176,7 +176,7 @@ MUTANTS = (
     Mutant(
         "a source that gives is taken for silent",
         SNAPSHOTS,
-        "SnapshotDownload.take",
+        "SnapshotDownload.on_progress",
         "self.heard_us = now",
         "pass",
         tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),

@@ -28,6 +28,8 @@ class Messages(Component):
     def tap(self, process: Process, node: NodeLoop) -> None:
         """Pass all items of a node that has just started through here."""
         node.tap(partial(self._sent, process, []), partial(self._admitted, process))
+        if "slow_link" in self.plan.faults:
+            node.lanes.shrink(200)
 
     def _sent(self, process: Process, late: list[tuple[Id, _Item]], target: Id, items: list[_Item]) -> list[_Item]:
         """The items to send now: some are sent late, twice or not at all.

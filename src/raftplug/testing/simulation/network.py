@@ -1,4 +1,4 @@
-"""The network: links that can be cut and clogged, and a Redis with one inbox per process."""
+"""The network: links that can be cut, clogged and slow, and a Redis with one inbox per process."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from math import log
 from typing import Any
 
+from raftplug.constants import NEVER
 from raftplug.ids import Id
 from raftplug.testing.simulation.disk import flipped
 from raftplug.testing.simulation.plan import MS
@@ -31,6 +32,20 @@ class Stream:
         last, time = self.last + 1, now - self.behind
         self.last = last = time if time > last else last
         self.entries.append((last, message))
+
+
+class Bandwidth:
+    """A process's connection to the Redis, which carries `rate` bytes per second each way until the time `until`."""
+
+    def __init__(self, rate: int, until: int = NEVER) -> None:
+        self.rate = rate
+        self.until = until
+        self._free_at = {True: 0, False: 0}
+
+    def carry(self, now: int, size: int, is_outgoing: bool) -> int:
+        """Queue a frame behind the earlier ones.  Returns: when its last byte has passed, µs."""
+        self._free_at[is_outgoing] = max(now, self._free_at[is_outgoing]) + 1_000_000 * size // self.rate
+        return max(now, min(self._free_at[is_outgoing], self.until))
 
 
 class Link(Cluster):
@@ -108,6 +123,9 @@ class Link(Cluster):
                 world.fault("reorder", *link)
                 network.deliver(delay + chance.randint(1, 20) * MS, *link, message)
                 return
+        for id in link if network.slow and not world.quiet else ():
+            if id in network.slow:
+                delay += network.slow[id].carry(now, len(message), id == self.id) - now
         earliest = network.last_arrival.get(link, 0) + 1 - now
         if delay < earliest:
             delay = earliest
@@ -141,6 +159,7 @@ class Network:
         self.streams: defaultdict[Id, Stream] = defaultdict(Stream)
         self.cut_until: dict[tuple[Id, Id], int] = {}
         self.clogged: dict[tuple[Id, Id], list[bytes]] = {}
+        self.slow: dict[Id, Bandwidth] = {}
         self.tap: list[tuple[Id, Id, bytes]] | None = None  # Records every frame that is sent.
         self.down_until = 0  # The Redis accepts and returns nothing before.
         self.last_arrival: dict[tuple[Id, Id], int] = {}

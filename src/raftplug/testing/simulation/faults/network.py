@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftplug.testing.simulation.faults.kind import Kind
+from raftplug.testing.simulation.network import Bandwidth
 from raftplug.testing.simulation.plan import MS
 
 
@@ -63,6 +64,11 @@ class NetworkFaults(Kind):
             self.world.fault("clog", *link)
             self.world.network.clogged[link] = []
             self.world.after(time, self.world.network.unclog, link)
+
+    def do_slow_link(self) -> None:
+        node, rate = self.random.choice(self.plan.ids), self.random.choice((10_000, 30_000, 100_000))
+        self.world.fault("slow_link", node, rate)
+        self.world.network.slow[node] = Bandwidth(rate, self.world.now + self.for_a_while())
 
     def do_redis_down(self) -> None:
         self.world.fault("redis_down")

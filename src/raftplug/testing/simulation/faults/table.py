@@ -22,6 +22,7 @@ FAULTS: dict[str, str] = {
     "cut_one_way": "a link loses everything in one direction for a while",
     "cut_both_ways": "a link loses everything in both directions for a while",
     "clog": "a link holds everything for a while, then delivers it at once",
+    "slow_link": "a process sends and receives few bytes per second for a while; nodes fragment even small items",
     "isolate": "a node is cut off from all others for a while",
     "partition": "the nodes fall into two halves for a while",
     "redis_down": "the Redis takes and gives nothing for a while",

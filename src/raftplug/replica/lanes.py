@@ -1,0 +1,256 @@
+"""Flow control for bulk data between two processes, over any transport.
+
+A transport delivers whole frames in order, so on a slow link a large frame looks like silence and delays every
+heartbeat behind it.  Bulk therefore waits at its sender, in a *lane* for each target, and leaves in fragments as
+receipts make room in the `Window`.  Votes, acknowledgements and heartbeats overtake the lane.
+
+A lane never retransmits: an item arrives at most once, and one that lost a fragment is lost like any other message.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from struct import Struct
+from typing import Any, Final
+
+from raftplug.constants import APPEND, FRAGMENT, LARGEST_MESSAGE, NO_GROUP, PIECE, RECEIPT, REPLY, REQUEST
+from raftplug.core import Message
+from raftplug.errors import MalformedMessage
+from raftplug.ids import Id, is_client
+from raftplug.replica.window import LEAST_BYTES, Window
+
+LANE_BYTES: Final = 32 << 20
+"""Waiting for one target; further items are dropped."""
+TOTAL_BYTES: Final = 64 << 20
+"""Waiting for all targets, above which items for clients are dropped; and again, of incomplete received items."""
+_WINDOW_BYTES: Final = 1 << 20
+_OVERHEAD: Final = 100  # Of an item or a fragment in memory.
+_KEPT_TIMEOUTS: Final = 20  # Election timeouts of silence after which a lane, or an incomplete item, is dropped.
+_HAS_FRAGMENTS: Final = 2  # The protocol version.
+_IN_LANES: Final = frozenset({APPEND, REQUEST, REPLY, PIECE})
+_FRAGMENT: Final = Struct("<QIIB")  # Number of the item, offset, size and kind.  Of size 0, it asks for a receipt.
+_RECEIPT: Final = Struct("<QQ")  # The nonce of the process that asked, and its number.
+_HEARTBEAT_BYTES: Final = len(Message(APPEND, 0).encode())
+
+Item = tuple[int, int, bytes]
+
+
+class _Lane:
+    def __init__(self, window: Window, now: int) -> None:
+        self.window = window
+        self.items: deque[Item] = deque()
+        self.waiting = 0  # Bytes of `items`.
+        self.number = self.offset = 0  # Of the first item, once a fragment of it was sent.
+        self.sent = self.confirmed = 0  # Bytes since the lane was opened.
+        # For each awaited receipt: its number, `sent`, the bytes in flight, the time, and the groups with requests.
+        self.bursts: deque[tuple[int, int, int, int, set[int]]] = deque()
+        self.heard_us = now
+
+    def room(self) -> int:
+        room = self.window.size - (self.sent - self.confirmed)
+        return room if room >= min(LEAST_BYTES, self.window.size) else 0
+
+
+class _Incomplete:
+    def __init__(self) -> None:
+        self.parts: dict[int, bytes] = {}  # By offset.
+        self.size = 0
+        self.heard_us = 0
+
+
+class Lanes:
+    """Paces what an outbox sends, and reassembles fragments.  Only the thread that has the loop uses it.
+
+    Args:
+        outbox: calls `pace` for bulk, and for every target in its `paced`.
+        nonce: of this process.
+        timeout_us: the election timeout.
+        clock: the time of the turn, µs.
+        protocol_of: the protocol version of a process; one of version 1 gets whole items at once.
+        on_progress: called with a peer, a group and a kind while such items are on their way to or from that peer.
+    """
+
+    def __init__(
+        self,
+        outbox: Any,
+        nonce: int,
+        timeout_us: int,
+        clock: Callable[[], int],
+        protocol_of: Callable[[Id], int],
+        on_progress: Callable[[Id, int, int], None],
+    ) -> None:
+        self._outbox = outbox
+        self._nonce = nonce
+        self._timeout_us = timeout_us
+        self._clock = clock
+        self._protocol_of = protocol_of
+        self._on_progress = on_progress
+        self._lanes: dict[Id, _Lane] = {}
+        self._incomplete: dict[tuple[Any, ...], _Incomplete] = {}  # The least recently heard first.
+        self._number = self._waiting = self._received = 0
+        self._window_bytes = _WINDOW_BYTES
+        outbox.pace = self.pace
+
+    def shrink(self, size: int) -> None:
+        """For the simulator, whose items are small: treat `size` bytes as bulk, and as a full window."""
+        self._window_bytes = self._outbox.bulk_bytes = size
+
+    def held(self) -> dict[str, int]:
+        """How many there are of each thing that must end, by name."""
+        return {"bytes in lanes": self._waiting, "bytes of incomplete items": self._received}
+
+    def tick(self) -> None:
+        """About once a heartbeat: ask again for missing receipts, and forget silent peers."""
+        now = self._clock()
+        oldest = now - _KEPT_TIMEOUTS * self._timeout_us
+        for target, lane in list(self._lanes.items()):
+            if lane.heard_us < oldest or self._protocol_of(target) < _HAS_FRAGMENTS:
+                self._close(target)
+            elif lane.bursts and now - lane.heard_us >= self._timeout_us // 2:
+                self._outbox.add(target, *self._ask_receipt(NO_GROUP, 0))
+        for key in [key for key, item in self._incomplete.items() if item.heard_us < oldest]:
+            self._forget(key)
+
+    # -- sending ---------------------------------------------------------------------------------------------------
+
+    def pace(self, target: Id, items: list[Item]) -> list[Item]:
+        """Take the new items for a target, and return those to send now."""
+        if self._protocol_of(target) < _HAS_FRAGMENTS:
+            self._close(target)
+            return items
+        lane = self._lanes.get(target)
+        if lane is None:
+            lane = self._lanes[target] = _Lane(Window(self._window_bytes, self._timeout_us), self._clock())
+        urgent = []
+        for item in items:
+            size = len(item[2]) + _OVERHEAD
+            if item[1] not in _IN_LANES:
+                urgent.append(item)
+            elif self._may_queue(target, lane, size):
+                lane.items.append(item)
+                lane.waiting += size
+                self._waiting += size
+        burst = self._burst(lane)
+        if not lane.items:
+            self._outbox.paced.discard(target)
+            return urgent + burst
+        self._outbox.paced.add(target)
+        return urgent + _heartbeats(items) + burst
+
+    def _may_queue(self, target: Id, lane: _Lane, size: int) -> bool:
+        return lane.waiting + size <= LANE_BYTES and (self._waiting + size <= TOTAL_BYTES or not is_client(target))
+
+    def _burst(self, lane: _Lane) -> list[Item]:
+        """What the window has room for, and the request for its receipt."""
+        burst: list[Item] = []
+        asking = set()
+        while lane.items and (room := lane.room()):
+            group, kind, body = lane.items[0]
+            part = body[lane.offset : lane.offset + room]
+            if len(part) == len(body):
+                burst.append((group, kind, body))
+            else:
+                if not lane.offset:
+                    lane.number = self._number = self._number + 1
+                burst.append((group, FRAGMENT, _FRAGMENT.pack(lane.number, lane.offset, len(body), kind) + part))
+            if kind == REQUEST:
+                asking.add(group)
+            lane.sent += len(part)
+            lane.offset += len(part)
+            if lane.offset == len(body):
+                lane.items.popleft()
+                lane.offset = 0
+                lane.waiting -= len(body) + _OVERHEAD
+                self._waiting -= len(body) + _OVERHEAD
+        if burst:
+            now = self._clock()
+            if not lane.bursts:
+                lane.heard_us = now
+            burst.append(self._ask_receipt(group, kind))
+            lane.bursts.append((self._number, lane.sent, lane.sent - lane.confirmed, now, asking))
+        return burst
+
+    def _ask_receipt(self, group: int, kind: int) -> Item:
+        self._number += 1
+        return group, FRAGMENT, _FRAGMENT.pack(self._number, 0, 0, kind)
+
+    def _on_receipt(self, source: Id, nonce: int, number: int) -> None:
+        """Everything up to that number has left the link: it arrived, or is lost."""
+        lane = self._lanes.get(source)
+        if lane is None or nonce != self._nonce:
+            return
+        lane.heard_us = now = self._clock()
+        while lane.bursts and lane.bursts[0][0] <= number:
+            asked, lane.confirmed, flight, sent_us, asking = lane.bursts.popleft()
+            if asked == number:
+                lane.window.measure(flight, now - sent_us)
+            for group in asking:
+                self._on_progress(source, group, REQUEST)
+        if lane.items and lane.room():
+            self._outbox.items.setdefault(source, [])  # The next flush calls `pace`.
+
+    def _close(self, target: Id) -> None:
+        if target in self._lanes:
+            self._waiting -= self._lanes.pop(target).waiting
+            self._outbox.paced.discard(target)
+
+    # -- receiving -------------------------------------------------------------------------------------------------
+
+    def receive(self, source: Id, nonce: int, group: int, kind: int, body: bytes) -> tuple[int, bytes] | None:
+        """Take a FRAGMENT or a RECEIPT.  Returns: kind and body of the item that it completes.
+
+        Raises:
+            MalformedMessage: it is invalid.
+        """
+        if kind == RECEIPT and len(body) == _RECEIPT.size:
+            self._on_receipt(source, *_RECEIPT.unpack(body))
+            return None
+        if kind == RECEIPT or len(body) < _FRAGMENT.size:
+            raise MalformedMessage("a fragment or a receipt with a wrong length")
+        number, offset, size, kind = _FRAGMENT.unpack_from(body)
+        if not size:
+            self._outbox.add(source, NO_GROUP, RECEIPT, _RECEIPT.pack(nonce, number))
+            if kind in (REPLY, PIECE):
+                self._on_progress(source, group, kind)
+            return None
+        part = body[_FRAGMENT.size :]
+        if kind not in _IN_LANES or not offset < offset + len(part) <= size <= LARGEST_MESSAGE:
+            raise MalformedMessage("an invalid fragment")
+        whole = self._assemble((source, nonce, number, group, kind, size), offset, part, size)
+        return None if whole is None else (kind, whole)
+
+    def _assemble(self, key: tuple[Any, ...], offset: int, part: bytes, size: int) -> bytes | None:
+        item = self._incomplete[key] = self._incomplete.pop(key, None) or _Incomplete()
+        item.heard_us = self._clock()
+        if offset not in item.parts:
+            item.parts[offset] = part
+            item.size += len(part)
+            self._received += len(part) + _OVERHEAD
+        if item.size < size:
+            while self._received > TOTAL_BYTES:
+                self._forget(next(iter(self._incomplete)))
+            return None
+        self._forget(key)
+        parts, end = [], 0
+        while end in item.parts:
+            parts.append(item.parts[end])
+            end += len(parts[-1])
+        if end != size:
+            raise MalformedMessage("overlapping fragments")
+        return b"".join(parts)
+
+    def _forget(self, key: tuple[Any, ...]) -> None:
+        item = self._incomplete.pop(key)
+        self._received -= item.size + _OVERHEAD * len(item.parts)
+
+
+def _heartbeats(items: list[Item]) -> list[Item]:
+    """For each heartbeat, one that may overtake entries: every log matches at index 0, so no follower rejects it."""
+    found = []
+    for group, kind, body in items:
+        if kind == APPEND and len(body) == _HEARTBEAT_BYTES:
+            message = Message.decode(body)
+            if not message.hint:  # Else it is a commit notice.
+                found.append((group, APPEND, Message(APPEND, message.term, context=message.context).encode()))
+    return found
