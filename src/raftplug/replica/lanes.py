@@ -221,7 +221,7 @@ class Lanes:
         return None if whole is None else (kind, whole)
 
     def _assemble(self, key: tuple[Any, ...], offset: int, part: bytes, size: int) -> bytes | None:
-        item = self._incomplete[key] = self._incomplete.pop(key, None) or _Incomplete()
+        item = self._incomplete[key] = self._incomplete.pop(key, _Incomplete())
         item.heard_us = self._clock()
         if offset not in item.parts:
             item.parts[offset] = part

@@ -359,6 +359,7 @@ class SnapshotDownload:
         self._piece_bytes = max(1, snapshot.size // snapshot.count)
         self._link = Window(window_bytes, patience_us)
         self._patience_us = self._timeout_us = patience_us
+        self._measured_us = patience_us  # The timeout without backoff.
         self._retry_at = NEVER
         self._asked: set[int] = set()
         self._flying: dict[int, tuple[int, int]] = {}  # When each was asked for, and the bytes in flight; 0 if retried.
@@ -409,6 +410,9 @@ class SnapshotDownload:
 
     def take(self, number: int, data: bytes | None, now: int) -> None:
         """Take a piece, or the answer that the snapshot is gone.  A piece that was not asked for is ignored."""
+        if number < self.have and data is not None:  # A duplicate: a retry came too early.
+            self._timeout_us = self._measured_us = min(2 * self._measured_us, 8 * self._patience_us)
+            self.on_progress(self.source, now)
         if number not in self._asked:
             return
         if data is None:
@@ -417,7 +421,8 @@ class SnapshotDownload:
             asked_us, flight = self._flying.pop(number, (0, 0))
             if flight:  # The answer to a retry measures nothing: it may be to either request.
                 self._link.measure(flight, now - asked_us)
-                self._timeout_us = min(max(self._patience_us, 2 * (now - asked_us)), 8 * self._patience_us)
+                self._measured_us = min(max(self._patience_us, 2 * (now - asked_us)), 8 * self._patience_us)
+            self._timeout_us = self._measured_us
             self.on_progress(self.source, now)
             self._arrived.setdefault(number, data)
 

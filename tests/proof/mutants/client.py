@@ -102,8 +102,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "replies of another group are taken",
         LOOP,
         "ClientLoop._receive",
-        "elif group != self._number:",
-        "elif False:",
+        "kind == REPLY and group == self._number",
+        "kind == REPLY",
         tests=("tests/client/test_client.py::test_frames_and_replies_that_are_not_for_us_change_nothing",),
     ),
     Mutant(
