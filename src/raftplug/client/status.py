@@ -80,6 +80,8 @@ def merge_status(
                 shown["services"] = [each for each in services if isinstance(each, dict)]
         if isinstance(row.get("metrics"), dict):
             shown["metrics"] = row["metrics"]
+        if isinstance(row.get("sizes"), dict):
+            shown["sizes"] = {name: size for name, size in row["sizes"].items() if type(size) is int}
         nodes.append(shown)
     # A node that at least one other node hears counts as reachable.
     reachable = sum(id in rows or is_heard(rows, id) for id in voters) if voters or not rows else None
