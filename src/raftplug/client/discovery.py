@@ -94,6 +94,11 @@ class Discovery:
             self.gone = "the cluster that this client knew is gone, and another serves the group: open a new client"
         return False
 
+    def negotiates(self, id: Id) -> bool:
+        """Whether a node's release exchanges protocol versions, as those after 0.1.0 do."""
+        records = [record for record, node, is_ours in self._judged if is_ours and node and node.id == id]
+        return any(record.get("version", "0.1.0") != "0.1.0" for record in records)
+
     def _judge(self, directory: Iterable[Any]) -> list[_Judged]:
         """Parse and verify the records; most are the same as at the last look, and in the same place."""
         before, self._judged = self._judged, []

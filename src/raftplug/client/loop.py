@@ -468,7 +468,8 @@ class ClientLoop:
         self._outbox.add(target, self._number, REQUEST, address(body, nonce))
         if nonce not in self._greeted:
             self._greeted.add(nonce)
-            self._releases.greet(target)
+            if self._discovery.negotiates(target):
+                self._releases.greet(target)
         return nonce != 0
 
 
