@@ -11,7 +11,6 @@ import sys
 import time
 import urllib.request
 from pathlib import Path
-from statistics import median
 from urllib.parse import urlsplit
 
 import pytest
@@ -20,6 +19,7 @@ from served import ask, served, wait_until_ready
 
 from raftplug import Node
 from raftplug.errors import InvalidArgument
+from raftplug.kit.listener import Connection
 from raftplug.plugins import Plugins
 
 
@@ -122,17 +122,18 @@ def test_clients_that_send_no_complete_request_are_cut_off(tmp_path: Path, monke
         assert ask(f"{url}/healthz")[0] == 200
 
 
-def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_path: Path) -> None:
+def test_an_answer_does_not_wait_until_the_client_has_confirmed_its_header(tmp_path, monkeypatch):
+    options, begin = [], Connection.begin
+
+    def record(connection):
+        options.append(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
+        begin(connection)
+
+    monkeypatch.setattr(Connection, "begin", record)
     with served(tmp_path) as cluster:
         (url,) = cluster.urls.values()
-        took = []
-        with contextlib.closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=60)) as client:
-            for _ in range(51):
-                began = time.monotonic()
-                client.request("GET", "/healthz")
-                assert client.getresponse().read() == b"ok\n"
-                took.append(time.monotonic() - began)
-        assert median(took) < 0.02  # A confirmation takes 0.04 s.
+        assert ask(f"{url}/healthz") == (200, "ok\n")
+    assert options and all(options)
 
 
 def test_a_request_has_the_same_answer_however_it_arrives(tmp_path: Path) -> None:

@@ -38,21 +38,22 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None) -
         tokens: that etcd's clients get for a password that equals one.
     """
     from raftplug_http import metrics, page
+    from raftplug_http.buffers import Buffers
     from raftplug_http.cluster import Cluster
     from raftplug_http.gateway import Gateway
     from raftplug_http.keys import Keys
     from raftplug_http.routes import Routes
 
-    cluster = Cluster(node, group)
-    gateway = Gateway(node, group, cluster, tokens or {})
+    cluster, buffers = Cluster(node, group), Buffers()
+    gateway = Gateway(node, group, cluster, tokens or {}, buffers)
     routes = [
         *gateway.routes(),
-        *Keys(node, group).routes(),
+        *Keys(node, group, buffers).routes(),
         *cluster.routes(),
         *metrics.routes(node, group),
         *page.routes(),
     ]
-    return Routes(routes)
+    return Routes(routes, buffers)
 
 
 @hookimpl

@@ -28,6 +28,7 @@ class Access:
 
     def __init__(self, application: Routes, listener: Listener, *, not_kv: str = "") -> None:
         self.listener = listener
+        self.buffers = application.buffers
         self._not_kv = not_kv
         self._application = application
         self._tokens = listener.tokens
@@ -45,13 +46,14 @@ class Access:
             await refusal(*refused)(scope, receive, send)
             return
         is_stream = (endpoint is not None and endpoint.is_stream) or b"text/event-stream" in headers.get(b"accept", b"")
+        socket = self.listener.connection(scope["server"], scope["client"])
         # A request without a token does not protect its connection from being dropped.
-        connection = self.listener.connection(scope["server"], scope["client"]) if self._granted(headers) else None
+        connection = socket if self._granted(headers) else None
         if not self.enter(connection, is_stream):
             await refusal("etcdserver: too many requests", 8)(scope, receive, send)
             return
         try:
-            await self._application(scope, receive, send)
+            await self.buffers.run(self._application, socket, scope, receive, send)
         finally:
             self.leave(connection, is_stream)
 

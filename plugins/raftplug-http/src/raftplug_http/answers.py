@@ -5,28 +5,31 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from typing import Any, Final
 
-from raftplug_kv.errors import InvalidRequest, KVError, LeaseExists, LeaseNotFound, OutOfRange
+from raftplug_kv.errors import InvalidRequest, KVError, LeaseExists, LeaseNotFound, OutOfRange, ResponseTooLarge
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import Response, StreamingResponse
 
-from raftplug.errors import CallerError, QueryFailed, RaftplugError, SessionExpired, TransitionFailed
+from raftplug.errors import CallerError, QueryFailed, QuotaExceeded, RaftplugError, SessionExpired, TransitionFailed
 
 Json = dict[str, Any]
 Scope = MutableMapping[str, Any]
 Channel = Callable[..., Awaitable[Any]]
 Application = Callable[[Scope, Channel, Channel], Awaitable[None]]
 Answer = Callable[[Request], Awaitable[Response]]
-Answered = Callable[[int, bytes], object]
+Pieces = AsyncIterator[bytes]
+"""A large body.  An error before its first piece is answered; a later one ends the connection."""
+Answered = Callable[[int, bytes | Pieces], object]
 """Called with the HTTP status and the body of an answer."""
 Begin = Callable[[bytes, Answered], None]
 """Begins to answer the body of a request; from the event loop, which also gets the answer."""
 
 STATUSES: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 405, 14: 503, 16: 401}
 """The HTTP status of each code of gRPC."""
-_CODES: Final = {each.__name__: each.code for each in (InvalidRequest, LeaseNotFound, LeaseExists, OutOfRange)}
+_ERRORS: Final = (InvalidRequest, LeaseNotFound, LeaseExists, OutOfRange, ResponseTooLarge)
+_CODES: Final = {each.__name__: each.code for each in _ERRORS}
 _MOST_BYTES: Final = 2 << 20  # Of a request; etcd takes 1.5 MB.
 _BODY_S: Final = 30.0
 _REFUSED: Final = (KVError, RaftplugError)
@@ -40,7 +43,7 @@ def settle(waiter: asyncio.Future[Any], value: Any) -> None:
         waiter.set_result(value)
 
 
-def encoded(found: Json) -> bytes:
+def encoded(found: Json | list[Json]) -> bytes:
     """The bytes of an answer."""
     return _encode(found).encode()
 
@@ -52,6 +55,33 @@ def encoded_failure(error: Exception) -> tuple[int, bytes]:
         return status, encoded(found)
     _logger.error("a request failed", exc_info=error)
     return 500, encoded({"error": "Internal Server Error", "message": "Internal Server Error", "code": 13})
+
+
+async def started(pieces: Pieces) -> Pieces:
+    """The same pieces, once the first is there."""
+    first = [await anext(pieces)]
+
+    async def every() -> Pieces:
+        yield first.pop()
+        async for piece in pieces:
+            yield piece
+            del piece
+
+    return every()
+
+
+class Streamed(StreamingResponse):
+    """A stream that keeps no piece while it waits for the next one."""
+
+    media_type = "application/json"
+
+    async def stream_response(self, send: Channel) -> None:
+        """Send the head and the pieces."""
+        await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+        async for piece in self.body_iterator:
+            await send({"type": "http.response.body", "body": piece, "more_body": True})
+            del piece
+        await send({"type": "http.response.body"})
 
 
 def guarded(answer: Answer) -> Answer:
@@ -70,6 +100,8 @@ def guarded(answer: Answer) -> Answer:
 def failure(error: Exception) -> tuple[int, Json]:
     """HTTP status and body for an error."""
     match error:
+        case QuotaExceeded():
+            return refused("etcdserver: mvcc: database space exceeded", 8)
         case KVError():
             return refused(str(error), error.code)
         case TransitionFailed() | QueryFailed():

@@ -110,7 +110,7 @@ _OPERATIONS: Final = {
     "request_txn": "txn",
 }
 _FILTERS: Final = ("NOPUT", "NODELETE")
-_REVISIONS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
+REVISIONS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 _KNOWN: Final[dict[str, dict[str, _Read]]] = {
     "range": {
         "key": _bytes,
@@ -122,7 +122,7 @@ _KNOWN: Final[dict[str, dict[str, _Read]]] = {
         "serializable": _ignored,
         "keys_only": _bool,
         "count_only": _bool,
-        **dict.fromkeys(_REVISIONS, _int),
+        **dict.fromkeys(REVISIONS, _int),
     },
     "put": {
         "key": _bytes,
@@ -149,7 +149,7 @@ _WATCH: Final[dict[str, _Read]] = {
     "prev_kv": _bool,
     "progress_notify": _ignored,
     "watch_id": _ignored,
-    "fragment": _ignored,
+    "fragment": _bool,
 }
 
 
@@ -172,16 +172,16 @@ def read(op: str, request: Any, depth: int = 0) -> Json:
     return {"op": op, **found}
 
 
-def read_watch(request: Any) -> tuple[Json, bool]:
-    """The query of a watch, and whether its events have what the keys had before.  Errors are those of `read`."""
+def read_watch(request: Any) -> tuple[Json, Json]:
+    """The query of a watch, and its options `prev_kv` and `fragment`, if given.  Errors are those of `read`."""
     wanted = request.get("create_request", request.get("createRequest")) if type(request) is dict else None
     if type(wanted) is not dict:
         raise InvalidRequest("watch: the body must be an object with the field create_request")
     fields = _fields(wanted, _WATCH, "watch")
     filters = fields.get("filters", [])
     watch = {"op": "watch", "key": fields.get("key", b""), "range_end": fields.get("range_end", b"")}
-    watch |= {"no_put": "NOPUT" in filters, "no_delete": "NODELETE" in filters}
-    return {**watch, "cursor": max(0, fields.get("start_revision", 0))}, fields.get("prev_kv", False)
+    watch |= {"no_put": "NOPUT" in filters, "no_delete": "NODELETE" in filters, "fragment": True}
+    return {**watch, "cursor": max(0, fields.get("start_revision", 0))}, fields
 
 
 def _fields(request: Any, known: Mapping[str, _Read], what: str) -> Json:

@@ -14,11 +14,11 @@ from http import HTTPStatus
 from typing import Any, Final
 from zlib import crc32
 
-from raftplug_kv.errors import OutOfRange
+from raftplug_kv.errors import OutOfRange, ResponseTooLarge
 from raftplug_kv.machine import QUERIES
 from raftplug_kv.together import outcome, several
 from starlette.requests import Request
-from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
+from starlette.responses import JSONResponse, PlainTextResponse, Response
 
 from raftplug import Node
 from raftplug.errors import ClusterError, QueryFailed, RaftplugError, TransitionFailed
@@ -27,6 +27,8 @@ from raftplug.kit.listener import Right
 from raftplug_http import etcd_json
 from raftplug_http.answers import (
     Answered,
+    Pieces,
+    Streamed,
     body_of,
     code_of,
     decoded,
@@ -36,8 +38,10 @@ from raftplug_http.answers import (
     refusal,
     settle,
 )
+from raftplug_http.buffers import Buffers, is_large
 from raftplug_http.cluster import Cluster
 from raftplug_http.etcd_json import Json
+from raftplug_http.ranges import FIRST_KEYS, Ranges, has_pages
 from raftplug_http.routes import DirectEndpoint, Endpoint
 
 VERSION: Final = "3.4.0"
@@ -58,6 +62,7 @@ _ROUTES: Final = {
     "kv/lease/leases": ("leases", Right.READ),
 }
 _PREFIXES: Final = ("/v3", "/v3beta")
+_UNFINISHED: Final = b'],"fragment":true}}\n'  # Ends a line whose revision cannot be completed.
 _STATUS_S: Final = 1.0
 _NUMBER: Final = (1 << 63) - 1
 
@@ -70,9 +75,14 @@ class Gateway:
         group: its name; its state machine is "kv".
         cluster: knows the URLs of the other nodes.
         tokens: that clients get for a password that equals one.
+        buffers: the budget of large answers.
     """
 
-    def __init__(self, node: Node, group: str, cluster: Cluster, tokens: Collection[str] = ()) -> None:
+    def __init__(
+        self, node: Node, group: str, cluster: Cluster, tokens: Collection[str] = (), buffers: Buffers | None = None
+    ) -> None:
+        self._buffers = buffers or Buffers()
+        self._ranges = Ranges(node, group, self._buffers)
         self._cluster = cluster
         self._tokens = tokens
         self._node = node
@@ -114,26 +124,60 @@ class Gateway:
             body = decoded(data)
             request = etcd_json.read(op, body)
             is_stale = op == "range" and body.get("serializable") is True
-            self._ask_for(op, request, partial(self._end, op, answered), size=len(data), is_stale=is_stale)
+            ended = partial(self._end, request, answered)
+            if op == "range" and has_pages(request):
+                ended = partial(self._end_range, request, answered)
+                if not 0 < request.get("limit", 0) <= FIRST_KEYS:
+                    request = {**request, "limit": FIRST_KEYS}
+            self._ask_for(op, request, ended, size=len(data), is_stale=is_stale)
         except Exception as error:
             answered(*encoded_failure(error))
 
-    def _end(self, op: str, answered: Answered, found: Any) -> None:
+    def _end_range(self, request: Json, answered: Answered, found: Any) -> None:
+        """Answer with the first keys of a range if they are small and all that was asked for, else in pages."""
+        if isinstance(found, BaseException):
+            is_whole = not (isinstance(found, QueryFailed) and found.kind == ResponseTooLarge.__name__)
+        else:
+            is_whole = (not found["more"] or len(found["kvs"]) == request.get("limit")) and not is_large(found)
+        if is_whole:
+            self._end(request, answered, found)
+        else:
+            answered(200, self._paged(request))
+
+    async def _paged(self, request: Json) -> Pieces:
+        head = partial(etcd_json.write, "range", header=await self._header())
+        async for piece in self._ranges.pieces(request, head, "kvs", etcd_json.kv, "stale"):
+            yield piece
+            del piece
+
+    def _end(self, request: Json, answered: Answered, found: Any) -> None:
         """Answer with what the state machine returned, or with an error."""
         look = self._begin_to_look()
         if look is None:
-            self._write(op, answered, found)
+            self._write(request, answered, found)
         else:
-            look.add_done_callback(lambda look: self._write(op, answered, look.exception() or found))
+            look.add_done_callback(lambda look: self._write(request, answered, look.exception() or found))
 
-    def _write(self, op: str, answered: Answered, found: Any) -> None:
+    def _write(self, request: Json, answered: Answered, found: Any) -> None:
         try:
             if isinstance(found, BaseException):
                 raise found
-            answer = 200, encoded(etcd_json.write(op, found, self._own))
+            answer = 200, self._large(request, found) if is_large(found) else self._encoded(request, found)
         except Exception as error:
             answer = encoded_failure(error)
         answered(*answer)
+
+    def _encoded(self, request: Json, found: Json) -> bytes:
+        return encoded(etcd_json.write(request["op"], found, self._own))
+
+    async def _large(self, request: Json, found: Json | None) -> Pieces:
+        """An answer that has no pages.  A query that must wait is asked again, so that it waits without its answer."""
+        if request["op"] in QUERIES and self._buffers.is_busy():
+            found = None
+        async with self._buffers.turn():
+            body = await asyncio.to_thread(self._encoded, request, found or await self._ranges.read(request))
+        del found
+        yield body
 
     def _ask_for(self, op: str, request: Json, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
         """Call `ended` with the answer of the state machine, or with an error."""
@@ -255,33 +299,56 @@ class Gateway:
 
     async def _watch(self, request: Request) -> Response:
         """Each line of the answer is an object; it ends with the connection, or with an error."""
-        watch, has_before = etcd_json.read_watch(await body_of(request.receive))
+        watch, options = etcd_json.read_watch(await body_of(request.receive))
         try:
-            results = self._results(watch, has_before, await self._waits.first(watch))
+            results = self._results(watch, options.get("prev_kv", False), await self._waits.first(watch))
         except QueryFailed as error:
             results = self._refused(error, watch["cursor"])
-        return StreamingResponse(self._lines(results), media_type="application/json")
+        return Streamed(self._lines(results, joins=not options.get("fragment")))
 
-    async def _lines(self, results: AsyncIterator[tuple[int, Json]]) -> AsyncIterator[str]:
-        """A line for each result of a watch, which comes with its revision; an error is the last line."""
+    async def _lines(self, results: AsyncIterator[tuple[int, Json]], *, joins: bool) -> Pieces:
+        """A line for each result of a watch, which comes with its revision; an error is the last line.
+
+        With `joins`, the fragments of a revision are sent one by one as parts of the same line.
+        """
+        is_open = False
         try:
             async for revision, result in results:
                 # Patroni leaves a node whose watch has an older term than the other answers.
                 header = {**await self._header(), "revision": str(revision)}
-                yield json.dumps({"result": {"header": header, **result}}) + "\n"
+                if is_open and "events" not in result:
+                    yield _UNFINISHED
+                    is_open = False
+                if is_open or (joins and "fragment" in result):
+                    if result["events"]:
+                        yield (b"," if is_open else b'{"result":{"events":[') + encoded(result.pop("events"))[1:-1]
+                        is_open = True
+                    if "fragment" not in result:
+                        yield b'],"header":%b}}\n' % encoded(header)
+                        is_open = False
+                else:
+                    yield json.dumps({"result": {"header": header, **result}}).encode() + b"\n"
+                result.clear()
         except RaftplugError as error:
+            if is_open:
+                yield _UNFINISHED
             status, found = failure(error)
             codes = {"grpc_code": found["code"], "http_code": status, "http_status": HTTPStatus(status).phrase}
-            yield json.dumps({"error": {**codes, "message": found["message"]}}) + "\n"
+            yield json.dumps({"error": {**codes, "message": found["message"]}}).encode() + b"\n"
 
     async def _results(self, watch: Json, has_before: bool, answer: Any) -> AsyncIterator[tuple[int, Json]]:
         cursor, found = answer
         yield found["revision"], {"created": True}
+        is_open = False
         while True:
             if answer is not None:
                 cursor, found = answer
-                if found["events"]:
-                    yield found["revision"], {"events": [etcd_json.event(each, has_before) for each in found["events"]]}
+                if found["events"] or is_open:
+                    await self._buffers.room_for(found)
+                    is_open = found.get("fragment", False)
+                    events = (etcd_json.event(each, has_before) for each in found["events"])
+                    yield found["revision"], {"events": list(events), **({"fragment": True} if is_open else {})}
+                answer = found = None
             try:
                 answer = await self._waits.ask({**watch, "cursor": cursor})
             except QueryFailed as error:

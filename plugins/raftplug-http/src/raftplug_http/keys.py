@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
@@ -15,13 +14,15 @@ from raftplug_kv.client import prefix_end
 from raftplug_kv.errors import InvalidRequest, OutOfRange
 from raftplug_kv.store import ALL
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.responses import JSONResponse, Response
 
 from raftplug import Client, Node
 from raftplug.errors import QueryFailed, RaftplugError
 from raftplug.kit.batching import Waits
 from raftplug.kit.listener import Right
-from raftplug_http.answers import body_of, code_of, failure, refusal
+from raftplug_http.answers import Pieces, Streamed, body_of, code_of, failure, refusal, started
+from raftplug_http.buffers import Buffers, is_large
+from raftplug_http.ranges import Ranges
 from raftplug_http.routes import Endpoint
 
 Json = dict[str, Any]
@@ -36,9 +37,12 @@ class Keys:
     Args:
         node: runs.
         group: its name; its state machine is "kv".
+        buffers: the budget of large answers.
     """
 
-    def __init__(self, node: Node, group: str) -> None:
+    def __init__(self, node: Node, group: str, buffers: Buffers | None = None) -> None:
+        self._buffers = buffers or Buffers()
+        self._ranges = Ranges(node, group, self._buffers)
         self._node = node
         self._group = group
         self._waits = Waits(node, group)
@@ -66,20 +70,25 @@ class Keys:
 
     async def _get(self, request: Request) -> Response:
         key = _key(request)
-        found = await self._range(request, key=key.encode())
+        query = {"op": "range", "key": key.encode()}
+        found = await self._ranges.read(query, _level(request))
+        if is_large(found):
+            del found  # It waits without the value.
+            async with self._buffers.turn():
+                found = await self._ranges.read(query)
         return JSONResponse({key: _text(found["kvs"][0][1]) if found["kvs"] else ""})
 
     async def _list(self, request: Request) -> Response:
         """The first keys that begin with a prefix, and how many there are."""
         limit = _number(request.query_params.get("limit", str(_LISTED)), "limit")
-        found = await self._range(request, **_prefix(request), limit=limit, count_only=not limit)
-        keys = [{"key": _text(kv[0]), "value": _text(kv[1]), "revision": kv[3]} for kv in found["kvs"]]
-        return JSONResponse({"revision": found["revision"], "count": found["count"], "keys": keys})
-
-    async def _range(self, request: Request, **query: Any) -> Json:
-        level = request.query_params.get("level", "linearizable")
-        found: Json = await self._node.read_async({"op": "range", **query}, group=self._group, consistency=level)
-        return found
+        pieces = self._ranges.pieces(
+            {"op": "range", **_prefix(request), "limit": limit, "count_only": not limit},
+            lambda found: {"revision": found["revision"], "count": found["count"]},
+            "keys",
+            lambda kv: {"key": _text(kv[0]), "value": _text(kv[1]), "revision": kv[3]},
+            _level(request),
+        )
+        return Streamed(await started(pieces))
 
     async def _delete(self, request: Request) -> Response:
         await self._node.propose({"op": "delete_range", "key": _key(request).encode()}, group=self._group)
@@ -102,44 +111,63 @@ class Keys:
         """Each event has the changes of one revision."""
         after = request.headers.get("last-event-id") or request.query_params.get("after")
         cursor = 0 if after is None else _number(after, "after") + 1
-        watch = {"op": "watch", **_prefix(request)}
+        watch = {"op": "watch", "fragment": True, **_prefix(request)}
         try:
             first = await self._waits.first({**watch, "cursor": cursor})
         except QueryFailed as error:
             gone = code_of(error) == OutOfRange.code
             return refusal(error.message, code_of(error), 410 if gone else None)
-        return StreamingResponse(self._events(watch, first), media_type="text/event-stream", headers=STREAM)
+        return Streamed(self._events(watch, first), media_type="text/event-stream", headers=STREAM)
 
-    async def _events(self, watch: Json, answer: Any) -> AsyncIterator[str]:
+    async def _events(self, watch: Json, answer: Any) -> Pieces:
         """The changes, from the first answer on; an `error` event ends the stream."""
         cursor, found = answer
-        if not found["events"]:
-            yield event({"revision": found["revision"], "set": {}, "deleted": []}, found["revision"])
+        unfinished = None
+        if not found["events"] and not found.get("fragment"):
+            yield event(_no_change(found["revision"]), found["revision"]).encode()
         while True:
-            changes: dict[int, Json] = {}
-            for (key, value, _, revision, version, _), _ in found["events"]:
-                change = changes.setdefault(revision, {"revision": revision, "set": {}, "deleted": []})
-                if version:
-                    change["set"][_text(key)] = _text(value)
-                else:
-                    change["deleted"].append(_text(key))
-            if changes:
-                yield "".join(event(change, revision) for revision, change in changes.items())
-            answer = None
+            if found["events"] or unfinished:
+                await self._buffers.room_for(found)
+                yield _changes(found, unfinished)
+                unfinished = found["revision"] if found.get("fragment") else None
+            answer = found = None
             while answer is None:
                 try:
                     answer = await self._waits.ask({**watch, "cursor": cursor})
                 except RaftplugError as error:
-                    yield f"event: error\ndata: {json.dumps(failure(error)[1])}\n\n"
+                    yield f"event: error\ndata: {json.dumps(failure(error)[1])}\n\n".encode()
                     return
                 if answer is None:
-                    yield ":\n\n"
+                    yield b":\n\n"
             cursor, found = answer
 
 
-def event(data: Json, id: int) -> str:
+def _no_change(revision: int) -> Json:
+    return {"revision": revision, "set": {}, "deleted": []}
+
+
+def _changes(found: Json, unfinished: int | None) -> bytes:
+    """An event for each revision.  A fragment has no id, so a client that reconnects gets its revision again."""
+    changes = {unfinished: _no_change(unfinished)} if unfinished else {}
+    for (key, value, _, revision, version, _), _ in found["events"]:
+        change = changes.setdefault(revision, _no_change(revision))
+        if version:
+            change["set"][_text(key)] = _text(value)
+        else:
+            change["deleted"].append(_text(key))
+    if found.get("fragment"):
+        changes.setdefault(found["revision"], _no_change(found["revision"]))["fragment"] = True
+    return "".join(event(each, None if "fragment" in each else id) for id, each in changes.items()).encode()
+
+
+def event(data: Json, id: int | None) -> str:
     """A server-sent event."""
-    return f"id: {id}\ndata: {json.dumps(data, ensure_ascii=False, separators=(',', ':'))}\n\n"
+    head = "" if id is None else f"id: {id}\n"
+    return f"{head}data: {json.dumps(data, ensure_ascii=False, separators=(',', ':'))}\n\n"
+
+
+def _level(request: Request) -> str:
+    return request.query_params.get("level", "linearizable")
 
 
 def _key(request: Request) -> str:

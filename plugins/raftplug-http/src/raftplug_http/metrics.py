@@ -42,6 +42,12 @@ _GAUGES: Final = {
     "keys": "Keys in the store.",
     "leases": "Leases.",
     "revision": "Revision of the store.",
+    "state_bytes": "Size of the state, as the quota counts it.",
+    "quota_bytes": "The group's max_state_bytes; 0 if it has none yet.",
+    "history_bytes": "Size of the earlier revisions that the state machine keeps.",
+    "log_bytes": "Size of the log.",
+    "snapshot_bytes": "Size of the last snapshot.",
+    "sessions_bytes": "Size of the results that client sessions keep.",
 }
 _DURATIONS: Final = {
     "commit": "From the append of an entry by the leader to its commit; of one entry at a time.",
@@ -72,6 +78,7 @@ class _Status(Collector):
             "voters": len(row["voters"]),
             "sessions": self._measured["sessions"],
             "waiting": self._measured["waiting"],
+            **{f"{name}_bytes": size for name, size in row.get("sizes", {}).items()},
             **store,
         }
 

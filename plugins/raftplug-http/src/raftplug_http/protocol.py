@@ -11,9 +11,11 @@ from typing import Any, Final
 
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
+from raftplug_http.answers import Pieces, encoded_failure
 from raftplug_http.heads import Heads
 
 _HEADER_BYTES: Final = 64 << 10
+_UNSENT_BYTES: Final = 4 << 10  # Beyond the socket's buffer, before a stream waits.
 _READ_BYTES: Final = 64 << 10
 """At once.  For the 256 KB that asyncio would ask for, malloc gets new pages each time, which costs 20 µs."""
 
@@ -38,11 +40,13 @@ class Protocol(HttpToolsProtocol):
         self._early = b""  # What arrived meanwhile.
         self._partial = b""  # A head that it knows, and a part of the body.
         self._used_at = 0.0
+        self._streaming: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: Any) -> None:
         """Start the timeout of the first request."""
         super().connection_made(transport)
         transport.max_size = _READ_BYTES
+        transport.set_write_buffer_limits(_UNSENT_BYTES)
         self._header_bytes = 0  # Of a header that is not complete.
         self._is_in_header = True
         self._has_ended = False
@@ -95,17 +99,41 @@ class Protocol(HttpToolsProtocol):
         head.begin(body, self._answer)
         return True
 
-    def _answer(self, status: int, body: bytes) -> None:
-        """Send an answer, and go on with what has arrived."""
+    def _answer(self, status: int, body: bytes | Pieces) -> None:
+        if isinstance(body, bytes):
+            self._end(b"%bcontent-length: %d\r\n\r\n%b" % (self._head(status), len(body), body))
+        else:
+            self._streaming = self.loop.create_task(self._stream(body))
+
+    def _head(self, status: int) -> bytes:
+        headers = b"".join([b"%b: %b\r\n" % header for header in self.server_state.default_headers])
+        return b"%b%bcontent-type: application/json\r\n" % (STATUS_LINE[status], headers)
+
+    async def _stream(self, pieces: Pieces) -> None:
+        """Send a large answer as fast as the client reads it."""
+        head = self._head(200) + b"transfer-encoding: chunked\r\n\r\n"
+        try:
+            async for piece in pieces:
+                if self.transport.is_closing():
+                    break
+                with self._heads.access.buffers.sending(self._connection, len(piece)):
+                    self.transport.write(b"%b%x\r\n%b\r\n" % (head, len(piece), piece))
+                    head = piece = b""
+                    await self.flow.drain()
+        except Exception as error:
+            if not head:  # Only the missing end can tell the client now.
+                self.transport.abort()
+            self._answer(*encoded_failure(error))
+        else:
+            self._end(b"0\r\n\r\n")
+
+    def _end(self, data: bytes) -> None:
+        """Send the last bytes of an answer, and go on with what has arrived."""
         self._heads.access.leave(self._connection)
         self._is_answering = False
         if self.transport.is_closing():
             return
-        headers = b"".join([b"%b: %b\r\n" % header for header in self.server_state.default_headers])
-        self.transport.write(
-            b"%b%bcontent-type: application/json\r\ncontent-length: %d\r\n\r\n%b"
-            % (STATUS_LINE[status], headers, len(body), body)
-        )
+        self.transport.write(data)
         self._used_at = self.loop.time()
         if self.timeout_keep_alive_task is None:
             self.timeout_keep_alive_handler()

@@ -13,7 +13,20 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from raftplug.kit.listener import Right
-from raftplug_http.answers import Answer, Begin, Channel, Scope, data_of, guarded, refusal, settle
+from raftplug_http.answers import (
+    Answer,
+    Begin,
+    Channel,
+    Pieces,
+    Scope,
+    Streamed,
+    data_of,
+    guarded,
+    refusal,
+    settle,
+    started,
+)
+from raftplug_http.buffers import Buffers
 
 
 class Endpoint(Route):
@@ -50,7 +63,8 @@ class DirectEndpoint(Endpoint):
 class Routes:
     """An ASGI application.  It serves nothing but its endpoints, so no handler lacks a declared right."""
 
-    def __init__(self, endpoints: Sequence[Endpoint]) -> None:
+    def __init__(self, endpoints: Sequence[Endpoint], buffers: Buffers | None = None) -> None:
+        self.buffers = buffers or Buffers()
         self.endpoints = endpoints
         self._starlette = Starlette(routes=endpoints, exception_handlers={405: _wrong_method})
 
@@ -70,9 +84,11 @@ class Routes:
 
 
 async def _answer(begin: Begin, request: Request) -> Response:
-    answered: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
+    answered: asyncio.Future[tuple[int, bytes | Pieces]] = asyncio.get_running_loop().create_future()
     begin(await data_of(request.receive), lambda *answer: settle(answered, answer))
     status, data = await answered
+    if not isinstance(data, bytes):
+        return Streamed(await started(data))
     return Response(data, status, media_type="application/json")
 
 

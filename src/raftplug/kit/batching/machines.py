@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from raftplug.errors import QueryFailed, TransitionFailed
-from raftplug.kit.batching.batcher import Batcher
+from raftplug.errors import QueryFailed, QuotaExceeded, TransitionFailed
+from raftplug.kit.batching.batcher import RETRY, Batcher
+from raftplug.replica import results
 from raftplug.state_machine import Wait
 
 if TYPE_CHECKING:
     from raftplug import Node
+
+_BATCH_S: Final = 0.02  # Of CPU time.  The rest of a batch is then asked one by one, with writes in between.
 
 
 def reads(node: Node, group: str) -> Batcher:
@@ -33,7 +39,9 @@ def writes(node: Node, group: str, join: Callable[[list[Any]], Any] | None = Non
 
 
 def apply_each(
-    apply: Callable[[Any], Any], transitions: Iterable[Any], refusals: tuple[type[Exception], ...] = (ValueError,)
+    apply: Callable[[Any], Any],
+    transitions: Iterable[Any],
+    refusals: tuple[type[Exception], ...] = (ValueError, QuotaExceeded),
 ) -> list[list[Any]]:
     """In a state machine: apply a batch of `writes`.  A transition that raises one of `refusals` fails alone."""
     outcomes = []
@@ -46,15 +54,34 @@ def apply_each(
 
 
 def _outcome(item: list[Any]) -> Any:
-    return item[0] if len(item) == 1 else TransitionFailed(*item)
+    if len(item) == 1:
+        return item[0]
+    return QuotaExceeded(*item) if item[0] == QuotaExceeded.__name__ else TransitionFailed(*item)
 
 
-def _query_each(queries: list[Any], machine: Any) -> list[Any]:
-    answers = []
-    for query in queries:
-        try:
-            answer = machine.query(query)
-        except Exception as error:
-            answer = QueryFailed(type(error).__name__, str(error))
-        answers.append(answer.answer if isinstance(answer, Wait) else answer)
-    return answers
+def _query_each(queries: list[Any], machine: Any) -> list[Any] | results.Deferred:
+    end = time.thread_time() + _BATCH_S
+    answers = [_answer(machine.query, query) if time.thread_time() < end else RETRY for query in queries]
+    pending = [each for each in answers if isinstance(each, Future)]
+    if not pending:
+        return answers
+    together: Future[None] = Future()
+
+    def check(_: object) -> None:
+        if all(each.done() for each in pending):
+            with suppress(InvalidStateError):
+                together.set_result(None)
+
+    for each in pending:
+        each.add_done_callback(check)
+    return results.Deferred(
+        together, lambda _: [_answer(one.result, 0) if isinstance(one, Future) else one for one in answers]
+    )
+
+
+def _answer(ask: Callable[[Any], Any], argument: Any) -> Any:
+    try:
+        answer = ask(argument)
+    except Exception as error:
+        return QueryFailed(type(error).__name__, str(error))
+    return answer.answer if isinstance(answer, Wait) else answer

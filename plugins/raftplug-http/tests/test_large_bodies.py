@@ -1,0 +1,98 @@
+"""What can be written can be read back, and no client's bodies take unbounded memory."""
+
+from __future__ import annotations
+
+import json
+import socket
+from base64 import b64decode, b64encode
+from contextlib import closing
+from http.client import HTTPConnection, IncompleteRead
+from urllib.parse import urlsplit
+
+import pytest
+from raftplug_http.answers import failure
+from raftplug_http.buffers import Buffers
+from served import ask, served
+
+from raftplug.errors import QuotaExceeded
+
+VALUE, KEYS = b"v" * 30_000, [b"k%03d" % number for number in range(400)]
+ALL = {"key": "aw==", "range_end": "bA=="}
+both_paths = pytest.mark.parametrize("headers", [{}, {"Connection": "close"}], ids=["fast", "asgi"])
+
+
+@pytest.fixture
+def url(tmp_path):
+    with served(tmp_path) as cluster:
+        for start in range(0, len(KEYS), 25):
+            puts = [{"op": "put", "key": key, "value": VALUE} for key in KEYS[start : start + 25]]
+            cluster.nodes["n1"].propose({"op": "txn", "success": puts}).result(60)
+        yield cluster.urls["n1"]
+
+
+def opened(url, path, body=None, headers=()):
+    """A response whose body is still to be read, and does not fit into the socket."""
+    connection = HTTPConnection(urlsplit(url).netloc, timeout=60)
+    connection.connect()
+    with closing(connection.sock):
+        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 256 << 10)
+        connection.request("POST" if body else "GET", path, body and json.dumps(body), dict(headers))
+        return connection.getresponse()
+
+
+@both_paths
+def test_a_large_range_shows_one_revision(url, headers):
+    with opened(url, "/v3/kv/range", ALL, headers) as response:
+        assert ask(f"{url}/v3/kv/deleterange", ALL)[1]["deleted"] == "400"
+        found = json.load(response)
+    assert [(b64decode(kv["key"]), b64decode(kv["value"])) for kv in found["kvs"]] == [(key, VALUE) for key in KEYS]
+    assert found["count"] == "400" and "more" not in found
+    old = {**ALL, "revision": found["header"]["revision"]}
+    _, found = ask(f"{url}/v3/kv/range", {**old, "limit": 300, "keys_only": True})
+    assert [kv.get("value") for kv in found["kvs"]] == [None] * 300 and found["more"]
+    assert ask(f"{url}/v3/kv/range", {**old, "sort_order": "DESCEND"})[0] == 429
+    with opened(url, "/v3/kv/range", {**old, "sort_order": "DESCEND", "limit": 3}, headers) as response:
+        assert [b64decode(kv["key"]) for kv in json.load(response)["kvs"]] == KEYS[:-4:-1]
+
+
+@both_paths
+def test_a_stalled_reader_makes_room_and_sees_that_its_answer_is_incomplete(url, headers, monkeypatch):
+    with opened(url, "/v3/kv/range", ALL, headers) as stalled:
+        for name, value in {"most_bytes": 1, "patience_s": 0, "least_rate": 1 << 40}.items():
+            monkeypatch.setattr(Buffers, name, value)
+        for _ in range(20):  # Each takes a turn, as does each page until the socket is full.
+            assert ask(f"{url}/keys?limit=1")[1]["count"] == 400
+        with pytest.raises((IncompleteRead, ConnectionError)):
+            stalled.read()
+
+
+def test_a_large_revision_reaches_every_kind_of_watch(url):
+    revision = int(ask(f"{url}/v3/kv/deleterange", ALL)[1]["header"]["revision"])
+    for fragment in (False, True):
+        watch = {**ALL, "start_revision": revision, "prev_kv": True, "fragment": fragment}
+        with opened(url, "/v3/watch", {"create_request": watch}) as response:
+            results = (json.loads(line)["result"] for line in response)
+            assert next(results)["created"]
+            parts = [next(results)]
+            while parts[-1].get("fragment"):
+                parts.append(next(results))
+        assert [b64decode(each["prev_kv"]["key"]) for part in parts for each in part["events"]] == KEYS
+        assert (len(parts) > 1) == fragment and parts[-1]["header"]["revision"] == str(revision)
+    with opened(url, f"/watch?after={revision - 1}") as response:
+        lines = [*iter(response.readline, b"id: %d\n" % revision), response.readline()]
+    assert [key.encode() for line in lines if line.strip() for key in json.loads(line[5:])["deleted"]] == KEYS
+
+
+def test_bodies_beyond_the_budget_are_refused_and_sizes_are_in_the_metrics(tmp_path, monkeypatch):
+    monkeypatch.setattr(Buffers, "most_bytes", 45_000)
+    with served(tmp_path) as cluster:
+        url = cluster.urls["n1"]
+        puts = [{"key": "aw==", "value": b64encode(bytes(size)).decode()} for size in (30_000, 36_000, 30_000)]
+        assert [ask(f"{url}/v3/kv/put", put)[0] for put in puts] == [200, 429, 200]
+        (line,) = (each for each in ask(f"{url}/metrics")[1].splitlines() if each.startswith("raftplug_state_bytes"))
+        assert float(line.split()[-1]) >= 30_000
+
+
+def test_the_quota_is_reported_as_etcd_does():
+    status, body = failure(QuotaExceeded("full"))
+    assert (status, body["code"], body["error"]) == (429, 8, "etcdserver: mvcc: database space exceeded")
