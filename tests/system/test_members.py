@@ -224,7 +224,7 @@ def test_one_directory_goes_on_after_a_quorum_is_lost_for_good(three: Cluster) -
     three.kill(*PEERS)
     recover = ("members", "recover", "--id", "n1", "--data-dir", str(three.directory / "n1"))
     explained = raftplug(*recover)
-    assert explained.returncode == 2 and "nothing was changed: give --unsafe" in explained.stderr
+    assert explained.returncode == 2 and "nothing was changed: pass --unsafe" in explained.stderr
     done = succeeded(raftplug(*recover, "--unsafe", "--json"))
     assert "must never run again" in done.stderr
     (told,) = json.loads(done.stdout.splitlines()[-1])["groups"]
