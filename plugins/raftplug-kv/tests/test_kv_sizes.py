@@ -1,6 +1,7 @@
 """History, state and answers are bounded in bytes, and what is large is read in parts."""
 
 import gc
+import tracemalloc
 from contextlib import suppress
 from random import Random
 
@@ -42,6 +43,19 @@ def test_history_keeps_its_bytes_and_little_more():
     assert group.ask("range", key=b"a", revision=now - 98)["count"] and len(group.state()[0]) < 1_200_000
     with pytest.raises(OutOfRange):
         group.ask("range", key=b"a", revision=now - 120)
+
+
+def test_a_long_history_of_one_key_is_not_held_twice_by_a_snapshot_or_a_load():
+    group, other = Group(), Group()
+    for _ in range(100):
+        group.do("put", key=b"a", value=bytes(100_000))
+    tracemalloc.start()
+    try:
+        other.machine.load_snapshot(1, 1, group.machine.stream_snapshot(1, 1))
+        assert tracemalloc.get_traced_memory()[1] < 14_000_000
+    finally:
+        tracemalloc.stop()
+    assert other.state() == group.state()
 
 
 def test_limits_change_nothing_while_a_member_may_run_the_earlier_version():

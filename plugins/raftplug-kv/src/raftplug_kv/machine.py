@@ -487,7 +487,7 @@ class Machine(StateMachine):
                 "formats": self._formats.snapshot(),
             }
         leases = [self._time_us, self._leases.snapshot()]
-        return snapshots.State(header, self._values.snapshot(), leases, store.snapshot())
+        return snapshots.State(header, self._values.snapshot(), leases, store.snapshot(split=bool(header)))
 
     def _adopt(self, state: snapshots.State) -> None:
         header = state.header

@@ -2,7 +2,8 @@
 
 1. Each text key, followed by its value.
 2. As 1, then None, `[time, leases]`, and the parts of `Store.snapshot`.
-3. A header, `{"layout": 3, ...}`, then as 2.  Every later layout begins with such a header.
+3. A header, `{"layout": 3, ...}`, then as 2, but the versions of a key may fill several parts.
+   Every later layout begins with such a header.
 
 As plain data, 1 is the dict of text keys, 2 is `{"values", "leases", "store"}`, and 3 is `[header, that dict]`.
 """
@@ -44,7 +45,7 @@ def from_plain(data: Any) -> State:
         raise ValueError("this is no snapshot of a kv machine")
     match data:
         case {"values": dict(), "leases": [int(), list()], "store": [[int(), int(), int(), int()], *_]}:
-            return State(header, dict(data["values"]), data["leases"], iter(data["store"]))
+            return State(header, dict(data["values"]), data["leases"], map(list, data["store"]))
     return _text_only(header, dict(data))
 
 

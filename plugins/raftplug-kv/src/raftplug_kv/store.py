@@ -10,8 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, compress, islice
-from operator import lt
+from itertools import chain, compress, groupby, islice
+from operator import itemgetter, lt
 from typing import Any, Final
 
 import msgpack
@@ -23,6 +23,7 @@ from raftplug_kv.traces import Traces
 
 ALL: Final = b"\0"
 """As the end of a range: it has no end."""
+_PART_BYTES: Final = 32 << 10
 _FEW: Final = 32  # Revisions that are quicker to visit than to select.
 _MANY: Final = 1_000  # Keys of a revision that are quicker to bisect than to visit.
 
@@ -359,23 +360,26 @@ class Store:
 
     # -- snapshots -------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Iterator[list[Any]]:
-        """The store as plain data, in parts, which later changes do not alter."""
+    def snapshot(self, split: bool = False) -> Iterator[list[Any]]:
+        """The store as plain data, in parts, which later changes do not alter.  With `split` a key may have several."""
         head = [self.revision, self.compacted, self.first]
-        return _parts(head, list(self._changes), self._blocks.share())
+        return _parts(head, list(self._changes), self._blocks.share(), split)
 
     def restore(self, parts: Iterator[list[Any]], gaps: list[list[int]]) -> None:
-        """Fill an empty store with what `snapshot` returned."""
+        """Fill an empty store with what `snapshot` returned, which it consumes."""
         self.revision, self.compacted, self.first, count = next(parts)
         changes = deque([msgpack.packb(next(parts)) for _ in range(count)])  # Until their keys can be shared.
         self.gaps, self._costs = gaps, [0] * count
         base = self.ordinal(self.first)
-        for key, *versions in parts:
-            block, records = self._blocks.own(key), [pack(key, *each) for each in versions]
-            for place in range(1, len(records)):
-                if versions[place][2] > self.first and versions[place - 1][3]:
-                    self._costs[self.ordinal(versions[place][2]) - base] += cost(key, records[place - 1])
-            _, _, mod, version, lease = versions[-1]
+        for key, those in groupby(parts, itemgetter(0)):
+            block, records = self._blocks.own(key), list[bytes]()
+            for part in those:
+                for place in range(1, len(part)):
+                    value, create, mod, version, lease = part[place]
+                    part[place] = None  # A key's history may be most of the store: never hold it twice.
+                    if records and mod > self.first and len(records[-1]) >= HEAD:
+                        self._costs[self.ordinal(mod) - base] += cost(key, records[-1])
+                    records.append(pack(key, value, create, mod, version, lease))
             block.newest, block.has_leases = max(block.newest, mod), block.has_leases or bool(lease)
             if version:
                 self._insert(block, key, records.pop())
@@ -391,21 +395,30 @@ class Store:
         return block.keys[bisect_left(block.keys, key)] if key in block.live else key
 
 
-def _parts(head: list[int], changes: list[tuple[bytes, ...]], blocks: list[Block]) -> Iterator[list[Any]]:
+def _parts(head: list[int], changes: list[tuple[bytes, ...]], blocks: list[Block], split: bool) -> Iterator[list[Any]]:
     """The revisions, the keys that each revision changed, then each key with its versions."""
     yield [*head, len(changes)]
     yield from map(list, changes)
     blocks.reverse()
     while blocks:
-        block = blocks.pop()
-        old, live = block.old, block.live
-        for key in block.known():
-            part: list[Any] = [key]
-            if key in old:
-                part += [row(key, record)[1:] for record in old[key]]
-            if key in live:
-                part.append(row(key, live[key])[1:])
+        items = _items(blocks.pop())
+        part: list[Any] = []
+        size = 0
+        while items:  # What was compacted meanwhile is freed as soon as it is written.
+            key, record = items.popleft()
+            if part and (key != part[0] or (split and size > _PART_BYTES)):
+                yield part
+                part, size = [], 0
+            part = part or [key]
+            part.append(row(key, record)[1:])
+            size += len(record)
+        if part:
             yield part
+
+
+def _items(block: Block) -> deque[tuple[bytes, bytes]]:
+    old, live = block.old, block.live
+    return deque([(key, each) for key in block.known() for each in (*old.get(key, ()), live.get(key)) if each])
 
 
 def _since(block: Block, key: bytes, low: bytes, most: int) -> list[bytes]:
