@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug.constants import MOVED, OK, UNKNOWN
-from raftplug.errors import InvalidArgument, WrongDirectory
+from raftplug.errors import InvalidArgument, Overloaded, WrongDirectory
 from raftplug.ids import Id, as_known, check_id
 from raftplug.replica.environment import Context
 from raftplug.replica.remote_caller import RemoteCaller
@@ -14,6 +14,7 @@ from raftplug.replica.remote_caller import RemoteCaller
 if TYPE_CHECKING:
     from raftplug.core import Configuration
 
+_MOST_WAITING: Final = 10_000
 _IN_PLACE: Final = "{!r} cannot become a witness, nor cease to be one: remove it, then add it with a new data directory"
 
 
@@ -115,12 +116,14 @@ class Membership:
             index: of the configuration that the request was made for, so that a recorded request changes nothing.
 
         Raises:
-            InvalidArgument, ChangeRefused, NotLeader: nothing was changed.
+            InvalidArgument, ChangeRefused, NotLeader, Overloaded: nothing was changed.
         """
         raft, now = self._raft, self._raft.configuration
         if action == "list" and now.outgoing:  # Only this shows a change that is under way.
             caller.reply(OK, [*describe(now), raft.configuration_index])
             return
+        if len(self.waiting) >= _MOST_WAITING:
+            raise Overloaded("too many requests wait for a change of the members: try again later")
         target = plan(now, action, members)
         if target != now and index != raft.configuration_index:
             text = "the members have changed since the request was made: look at them, and try again"

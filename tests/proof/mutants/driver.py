@@ -53,6 +53,26 @@ MUTANTS = (
         "return bool(self.waiting)",
     ),
     Mutant(
+        "reads starve writes",
+        "replica/execution.py",
+        "Execution._begin",
+        " and not self._is_turn_of_writes()",
+        "",
+        tests=(
+            "tests/replica/test_fair_shares.py::test_a_backlog_of_stale_reads_is_served_in_order_and_delays_no_write",
+        ),
+    ),
+    Mutant(
+        "a slow query ends while its caller waits",
+        "replica/requests.py",
+        "Requests._answer",
+        "self._reads.keep(caller)",
+        "pass",
+        tests=(
+            "tests/replica/test_fair_shares.py::test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on",
+        ),
+    ),
+    Mutant(
         "a read that an error took from the rules has no answer",
         "replica/reads.py",
         "Reads.close",
