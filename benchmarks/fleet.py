@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -58,7 +58,7 @@ class Load:
 LOADS = {
     "lone": Load(1, 1000, 1),
     "fleet": Load(32, 1000, 2, reads=0.5),
-    "large": Load(8, 200_000, 10, pause_s=3),
+    "large": Load(8, 200_000, 25, pause_s=3),
     "failover": Load(1, 100, 1, pause_s=1, kills=True),
 }
 
@@ -100,7 +100,7 @@ async def client(url: str) -> None:
 
 
 class System:
-    """Three nodes and their client processes, which end with the stack."""
+    """Nodes and their client processes, which end with the stack."""
 
     def __init__(self, stack: ExitStack, commands: dict[str, list[str]], *other_pids: int) -> None:
         self.stack, self.commands, self.other_pids = stack, commands, other_pids
@@ -174,13 +174,11 @@ class System:
 
 
 class Raftplug(System):
-    def __init__(self, stack: ExitStack, directory: Path) -> None:
+    def __init__(self, stack: ExitStack, directory: Path, ids: Sequence[str] = ("n1", "n2", "n3")) -> None:
         self._url = stack.enter_context(EmbeddedServer()).url
         self._client = stack.enter_context(Client(self._url))
-        node = [sys.executable, "-m", "raftplug", "node", "--peers=n1,n2,n3", "--bootstrap", "--machine=kv"]
-        commands = {
-            id: [*node, f"--url={self._url}", f"--id={id}", f"--data-dir={directory / id}"] for id in ("n1", "n2", "n3")
-        }
+        node = [sys.executable, "-m", "raftplug", "node", "--peers=" + ",".join(ids), "--bootstrap", "--machine=kv"]
+        commands = {id: [*node, f"--url={self._url}", f"--id={id}", f"--data-dir={directory / id}"] for id in ids}
         with redis.Redis.from_url(self._url) as server:
             super().__init__(stack, commands, int(server.info("server")["process_id"]))
 

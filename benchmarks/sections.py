@@ -18,6 +18,7 @@ import fleet
 import groups
 import locks
 import peers
+import scale
 from figures import spread
 
 from raftplug.bench import core, e2e
@@ -164,6 +165,18 @@ def deployment(name: str, smoke: bool) -> Section:
     return Section(table(["", "raftplug", "etcd", "raftplug / etcd"], rows), headline)
 
 
+def scaling(smoke: bool) -> Section:
+    counts = (100, 1000) if smoke else (200_000, 2_000_000)
+    small, large = (scale.measure(count, 1, 1000) if smoke else scale.measure(count) for count in counts)
+    labels = {"cpu_us": "server CPU per put, µs", "written": "written to disk per put, B", "resident_mb": "memory, MB"}
+    rows = [
+        [label, number(small[what]), number(large[what]), number(large[what] / small[what])]
+        for what, label in labels.items()
+        if small[what]
+    ]
+    return Section(table(["", *(f"{count:,} keys" for count in counts), "ratio"], rows))
+
+
 def libraries(smoke: bool) -> Section:
     report = Report()
     peers.measure(report, quick=True, seconds=0.02 if smoke else None, step=lambda: None)
@@ -240,6 +253,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "requests": requests,
     "gateway": gateway,
     **{name: partial(deployment, name) for name in fleet.LOADS},
+    "scale": scaling,
     "peers": libraries,
     "rolling": rolling,
     "locks": locking,
