@@ -347,3 +347,24 @@ def test_what_found_no_room_is_not_there_after_a_restart(kept: int) -> None:
         opened.apply([Put("log", "g", 2, b"not there")])
     again = Journal(RecordedFiles(files.image), "d")
     assert again.scan("log", "g") == [(1, b"there")]
+
+
+@pytest.mark.parametrize("lost", [None, 2, 3, 6, 20])
+def test_a_large_log_is_loaded_in_few_blocks_up_to_a_missing_row(monkeypatch, lost):
+    monkeypatch.setattr(journal, "_JOINED_BYTES", 500)
+    rows, log = made(RecordedFiles()), core.Log()
+    storage = RecordStorage(rows, "n1", bootstrap=True)
+    storage.create("g", b"configuration")
+    for _ in range(20):
+        index = log.append(1, TRANSITION, bytes(100))
+        storage.commit([Write("g", 1, None, index, log.slice(index, index + 1))])
+    stored = storage.load("g")
+    if lost:
+        rows.apply([Delete("log", "g", lost, lost)])
+        with pytest.raises(errors.Corrupt, match=f"entry {lost} "):
+            storage.load("g")
+        stored = storage.load("g", repair=True)
+    assert len(stored.blocks) <= 6
+    loaded = stored.take_log(core)
+    assert loaded.slice(1, loaded.last_index + 1) == log.slice(1, lost or 21)
+    assert not stored.blocks

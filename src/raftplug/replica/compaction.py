@@ -24,6 +24,7 @@ _logger = logging.getLogger("raftplug")
 _HELD_BYTES: Final = 64 << 20  # Of log kept for replicas that fetch a snapshot; its size, if that is larger.
 _KEPT_BYTES: Final = 16 << 20  # The most that `keep_entries` retains.
 _LEAST_BYTES: Final = 16 << 20  # So much log is worth a snapshot, however few its entries are.
+_CAPTURE_WEIGHT: Final = 10  # A capture is rare: it is slow only if it takes as long as so many slow entries.
 _SHARE: Final = 2  # By default the log grows to the last snapshot's size divided by this (§5.1.2).
 
 
@@ -139,7 +140,7 @@ class Compaction:
                 if results.is_exhausted(error):
                     raise
                 return error
-            self._job.pace.did()
+            self._job.pace.did(_CAPTURE_WEIGHT)
             return stream
 
         def captured(stream: Iterator[bytes] | Exception) -> None:

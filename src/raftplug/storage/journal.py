@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -25,7 +26,7 @@ from raftplug import core
 from raftplug.errors import DiskFull, StorageFailed
 from raftplug.storage.directory import os_error, os_errors
 from raftplug.storage.files import Files
-from raftplug.storage.index import place_of, split_place
+from raftplug.storage.index import Column, place_of, split_place
 from raftplug.storage.opening import FILE_NAME, FORMAT, Opened, Progress, name_of, pairs_of
 from raftplug.storage.rows import Delete, Put, Transactional
 from raftplug.storage.segment import (
@@ -54,6 +55,7 @@ _TAIL: Final = 3  # Pairs kept in addition to twice the size of the live rows.
 _MOVED_BYTES: Final = 128 << 10  # Of live rows, copied with each transaction; more with a large one.
 _LOOKED_AT: Final = 1000  # Rows of the oldest pair, examined with each transaction.
 _REMOVED: Final = 2  # Pairs, removed with each transaction.
+_JOINED_BYTES: Final = 32 << 20  # glibc returns a block of this size to the system as soon as it is freed.
 _LARGE: Final = ("piece", "log")
 _stamp = partial(tuple.__new__, Stamp)  # Quicker than `Stamp(...)`: each transaction needs one.
 _record = partial(tuple.__new__, Record)
@@ -223,20 +225,33 @@ class Journal(Transactional):
         with self._reading():
             if table not in _LARGE:
                 return sorted(self._index.small(TABLES.index(table), name.encode()).items())
-            column = self._index.column(TABLES.index(table), name.encode())
-            read: dict[tuple[int, int], bytes] = {}
-            found = []
-            # Last row first: a heap shrinks from its top, and `StoredGroup.take_log` frees the first row first.
-            for at in reversed(range(len(column.numbers))):
-                number, place, length = column.numbers[at], column.places[at], column.lengths[at]
-                pair, lane, offset = split_place(place)
-                data = self._held.get((pair, lane)) or read.get((pair, lane))
-                if data is None:
-                    if (pair, 1 - lane) not in read:
-                        read.clear()  # Keep one pair: rows have the same order in the files as in the log.
-                    data = read[pair, lane] = self._files.read(name_of(pair, lane))
-                found.append((number, data[offset : offset + length]))
-            return found[::-1]
+            return list(self._read_rows(self._index.column(TABLES.index(table), name.encode())))
+
+    def scan_log(self, name: str) -> list[tuple[int, bytes]]:
+        with self._reading():
+            column = self._index.column(TABLE["log"], name.encode())
+            rows = self._read_rows(column)
+            if sum(column.lengths) <= _JOINED_BYTES:
+                return list(rows)
+            found = [next(rows)]  # It may begin below the snapshot, which makes it slow to verify.
+            for number, block in rows:
+                joined = io.BytesIO()
+                joined.write(block)
+                while joined.tell() < _JOINED_BYTES and (row := next(rows, None)):
+                    joined.write(row[1])
+                found.append((number, joined.getvalue()))
+            return found
+
+    def _read_rows(self, column: Column) -> Iterator[tuple[int, bytes]]:
+        read: dict[tuple[int, int], bytes] = {}
+        for number, place, length in zip(column.numbers, column.places, column.lengths, strict=True):
+            pair, lane, offset = split_place(place)
+            data = self._held.get((pair, lane)) or read.get((pair, lane))
+            if data is None:
+                if (pair, 1 - lane) not in read:
+                    read.clear()  # Keep one pair: rows have the same order in the files as in the log.
+                data = read[pair, lane] = self._files.read(name_of(pair, lane))
+            yield number, data[offset : offset + length]
 
     # ------------------------------------------------------------------ writes
 

@@ -384,7 +384,7 @@ class RecordStorage(Storage):
                 raise self._corrupt(group, "the state row is gone")
             self.configuration(group)
             snapshot = self.snapshot(group)
-            rows = self._rows.scan("log", group)
+            rows = self._rows.scan_log(group)
             incoming = self._incoming(group)
             kept = [each for each in (snapshot, incoming.snapshot if incoming else None) if each is not None]
             leftovers = self._leftovers(group, {each.slot for each in kept})

@@ -62,6 +62,10 @@ class Transactional(ABC):
     def scan(self, table: str, name: str) -> list[tuple[int, bytes]]:
         """Return all rows of a name as (number, value), in ascending order."""
 
+    def scan_log(self, name: str) -> list[tuple[int, bytes]]:
+        """`scan` of the table "log"; consecutive rows may be joined, under the number of the first."""
+        return self.scan("log", name)
+
     @abstractmethod
     def apply(self, changes: Sequence[Put | Delete]) -> None:
         """Apply the changes in order, all or none; return when they are durable.
@@ -159,6 +163,9 @@ class Planned(Transactional):
 
     def scan(self, table: str, name: str) -> list[tuple[int, bytes]]:
         return self._base.scan(table, name)
+
+    def scan_log(self, name: str) -> list[tuple[int, bytes]]:
+        return self._base.scan_log(name)
 
     def apply(self, changes: Sequence[Put | Delete]) -> None:
         self._new.apply(changes)
