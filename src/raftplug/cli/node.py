@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import logging
 import os
 import platform
@@ -20,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftplug import threads
-from raftplug.cli import options, output
+from raftplug.cli import memory, options, output
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, StorageFailed, TransportError
 from raftplug.foreign import described, text_of
 from raftplug.ids import Id, check_group
@@ -197,8 +196,7 @@ def _run_node(
     plugins = default()
     for problem in plugins.problems():
         _logger.warning("%s", problem)
-    # Few objects are in cycles, and a full collection stops all threads: for 0.2 s with a million keys.
-    gc.set_threshold(50_000, 20, 100)
+    memory.tune()
     node = Node(id, groups=machines, settings=settings, plugins=plugins, **more)
     with node.subscribe(*_EventLog.KINDS, callback=_EventLog(len(machines))):
         if not _start(node, wishes):
@@ -212,6 +210,7 @@ def _run_node(
         # With a limit, since the handler of a signal that arrives just before the wait runs only after it.
         wished = False
         while not wished:
+            memory.collect_young()
             with contextlib.suppress(queue.Empty):
                 wishes.get(timeout=_SIGNAL_S)
                 wished = True
