@@ -14,7 +14,7 @@ from http import HTTPStatus
 from typing import Any, Final
 from zlib import crc32
 
-from raftplug_kv.errors import OutOfRange, ResponseTooLarge
+from raftplug_kv.errors import OutOfRange
 from raftplug_kv.machine import QUERIES
 from raftplug_kv.together import outcome, several
 from starlette.requests import Request
@@ -41,7 +41,7 @@ from raftplug_http.answers import (
 from raftplug_http.buffers import Buffers, is_large
 from raftplug_http.cluster import Cluster
 from raftplug_http.etcd_json import Json
-from raftplug_http.ranges import FIRST_KEYS, Ranges, has_pages
+from raftplug_http.ranges import Ranges, has_pages, small_answer
 from raftplug_http.routes import DirectEndpoint, Endpoint
 
 VERSION: Final = "3.4.0"
@@ -121,28 +121,23 @@ class Gateway:
 
     def _begin(self, op: str, data: bytes, answered: Answered) -> None:
         try:
+            query: Any
             body = decoded(data)
             request = etcd_json.read(op, body)
             is_stale = op == "range" and body.get("serializable") is True
-            ended = partial(self._end, request, answered)
-            if op == "range" and has_pages(request):
-                ended = partial(self._end_range, request, answered)
-                if not 0 < request.get("limit", 0) <= FIRST_KEYS:
-                    request = {**request, "limit": FIRST_KEYS}
-            self._ask_for(op, request, ended, size=len(data), is_stale=is_stale)
+            if op == "range" and (request.get("range_end") or self._buffers.is_busy()):
+                query, ended = partial(small_answer, request), partial(self._end_range, request, answered)
+            else:
+                query, ended = request, partial(self._end, request, answered)
+            self._ask_for(op, query, ended, size=len(data), is_stale=is_stale)
         except Exception as error:
             answered(*encoded_failure(error))
 
     def _end_range(self, request: Json, answered: Answered, found: Any) -> None:
-        """Answer with the first keys of a range if they are small and all that was asked for, else in pages."""
-        if isinstance(found, BaseException):
-            is_whole = not (isinstance(found, QueryFailed) and found.kind == ResponseTooLarge.__name__)
-        else:
-            is_whole = (not found["more"] or len(found["kvs"]) == request.get("limit")) and not is_large(found)
-        if is_whole:
+        if found is not None:
             self._end(request, answered, found)
         else:
-            answered(200, self._paged(request))
+            answered(200, self._paged(request) if has_pages(request) else self._large(request, None))
 
     async def _paged(self, request: Json) -> Pieces:
         head = partial(etcd_json.write, "range", header=await self._header())
@@ -174,12 +169,13 @@ class Gateway:
         """An answer that has no pages.  A query that must wait is asked again, so that it waits without its answer."""
         if request["op"] in QUERIES and self._buffers.is_busy():
             found = None
+        await self._header()
         async with self._buffers.turn():
             body = await asyncio.to_thread(self._encoded, request, found or await self._ranges.read(request))
         del found
         yield body
 
-    def _ask_for(self, op: str, request: Json, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
+    def _ask_for(self, op: str, request: Any, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
         """Call `ended` with the answer of the state machine, or with an error."""
         if op in QUERIES and not is_stale:
             self._reads.submit(request, ended, size)

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftplug_kv.errors import KVError, ResponseTooLarge
+
 from raftplug import Node
 from raftplug_http.answers import Json, Pieces, encoded
-from raftplug_http.buffers import Buffers
+from raftplug_http.buffers import Buffers, is_large
 from raftplug_http.etcd_json import REVISIONS
 
 FIRST_KEYS: Final = 256
@@ -22,6 +24,16 @@ def has_pages(request: Json) -> bool:
         and request.get("sort_target", "KEY") == "KEY"
         and not any(map(request.get, ("count_only", *REVISIONS)))
     )
+
+
+def small_answer(request: Json, machine: Any) -> Json | KVError | None:
+    """The outcome of a range; None if it is large.  It runs in the machine's thread, so large ones never queue up."""
+    is_cut = has_pages(request) and not 0 < request.get("limit", 0) <= FIRST_KEYS
+    try:
+        found = machine.query({**request, "limit": FIRST_KEYS} if is_cut else request)
+    except KVError as error:
+        return None if isinstance(error, ResponseTooLarge) else error
+    return None if type(found) is not dict or (is_cut and found["more"]) or is_large(found) else found
 
 
 class Ranges:

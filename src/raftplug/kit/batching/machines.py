@@ -21,7 +21,7 @@ _BATCH_S: Final = 0.02  # Of CPU time.  The rest of a batch is then asked one by
 
 
 def reads(node: Node, group: str) -> Batcher:
-    """Batch linearizable queries; the machine needs no support for it."""
+    """Batch linearizable queries, or functions of the machine; the machine needs no support for it."""
     return Batcher(partial(node.read_async, group=group), lambda queries: partial(_query_each, queries))
 
 
@@ -61,7 +61,8 @@ def _outcome(item: list[Any]) -> Any:
 
 def _query_each(queries: list[Any], machine: Any) -> list[Any] | results.Deferred:
     end = time.thread_time() + _BATCH_S
-    answers = [_answer(machine.query, query) if time.thread_time() < end else RETRY for query in queries]
+    calls = ((query, machine) if callable(query) else (machine.query, query) for query in queries)
+    answers = [_answer(*call) if time.thread_time() < end else RETRY for call in calls]
     pending = [each for each in answers if isinstance(each, Future)]
     if not pending:
         return answers
