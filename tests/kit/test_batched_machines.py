@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from raftplug import Node, StateMachine
 from raftplug.errors import QueryFailed, QuotaExceeded
 from raftplug.kit.batching import apply_each, machines, reads, writes
+from support.waiting import wait_until
 
 
 class Machine(StateMachine):
@@ -45,3 +48,12 @@ def test_futures_and_the_quota_pass_through_a_batch(tmp_path, monkeypatch, batch
         with Node("n1", peers=["n1"], url=url, data_dir=tmp_path / "n1", state_machine=machine, bootstrap=True) as node:
             asyncio.run(run(node))
     assert sorted(machine.asked) == [0, 2, 3]
+
+
+def test_an_answer_is_freed_without_a_garbage_collection(tmp_path, request):
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    machine, url = Machine(None), f"memory://{tmp_path.name}"
+    with Node("n1", peers=["n1"], url=url, data_dir=tmp_path / "n1", state_machine=machine, bootstrap=True) as node:
+        answer = weakref.ref(node.read(lambda _: set()))
+        wait_until(lambda: node.read(lambda _: True) and answer() is None, "the answer is freed")

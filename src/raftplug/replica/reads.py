@@ -116,10 +116,17 @@ class Reads:
 
     def read(self, query: Query, future: Future, deadline: int, consistency: str, size: int = 0) -> None:
         """See `Driver.read`."""
+        try:
+            self._admit(self._attempt(query, future, deadline, consistency, size), consistency, size)
+        except (InvalidArgument, Overloaded) as error:
+            future.set_exception(error)
+
+    def _attempt(self, query: Query, future: Future, deadline: int, consistency: str, size: int) -> Read:
+        """`finish` must not refer to itself: the cycle would keep each answer until the next garbage collection."""
 
         def finish(error: RaftplugError | None, value: Any) -> None:
             if isinstance(error, NotLeader) and self._raft.now < deadline and not self.closed:
-                self.begin(Read(query, finish, deadline), consistency)
+                self.begin(self._attempt(query, future, deadline, consistency, size), consistency)
                 return
             self._release(size)
             if error is not None:
@@ -127,10 +134,7 @@ class Reads:
             else:
                 future.set_result(value)
 
-        try:
-            self._admit(Read(query, finish, deadline), consistency, size)
-        except (InvalidArgument, Overloaded) as error:
-            future.set_exception(error)
+        return Read(query, finish, deadline)
 
     def answer_query(self, caller: RemoteCaller, query: bytes, consistency: str) -> None:
         """Answer a query of another process, as plain data.
