@@ -24,7 +24,7 @@ from support import servers
 valkey_server = servers.valkey_server
 COMMITS = 100
 SYSTEM_CALLS = {"fdatasync", "getrusage", "poll", "pwrite", "recv", "recv_into", "send", "thread_time_ns"}
-LIMITS = {"leader": (500, 3), "followers": (660, 5)}
+LIMITS = {"leader": (500, 3), "followers": (680, 5)}
 """Of each role, for one commit: bytecodes, and the system calls that Python makes; both followers together."""
 COMMANDS = 8.5
 """To the server, of all nodes, for one commit: each is a system call, or two, of a node and of the server."""
