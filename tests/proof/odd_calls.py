@@ -356,6 +356,7 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
     "Calls": {
         "add": lambda c: (("a", b"x", c.Future(), 1),),
         "propose": lambda c: ("a", b"x", 1.5),
+        "admit": lambda c: (1, 9, 99),
         "begin_sleep": lambda c: (),
         "end_sleep": lambda c: (),
         "put_back": lambda c: ([(None, 1)],),
