@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -129,3 +131,23 @@ def test_a_stream_that_ends_between_records_is_refused():
     for count in range(1, len(records)):
         with pytest.raises(ValueError, match="truncated"):
             Primitives().load_snapshot(1, 1, packed(records[:count]))
+
+
+def test_a_short_lived_ticket_is_counted_but_never_hashed():
+    state = State()
+    with patch("raftplug.kit.state.hash_of", side_effect=AssertionError):
+        state.acquire(1, "lock")
+        assert state.machine.size() > 0
+        state.apply("release", ticket=1)
+        assert (state.machine.digest(), state.machine.size()) == (Primitives().digest(), 0)
+
+
+def test_the_running_size_and_digest_equal_those_of_a_loaded_snapshot():
+    state, random, loaded = State(), Random(0), Primitives()
+    both = {"op": "store", "name": "a", "expect": [], "put": [["x", 1], ["x", "b"]], "remove": ["x"], "owner": None}
+    for step in range(600):
+        with suppress(ValueError):
+            state.apply(**(state.machine.example_transition(random) if step % 9 else both))
+        if step % 10 == 0:
+            loaded.load_snapshot(1, 1, state.machine.stream_snapshot(1, 1))
+            assert (loaded.size(), loaded.digest()) == (state.machine.size(), state.machine.digest())

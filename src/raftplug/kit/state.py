@@ -80,6 +80,10 @@ class ItemSum:
         """Include an immutable item that has no key, such as an element of a heap."""
         self._count([item], 1)
 
+    def add_all(self, items: Iterable[Any]) -> None:
+        """As `add` for each, but faster."""
+        self._count(items, 1)
+
     def remove(self, item: Any) -> None:
         """Undo `add`."""
         self._count([item], -1)

@@ -70,21 +70,37 @@ class Maps:
         """The index of the entry that changed the map last; 0 if it is empty."""
         return self._maps[name].changed_at if name in self._maps else 0
 
-    def set(self, place: Place, item: Item, index: int) -> None:
-        """Store an item."""
-        name, key = place
-        weight = _weight(place, item)
-        self._change(name, weight - self._disown(place), index)[key] = item
-        if item.owner is not None:
-            owned = self._owned.setdefault(item.owner, {}).setdefault(name, _Part({}))
-            owned.items[key] = item
+    def weights(self, name: str, keys: Iterable[Key]) -> dict[Key, int]:
+        """The weight of each of these keys that the map has."""
+        items = self.items(name)
+        return {key: _weight(name, key, *items[key]) for key in keys if key in items}
+
+    def set_all(
+        self, name: str, values: dict[Key, Any], owner: int | None, weight: int, replaced: dict[Key, int], index: int
+    ) -> None:
+        """Store values, given their `weight_of` and the `weights` of their keys."""
+        if not values:
+            return
+        present, freed = self.items(name), 0
+        for key, each in replaced.items():
+            if key in present:
+                freed += each
+                self._disown(name, key, present[key].owner, each)
+        items = {key: Item(value, owner) for key, value in values.items()}
+        self._change(name, weight - freed, index).update(items)
+        if owner is not None:
+            owned = self._owned.setdefault(owner, {}).setdefault(name, _Part({}))
+            owned.items.update(items)
             owned.weight += weight
 
     def remove(self, place: Place, index: int) -> bool:
         """Remove an item.  Returns whether it was there."""
-        if weight := self._disown(place):
-            self._remove(place[0], place[1:], weight, index)
-        return bool(weight)
+        (name, key), item = place, self.get(place)
+        if item is not None:
+            weight = _weight(name, key, *item)
+            self._disown(name, key, item.owner, weight)
+            self._remove(name, (key,), weight, index)
+        return item is not None
 
     def clear(self, name: str) -> None:
         """Remove a map."""
@@ -113,7 +129,7 @@ class Maps:
         self._maps, self._owned, self._weight = {}, {}, 0
         for name, index, rows in snapshot:
             for key, value, owner in rows:
-                self.set((name, key), Item(value, owner), index)
+                self.set_all(name, {key: value}, owner, _weight(name, key, value, owner), {}, index)
 
     def _change(self, name: str, weight: int, index: int) -> dict[Key, Item]:
         """Account for a change, and return the items in which to make it."""
@@ -132,19 +148,13 @@ class Maps:
         if not items:
             del self._maps[name]
 
-    def _disown(self, place: Place) -> int:
-        """Take an item from its owner.  Returns its weight; 0 if there is no such item."""
-        (name, key), item = place, self.get(place)
-        if item is None:
-            return 0
-        weight = _weight(place, item)
-        if item.owner is not None:
-            owned = self._owned[item.owner][name]
+    def _disown(self, name: str, key: Key, owner: int | None, weight: int) -> None:
+        if owner is not None:
+            owned = self._owned[owner][name]
             owned.weight -= weight
             del owned.items[key]
             if not owned.items:
-                del self._owned[item.owner][name]
-        return weight
+                del self._owned[owner][name]
 
 
 def hashed_bytes(item: Any) -> bytes:
@@ -152,7 +162,17 @@ def hashed_bytes(item: Any) -> bytes:
     return ascii(item).encode()
 
 
-def _weight(place: Place, item: Item) -> int:
+def weight_of(name: str, values: dict[Key, Any], owner: int | None) -> int:
+    """What these values weigh as items of a map."""
+    return sum([_weight(name, key, value, owner) for key, value in values.items()])
+
+
+def bytes_of(weight: int) -> int:
+    """The encoded bytes of the items that have this weight."""
+    return weight & _SIZE
+
+
+def _weight(name: str, key: Key, value: Any, owner: int | None) -> int:
     """An item's hash above its size: one sum keeps both."""
-    row = [place, list(item)]
+    row = [(name, key), [value, owner]]
     return hash_of(hashed_bytes(row)) << _SIZE_BITS | size_of(row)

@@ -20,7 +20,7 @@ from raftplug.errors import QuotaExceeded
 from raftplug.kit.state import ItemSum, check_layout, copied, digest_of, read_stream, size_of, write_stream
 from raftplug.leases import Leases
 from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, lease_ticket, number, same_type
-from raftplug_primitives.items import Item, Key, Maps, hashed_bytes
+from raftplug_primitives.items import Key, Maps, bytes_of, hashed_bytes, weight_of
 from raftplug_primitives.pages import WHOLE, Listing, Pages
 from raftplug_primitives.snapshots import State, from_records, to_plain, to_records
 
@@ -38,6 +38,8 @@ _LAYOUT: Final = 2  # Layout 1 has the same fields, but no number.
 _Resource = tuple[str, str]  # Its kind and its name.
 _Changed = int | str  # A ticket or a counter.
 _Item = tuple[int, int, int, Any]  # Of a queue: priority, index of the entry that put it, place among those, value.
+_TICKET_BYTES: Final = 48  # Counted for the numbers of a ticket.
+_COUNTER_BYTES: Final = 10  # Counted beside its name.
 _FIELDS: Final = ("resource", "limit", "holder", "value", "index", "token", "since", "item")  # Of a ticket.
 _fields: Final = attrgetter(*_FIELDS)
 
@@ -87,6 +89,15 @@ def _ticket_data(fields: tuple[Any, ...]) -> list[Any]:
     """Plain data: the arguments of `_Ticket`, and the item."""
     resource, *others, item = fields
     return [list(resource), *others, item and list(item)]
+
+
+def _ticket_bytes(resource: _Resource, holder: str, value: Any) -> int:
+    return _TICKET_BYTES + size_of((resource, holder, value))
+
+
+def _items_bytes(items: list[Any]) -> int:
+    """The sum of `size_of`, in one pass: a None has one byte."""
+    return size_of(items) - size_of([None] * len(items)) + len(items)
 
 
 def _ticket_listing(head: Any, tickets: list[_Ticket], **more: list[Any]) -> Listing:
@@ -146,7 +157,7 @@ class Primitives(StateMachine):
         self._maps = Maps()
         self._groups: dict[str, None] = {}  # Those that were created: they stay without a member, until deleted.
         self._sum = ItemSum(self._item, self._keys, hashed_bytes)
-        self._size = 0
+        self._size = 0  # Of all but the maps.  Asking `_sum` would hash each ticket at once, however short its life.
         self._pages = Pages()
         self._index = 0  # Of an entry after which the state was as it is now.
 
@@ -161,9 +172,7 @@ class Primitives(StateMachine):
         """
         self._index = at.index
         fields = TRANSITIONS.parse(transition)
-        result = getattr(self, "_" + fields.pop("op"))(at, **fields)
-        self._measure()
-        return result
+        return getattr(self, "_" + fields.pop("op"))(at, **fields)
 
     def _acquire(
         self,
@@ -184,9 +193,11 @@ class Primitives(StateMachine):
         self._check_limit(queue, kind, name, limit)
         if not wait and (queue.waiting or not queue.admitted(limit)):
             return self._describe(queue)
+        size = _ticket_bytes(resource, holder, value)
         if kind != "queue" or value is not None:  # Only a ticket can take an item out of a queue.
-            self._admit(at, size_of([ticket, resource, holder, value]))
+            self._admit(at, size)
         self._leases.grant(ticket, ttl, at)
+        self._size += size
         self._queues[resource] = queue
         self._sum.note(ticket)
         made = self._tickets[ticket] = queue.waiting[ticket] = _Ticket(
@@ -259,12 +270,14 @@ class Primitives(StateMachine):
 
     def _put(self, at: ApplyContext, name: str, values: list[Any], priority: int) -> None:
         """Put items into a queue, all or none."""
-        if values:
-            self._admit(at, size_of(values) + len(values) * size_of([priority, at.serial, len(values)]))
+        serial = at.serial
+        items = [(priority, serial, place, copied(value)) for place, value in enumerate(values)]
+        size = _items_bytes(items)
+        self._admit(at, size)
+        self._size += size
         resource = "queue", name
         queue = self._queues.setdefault(resource, _Queue("queue"))
-        for place, value in enumerate(values):
-            self._add_item(queue, (priority, at.serial, place, copied(value)))
+        self._add_items(queue, items)
         self._grant(resource, at)
 
     def _consume(self, at: ApplyContext, ticket: int) -> bool:
@@ -273,6 +286,7 @@ class Primitives(StateMachine):
         if found is None or found.item is None:
             return False
         self._sum.note(ticket)
+        self._size -= size_of(found.item)
         found.item = None
         return self._release(at, ticket)
 
@@ -292,21 +306,21 @@ class Primitives(StateMachine):
         if owner is not None and owner not in self._tickets:
             return None
         items = self._maps.items(name)
-        keys = dict.fromkeys([*(key for key, *_ in (*expect, *put)), *(remove or ())])
+        keys = dict.fromkeys([*[each[0] for each in (*expect, *put)], *(remove or ())])
         before = [[key, copied(items[key].value)] for key in keys if key in items]
         if any(([items[key].value] if key in items else []) != value for key, *value in expect):
             return [False, before]
+        values = {key: copied(value) for key, value in put}
+        added, freed = weight_of(name, values, owner), self._maps.weights(name, () if remove is None else values)
         if put:
-            replaced = items.keys() & [*dict(put), *(remove or ())]
-            freed = sum(size_of([(name, key), items[key]]) for key in replaced)
-            added = sum(size_of([(name, key), (value, owner)]) for key, value in dict(put).items())
-            self._admit(at, added, self._maps.size(name) if remove is None else freed)
+            removed = items.keys() & (set(remove or ()) - values.keys())
+            size = bytes_of(sum(freed.values())) + sum(size_of([(name, key), items[key]]) for key in removed)
+            self._admit(at, bytes_of(added), self._maps.size(name) if remove is None else size)
         if remove is None:
             self._maps.clear(name)
         for key in remove or ():
             self._maps.remove((name, key), at.serial)
-        for key, value in put:
-            self._maps.set((name, key), Item(copied(value), owner), at.serial)
+        self._maps.set_all(name, values, owner, added, freed, at.serial)
         at.touch(_map_topic(name))
         return [True, before]
 
@@ -315,6 +329,7 @@ class Primitives(StateMachine):
         if name in self._groups:
             return False
         self._admit(at, size_of(["group", name]))
+        self._size += size_of(["group", name])
         self._groups[name] = None
         self._sum.add(["group", name])
         return True
@@ -326,6 +341,7 @@ class Primitives(StateMachine):
         members = len(self._queue("group", name).holders)
         if not members:
             del self._groups[name]
+            self._size -= size_of(["group", name])
             self._sum.remove(["group", name])
         return members
 
@@ -347,7 +363,9 @@ class Primitives(StateMachine):
         found = self._tickets.get(ticket)
         if found is None:
             return False
-        self._admit(at, size_of(value), size_of(found.value))
+        added, freed = size_of(value), size_of(found.value)
+        self._admit(at, added, freed)
+        self._size += added - freed
         self._sum.note(ticket)
         found.value = copied(value)
         return True
@@ -361,7 +379,6 @@ class Primitives(StateMachine):
     def tick(self, at: ApplyContext) -> None:
         self._index = at.index
         self._end([int(ticket) for ticket, _ in self._leases.expire(at)], at)
-        self._measure()
 
     # -- queries ---------------------------------------------------------------------------------------------------
 
@@ -499,18 +516,22 @@ class Primitives(StateMachine):
         for id, (resource, *others, item) in data["tickets"]:
             ticket = self._tickets[id] = _Ticket(tuple(resource), *others)
             ticket.item, ticket.ttl = item and tuple(item), self._leases.ttl(id)
+            self._size += _ticket_bytes(ticket.resource, ticket.holder, ticket.value) + (size_of(item) if item else 0)
             queue = self._queues.setdefault(ticket.resource, _Queue(resource[0]))
             (queue.holders if ticket.token else queue.waiting)[id] = ticket
         self._counters = dict(data["counters"])
+        self._size += sum(size_of(name) + _COUNTER_BYTES for name in self._counters)
         self._maps.restore(data["maps"])
         self._groups = dict.fromkeys(data["groups"])
         for name in self._groups:
+            self._size += size_of(["group", name])
             self._sum.add(["group", name])
         for name, items in data["items"]:
             queue = self._queues.setdefault(("queue", name), _Queue("queue"))
-            for item in items:
-                self._add_item(queue, tuple(item))
-        self._measure()
+            loaded = list(map(tuple, items))
+            self._add_items(queue, loaded)
+            self._size += sum(map(size_of, loaded))
+        self._sum.value()  # Now, rather than in the first digest.
 
     def digest(self) -> bytes:
         """Return 16 bytes that are equal if the states are: the sum of the hashes of all tickets, items and counters.
@@ -522,11 +543,7 @@ class Primitives(StateMachine):
 
     def size(self) -> int:
         """The encoded bytes of all tickets, items and counters."""
-        return self._size
-
-    def _measure(self) -> None:
-        """After each change, so that any thread may read the size."""
-        self._size = self._sum.size() + self._maps.size()
+        return self._size + self._maps.size()
 
     def state_sizes(self) -> dict[str, int]:
         return {"state": self.size(), "history": 0}
@@ -620,10 +637,11 @@ class Primitives(StateMachine):
         for id in tickets:
             self._sum.note(id)
             ticket = self._tickets.pop(id)
+            self._size -= _ticket_bytes(ticket.resource, ticket.holder, ticket.value)
             queue = self._queues[ticket.resource]
             del (queue.holders if ticket.token else queue.waiting)[id]
             if ticket.item is not None:
-                self._add_item(queue, ticket.item)
+                self._add_items(queue, [ticket.item])
             changed[ticket.resource] = None
             at.touch(*map(_map_topic, self._maps.remove_owned(id, at.serial)))
             at.touch(_topic(id))
@@ -652,17 +670,20 @@ class Primitives(StateMachine):
         """That of a resource; a new one if nobody uses it."""
         return self._queues.get((kind, name)) or _Queue(kind)
 
-    def _add_item(self, queue: _Queue, item: Any) -> None:
+    def _add_items(self, queue: _Queue, items: list[Any]) -> None:
         assert queue.items is not None
-        heapq.heappush(queue.items, item)
-        self._sum.add(item)
+        for item in items:
+            heapq.heappush(queue.items, item)
+        self._sum.add_all(items)
 
     def _counter_value(self, name: str, default: int | float) -> int | float:
         return self._counters.get(name, default)
 
     def _set_counter(self, name: str, value: int | float, at: ApplyContext) -> None:
         if name not in self._counters:
-            self._admit(at, size_of([name, value]))
+            size = size_of(name) + _COUNTER_BYTES
+            self._admit(at, size)
+            self._size += size
         self._sum.note(name)
         self._counters[name] = value
 
