@@ -144,6 +144,12 @@ class Leases:
         if id in self._leases:
             self._leases[id].keys.pop(key, None)
 
+    def detach_all(self, ids: Iterable[Key], keys: Iterable[Key]) -> None:
+        """As `detach` for each id and the key at its position, but faster."""
+        for lease, key in zip(map(self._leases.get, ids), keys, strict=True):
+            if lease is not None:
+                lease.keys.pop(key, None)
+
     def keys(self, id: Key) -> list[Key]:
         """The keys of a lease, in the order in which they were attached.
 

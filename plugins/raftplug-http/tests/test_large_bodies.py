@@ -7,6 +7,7 @@ import socket
 from base64 import b64decode, b64encode
 from contextlib import closing
 from http.client import HTTPConnection, IncompleteRead
+from itertools import product
 from urllib.parse import urlsplit
 
 import pytest
@@ -50,7 +51,9 @@ def test_a_large_range_shows_one_revision(url, headers):
     old = {**ALL, "revision": found["header"]["revision"]}
     _, found = ask(f"{url}/v3/kv/range", {**old, "limit": 300, "keys_only": True})
     assert [kv.get("value") for kv in found["kvs"]] == [None] * 300 and found["more"]
-    assert ask(f"{url}/v3/kv/range", {**old, "sort_order": "DESCEND"})[0] == 429
+    assert ask(f"{url}/v3/kv/range", {**old, "sort_target": "MOD"})[0] == 429
+    _, found = ask(f"{url}/v3/kv/range", {**old, "sort_order": "DESCEND", "min_mod_revision": 3})
+    assert [b64decode(kv["key"]) for kv in found["kvs"]] == KEYS[:24:-1]
     with opened(url, "/v3/kv/range", {**old, "sort_order": "DESCEND", "limit": 3}, headers) as response:
         assert [b64decode(kv["key"]) for kv in json.load(response)["kvs"]] == KEYS[:-4:-1]
 
@@ -96,3 +99,18 @@ def test_bodies_beyond_the_budget_are_refused_and_sizes_are_in_the_metrics(tmp_p
 def test_the_quota_is_reported_as_etcd_does():
     status, body = failure(QuotaExceeded("full"))
     assert (status, body["code"], body["error"]) == (429, 8, "etcdserver: mvcc: database space exceeded")
+
+
+def test_paged_and_deferred_ranges_equal_the_direct_ones(url, monkeypatch):
+    filters = [{}, {"min_mod_revision": 5, "max_create_revision": 8}, {"min_mod_revision": 99}, {"sort_target": "MOD"}]
+    requests = [
+        {**ALL, **each, "keys_only": True, "sort_order": order, "limit": limit}
+        for each, order, limit in product(filters, ("NONE", "DESCEND"), (0, 25, 99, 100))
+    ]
+    monkeypatch.setattr("raftplug_http.ranges.FIRST_KEYS", 1_000)
+    monkeypatch.setattr("raftplug_http.ranges.is_large", lambda _: False)
+    expected = [ask(f"{url}/v3/kv/range", each)[1] for each in requests]
+    for name, value in {"machine._SLOW_VISITS": 0, "reads._FILTERED_KEYS": 50, "reads.PAGE_BYTES": 2_000}.items():
+        monkeypatch.setattr(f"raftplug_kv.{name}", value)
+    for request, answer in zip(requests, expected, strict=True):
+        assert {**ask(f"{url}/v3/kv/range", request)[1], "header": answer["header"]} == answer

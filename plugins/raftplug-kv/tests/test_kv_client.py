@@ -6,14 +6,15 @@ import asyncio
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from queue import Queue
 from typing import Any
 
 import pytest
 from raftplug_kv import KV, AsyncKV, DistributedDict, InvalidValue, Machine
 from raftplug_kv.client import compare, delete, get, prefix_end, put
 
-from raftplug import Client, StateMachine
-from raftplug.errors import ClusterError, InvalidArgument, InvalidTransition, QueryFailed, TooLarge, Unavailable
+from raftplug import Client, Future, StateMachine
+from raftplug.errors import InvalidArgument, InvalidTransition, QueryFailed, TooLarge, Unavailable
 from raftplug.testing import ThreeNodes
 
 
@@ -114,26 +115,26 @@ def test_answers_that_are_too_large_together_come_alone(client: Client) -> None:
     asyncio.run(ask_all())
 
 
-def test_requests_wait_for_others_no_longer_than_a_moment(three: ThreeNodes) -> None:
-    """Without a quorum nothing ends, and each request has its own timeout all the same."""
-    killed = [three.kill(id) or id for id in ("n1", "n2")]
-    try:
+def test_requests_are_sent_while_earlier_ones_have_no_answer(client, monkeypatch):
+    sent = Queue()
 
-        async def ask_all() -> None:
-            kv = AsyncKV(three.client, timeout=1)
-            asked = []
-            for _ in range(20):
-                asked += [asyncio.create_task(kv.put(b"late", b"")) for _ in range(3)]
-                await asyncio.sleep(0.02)
-            began = time.monotonic()
-            errors = await asyncio.gather(*asked, return_exceptions=True)
-            assert all(isinstance(each, ClusterError) for each in errors)
-            assert time.monotonic() - began < 15, "not one timeout after the other"
+    def propose(_, request, *args, **options):
+        future = Future()
+        for _ in request.get("requests", [request]):
+            sent.put(future)
+        return future
 
-        asyncio.run(ask_all())
-    finally:
-        for id in killed:
-            three.restart(id)
+    async def ask_all():
+        kv, asked, unanswered = AsyncKV(client), [], set()
+        for _ in range(5):
+            asked += [asyncio.create_task(kv.put(b"late", b"")) for _ in range(3)]
+            unanswered.update([await asyncio.to_thread(sent.get, timeout=60) for _ in range(3)])
+        for future in unanswered:
+            future.set_exception(Unavailable("no quorum"))
+        return await asyncio.gather(*asked, return_exceptions=True)
+
+    monkeypatch.setattr(Client, "propose_async", propose)
+    assert [type(each) for each in asyncio.run(ask_all())] == [Unavailable] * 15
 
 
 def test_a_watch_sees_each_change_once_also_when_the_leader_dies(three: ThreeNodes) -> None:
@@ -285,6 +286,9 @@ def test_what_exceeds_an_answer_is_read_in_parts(client: Client, monkeypatch: py
     assert [each.keys for each in kv.leases() if each.id == lease.id] == [keys]
     with pytest.raises(TooLarge):
         kv.txn([], [get(b"large/", b"large0")])
+    with pytest.raises(TooLarge, match="use a limit"):
+        client.read(get(b"large/", b"large0"))
+    assert client.read({"op": "several", "requests": [get(b"large/", b"large0")]}) == [None]
     kv.revoke(lease)
     for watch in (running, kv.watch_revisions(b"large/", b"large0", revision)):
         assert [[event.kv.key for event in next(watch)[1]] for _ in range(2)] == [keys, keys]

@@ -222,3 +222,14 @@ def test_a_huge_file_is_refused_before_it_is_read(shell: Shell, tmp_path: Path, 
         file.truncate(1 << 30)
     done = shell.run("load", file.name)
     assert done.exit_code and text in done.stderr
+
+
+def test_a_text_that_outgrew_a_transition_is_loaded(shell):
+    client, part = shell.three.client, "a€😀" * 100_000
+    for _ in range(3):
+        client.propose({"op": "append", "key": "grown", "value": part})
+    dump = shell.run("dump", "-", "grown").stdout
+    client.propose({"op": "put", "key": "grown", "value": "other"})
+    assert shell.run("load", "-", stdin=dump).exit_code == 0
+    assert shell.run("load", "-", stdin=dump.replace(part, part * 3)).exit_code == 2
+    assert client.read({"op": "get", "key": "grown"}).split(part) == [""] * 4

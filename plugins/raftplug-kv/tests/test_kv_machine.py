@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
-import time
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from raftplug_kv import Machine, raftplug_state_machines
+from raftplug_kv.store import Store
 from raftplug_kv.values import same
 
 from raftplug import ApplyContext, Snapshot
@@ -278,13 +279,12 @@ def test_a_txn_that_changes_a_key_twice_has_both_events() -> None:
 
 def test_an_answer_to_a_watch_costs_what_changed_in_its_range_not_what_changed_elsewhere() -> None:
     machine = KV()
-    for number in range(20_000):
+    for number in range(2_000):
         machine.apply_transition({"op": "put", "key": b"%d" % number, "value": b""})
-    began = time.process_time()
-    for number in range(0, 20_000, 10):
-        answer = machine.query({"op": "watch", "key": b"%d" % number, "cursor": [2]})
-        assert [now[0] for now, _ in answer[1]["events"]] == [b"%d" % number]
-    assert time.process_time() - began < 4  # With a look at each change it was many times as much.
+    with patch.object(Store, "changed", autospec=True, side_effect=Store.changed) as changed:
+        answer = machine.query({"op": "watch", "key": b"1000", "cursor": [2]})
+    assert [now[0] for now, _ in answer[1]["events"]] == [b"1000"]
+    assert {call.args[1] for call in changed.call_args_list} == {1002}
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -4,9 +4,10 @@ import gc
 import tracemalloc
 from contextlib import suppress
 from random import Random
+from threading import Event
 
 import pytest
-from raftplug_kv import Machine
+from raftplug_kv import Machine, background
 from raftplug_kv.errors import InvalidRequest, OutOfRange, ResponseTooLarge
 
 from raftplug import ApplyContext
@@ -165,3 +166,33 @@ def test_what_cannot_be_answered_is_refused_before_it_is_executed():
     with pytest.raises(InvalidRequest, match="too many keys"):
         group.do("txn", compare=[EVERY] * 128)
     assert group.ask("status")["revision"] == revision
+
+
+def test_a_slow_range_shows_the_moment_of_its_query_while_writes_continue(monkeypatch):
+    group, written = Group(), Event()
+    old = group.fill(1_500, 1)
+    group.fill(500, 2)
+    requests = [{"op": "range", **EVERY, **each} for each in ({}, {"sort_target": "MOD"}, {"revision": old})]
+    expected = [group.ask(**each) for each in requests]
+    monkeypatch.setattr("raftplug_kv.machine._SLOW_VISITS", 100)
+    monkeypatch.setattr("raftplug_kv.reads._RUN", 70)
+    assert group.ask("several", requests=requests) == [None] * 3
+    background.answer(lambda: written.wait(60))
+    futures = [group.ask(**each) for each in requests]
+    group.fill(3_000, 3)
+    group.do("compact", revision=group.do("delete_range", **EVERY)["revision"])
+    while (due := group.machine.due()) is not None:
+        group.at.time_us = due
+        group.machine.tick(group.at)
+    written.set()
+    assert [each.result(60) for each in futures] == expected
+
+
+def test_a_large_delete_detaches_exactly_its_keys_from_their_leases():
+    group, keys = Group(), [b"%04d" % number for number in range(1_500)]
+    for id in (-1, 1):
+        group.do("lease_grant", id=id, ttl=9)
+    for number in Random(0).sample(range(1_500), 1_500):
+        group.do("put", key=keys[number], lease=number % 3 - 1)
+    group.do("delete_range", key=keys[3], range_end=keys[-3])
+    assert [group.ask("lease", id=id, keys=True)["keys"] for id in (-1, 1)] == [keys[::1497], keys[2::1497]]

@@ -16,7 +16,7 @@ from concurrent import futures
 from functools import partial
 from typing import Any, Final
 
-from raftplug.constants import FAILED, LEADER, LEASE, NEVER, OK, REFUSED_NOT_LEADER, STALE
+from raftplug.constants import FAILED, LEADER, LEASE, NEVER, OK, REFUSED_NOT_LEADER, REFUSED_TOO_LARGE, STALE
 from raftplug.core import Future, Requester
 from raftplug.errors import (
     InvalidArgument,
@@ -150,6 +150,8 @@ class Reads:
             self._remote.pop(key, None)
             if error is None:
                 caller.reply(OK, value)
+            elif isinstance(error, QueryFailed) and error.kind == "ResponseTooLarge":
+                caller.reply(REFUSED_TOO_LARGE, error.message)
             elif isinstance(error, QueryFailed):
                 caller.reply(FAILED, [error.kind, error.message])
             else:

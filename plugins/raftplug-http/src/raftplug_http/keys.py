@@ -83,7 +83,7 @@ class Keys:
         limit = _number(request.query_params.get("limit", str(_LISTED)), "limit")
         pieces = self._ranges.pieces(
             {"op": "range", **_prefix(request), "limit": limit, "count_only": not limit},
-            lambda found: {"revision": found["revision"], "count": found["count"]},
+            lambda found: {"revision": found["revision"], "count": found["count"], "keys": []},
             "keys",
             lambda kv: {"key": _text(kv[0]), "value": _text(kv[1]), "revision": kv[3]},
             _level(request),

@@ -108,9 +108,10 @@ class Block:
         """The number of keys at a revision, which each page of a range asks for again."""
         if not 0 < revision < self.newest:
             return len(self.keys)
-        if self._counted[0] != revision:
-            self._counted = revision, len(self.at(revision))
-        return self._counted[1]
+        counted = self._counted  # Read once: the thread of slow ranges counts too.
+        if counted[0] != revision:
+            counted = self._counted = revision, len(self.at(revision))
+        return counted[1]
 
     def known(self) -> list[bytes]:
         """The keys that have any record, sorted."""
@@ -183,6 +184,16 @@ class Blocks:
             self._blocks[place : place + 2] = [Block(left.live | right.live, left.old | right.old, left, right)]
             del self._bounds[place]
             self.split(self._blocks[place])
+
+    def extent(self, key: bytes, end: bytes | None) -> int:
+        """About how many keys [key, end) has, with the deleted ones."""
+        return len(self.between(key, end)) * _MOST_KEYS // 2
+
+    def frozen(self) -> Blocks:
+        """A copy for reading, which later changes do not alter."""
+        other = copy(self)
+        other._blocks, other._bounds = self.share(), list(self._bounds)
+        return other
 
     def share(self) -> list[Block]:
         """All blocks, which later changes do not alter."""

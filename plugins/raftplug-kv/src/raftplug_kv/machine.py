@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -16,7 +17,7 @@ from raftplug.errors import QuotaExceeded
 from raftplug.kit.ops import short
 from raftplug.kit.state import digest_of
 from raftplug.leases import LeaseExists, Leases, UnknownLease
-from raftplug_kv import errors, quota, reads, snapshots, values
+from raftplug_kv import background, errors, quota, reads, snapshots, values
 from raftplug_kv.formats import MOST_PREFIX_BYTES, Formats
 from raftplug_kv.records import HEAD, numbers, row
 from raftplug_kv.requests import Request, complete
@@ -38,6 +39,7 @@ _SWEEP_KEYS: Final = 2_000  # Whose compacted versions one step frees.
 _SWEEP_US: Final = 5_000  # Between two steps.
 _MOST_TOPICS: Final = 1_000  # A revision with more keys wakes all watches instead.
 _MOST_VISITS: Final = 100_000  # Keys that the ranges and compares of a request may look at, beside one scan.
+_SLOW_VISITS: Final = 25_000  # A range that looks at more keys is answered in another thread.
 _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys are bytes.
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
@@ -320,8 +322,8 @@ class Machine(StateMachine):
     def _run_delete(self, request: Request) -> Request:
         store, key, end = self._store, request["key"], request["range_end"]
         before = {"prev_kvs": [row(*each) for each in store.range(key, end)]} if request["prev_kv"] else {}
-        for lease, each in store.leased(key, end):
-            self._leases.detach(lease, each)
+        for leases, keys in store.leased(key, end):
+            self._leases.detach_all(leases, keys)
         count = store.delete_range(key, end)
         return {"revision": self._revision(), "deleted": count, **before}
 
@@ -361,12 +363,30 @@ class Machine(StateMachine):
         op = _op(request, QUERIES)
         return self._values.get(request) if op == "get" else getattr(self, f"_ask_{op}")(complete(request))
 
-    def _ask_range(self, request: Request) -> Request:
+    def is_slow(self, request: Request) -> bool:
+        """Whether `query` may answer this range with a future, because it scans many keys."""
+        if not request.get("range_end"):
+            return False
+        store, request = self._store, complete(request)
+        if 0 < request["revision"] < store.revision:
+            return store.extent(request["key"], request["range_end"]) > _SLOW_VISITS
+        return reads.visits(store, {**request, "revision": 0}) > _SLOW_VISITS
+
+    def _ask_range(self, request: Request) -> Request | Future[Request]:
+        if self.is_slow(request):
+            return background.answer(partial(reads.ranged, self._store.frozen(), request, reads.ANSWER_BYTES))
         self._visits += reads.visits(self._store, request)
         return reads.ranged(self._store, request, reads.ANSWER_BYTES)
 
     def _ask_several(self, several: Request) -> list[Any]:
-        return self._each(several["requests"], frozenset(("range",)), self.query)
+        return self._each(several["requests"], frozenset(("range",)), self._batched_range)
+
+    def _batched_range(self, request: Request) -> Any:
+        """None for a slow or oversized range, which the client then sends alone."""
+        try:
+            return None if self.is_slow(request) else self.query(request)
+        except errors.ResponseTooLarge:
+            return None
 
     def _ask_page(self, request: Request) -> Request:
         return reads.page(self._store, request)

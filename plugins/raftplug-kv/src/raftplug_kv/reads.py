@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterable, Iterator
+from heapq import merge
 from itertools import compress, islice, repeat
 from typing import Any, Final
 
@@ -19,6 +20,8 @@ ANSWER_BYTES: Final = 8 << 20
 _ROW_BYTES: Final = 9  # The least that an answer needs for a key, beside the key and its value.
 _MOST_REVISIONS: Final = 5_000  # Visited for one answer to a watch.
 _MOST_KEYS: Final = 50_000  # In these revisions.
+_FILTERED_KEYS: Final = 10_000  # Visited for one page.
+_RUN: Final = 10_000  # Keys sorted by one call, which holds the GIL.
 _SAMPLE: Final = 8
 _record: Final = operator.itemgetter(1)
 _BOUNDS: Final = (
@@ -47,9 +50,7 @@ def selected(store: Store, request: Request, room: int | None) -> tuple[list[Ite
     limit, order, target = min(request["limit"], 1 << 62), request["sort_order"], request["sort_target"]
     found: Iterable[Item] = store.range(*_interval(request), reverse=order == "DESCEND" and target == "KEY")
     if any(_bounds(request)):
-        for least, most, field in _BOUNDS:
-            if request[least] or request[most]:
-                found = _filtered(found, field, request[least], request[most] or 1 << 63)
+        found = _matching(found, request)
     elif not request["range_end"]:
         return list(found), False
     elif limit > 0 and order == "NONE":
@@ -61,19 +62,27 @@ def selected(store: Store, request: Request, room: int | None) -> tuple[list[Ite
 
 
 def _sorted(items: Iterable[Item], target: str, reverse: bool, limit: int) -> Iterator[Item]:
-    found, field = list(items), operator.itemgetter(FIELDS[target])
-    values: list[Any] = [*map(field, map(_record, found))]
-    if target != "VALUE":
-        values = [*map(int.from_bytes, values)]
+    found, field = list(items), FIELDS[target]
+    values: list[Any] = [each[field] if target == "VALUE" else int.from_bytes(each[field]) for _, each in found]
     places: Iterable[int] = range(len(found))
     if 0 < limit < len(found) // _SAMPLE:  # Nothing beyond the limit of a sample is within the limit of all.
         edge = sorted(values[::_SAMPLE], reverse=reverse)[limit]
         places = compress(places, map(operator.ge if reverse else operator.le, values, repeat(edge)))
-    return map(found.__getitem__, sorted(places, key=values.__getitem__, reverse=reverse))
+    rest, runs = iter(places), []
+    while run := sorted(islice(rest, _RUN), key=values.__getitem__, reverse=reverse):
+        runs.append(run)
+    return map(found.__getitem__, merge(*runs, key=values.__getitem__, reverse=reverse))
 
 
 def _interval(request: Request) -> tuple[bytes, bytes, int]:
     return request["key"], request["range_end"], max(0, request["revision"])
+
+
+def _matching(items: Iterable[Item], request: Request) -> Iterable[Item]:
+    for least, most, field in _BOUNDS:
+        if request[least] or request[most]:
+            items = _filtered(items, field, request[least], request[most] or 1 << 63)
+    return items
 
 
 def _filtered(items: Iterable[Item], field: slice, least: int, most: int) -> Iterator[Item]:
@@ -135,17 +144,21 @@ def holds(store: Store, compare: Request) -> bool:
 
 
 def page(store: Store, request: Request) -> Request:
-    """The first keys of a range, as many as fit into a page.  Unlike `ranged` it counts nothing."""
+    """The first keys of a range, as many as fit into a page.  Unlike `ranged` it counts nothing.
+
+    A filtered page may end before it is full; `last` is then the last key that was examined.
+    """
     store.check_revision(request["revision"])
     answer: Request = {"revision": store.revision, "more": False, "kvs": []}
-    size = 0
-    for key, record in store.range(*_interval(request)):
+    size, has_value = 0, not request["keys_only"]
+    rest = store.range(*_interval(request), reverse=request["sort_order"] == "DESCEND")
+    examined = list(islice(rest, _FILTERED_KEYS)) if any(_bounds(request)) else []
+    for key, record in _matching(examined or rest, request):
         if size > PAGE_BYTES:
-            answer["more"] = True
-            break
-        answer["kvs"].append(row(key, record))
-        size += len(key) + len(record)
-    return answer
+            return {**answer, "more": True}
+        answer["kvs"].append(row(key, record, has_value))
+        size += len(key) + (len(record) if has_value else HEAD)
+    return {**answer, "more": True, "last": examined[-1][0]} if next(rest, None) else answer
 
 
 def events(store: Store, watch: Request, first: int, start: int) -> tuple[list[Any], list[int]]:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from raftplug.kit.state import hashed
 
 _NUMBERS: Final = Struct(">qqqq")
+_LEASE: Final = Struct(">24xq")
 HEAD: Final = 48
 """The bytes before the value.  The record of a deletion is shorter."""
 FIELDS: Final = {
@@ -53,6 +54,11 @@ def row(key: bytes, record: bytes, has_value: bool = True) -> list[Any]:
 def hashes(records: Iterable[bytes]) -> int:
     """The sum of the hashes."""
     return sum(map(int.from_bytes, map(itemgetter(HASH), records)))
+
+
+def leases(records: Iterable[bytes]) -> list[int]:
+    """The lease of each record."""
+    return [*map(itemgetter(0), map(_LEASE.unpack_from, records))]
 
 
 def cost(key: bytes, record: bytes) -> int:

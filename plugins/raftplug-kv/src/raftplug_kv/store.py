@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from itertools import chain, compress, groupby, islice
 from operator import itemgetter, lt
 from typing import Any, Final
@@ -18,7 +19,7 @@ import msgpack
 
 from raftplug_kv.blocks import Block, Blocks, within
 from raftplug_kv.errors import compacted, future
-from raftplug_kv.records import HASH, HEAD, OVERHEAD, cost, costs, numbers, pack, row, stamp
+from raftplug_kv.records import HASH, HEAD, OVERHEAD, cost, costs, leases, numbers, pack, row, stamp
 from raftplug_kv.traces import Traces
 
 ALL: Final = b"\0"
@@ -117,13 +118,26 @@ class Store:
         edges = {each: block.live[each] for block in _edges(blocks) for each in within(block.keys, key, last)}
         return costs(edges) + sum(block.size for block in blocks[1:-1])
 
-    def leased(self, key: bytes, end: bytes) -> Iterator[tuple[int, bytes]]:
-        """The lease and the key of each present key of a range that has one."""
+    def extent(self, key: bytes, end: bytes) -> int:
+        """About how many keys a range has at any revision.  Replicas may differ, so no result may depend on it."""
+        return self._blocks.extent(key, limit_of(key, end))
+
+    def frozen(self) -> Store:
+        """A copy whose ranges and counts another thread may read while this store changes."""
+        other = copy(self)
+        other._blocks, other._changing = self._blocks.frozen(), []
+        return other
+
+    def leased(self, key: bytes, end: bytes) -> Iterator[tuple[list[int], list[bytes]]]:
+        """Groups of present keys of a range, after their leases.  Keys without one are omitted, or have 0."""
         last = limit_of(key, end)
         for block in self._blocks.between(key, last):
-            for each in within(block.keys, key, last) if block.has_leases else ():
-                if lease := numbers(block.live[each])[3]:
-                    yield lease, each
+            if block.has_leases:
+                keys = within(block.keys, key, last)
+                if len(keys) == len(block.keys):
+                    yield leases(block.live.values()), list(block.live)
+                else:
+                    yield leases(map(block.live.__getitem__, keys)), keys
 
     def check_revision(self, revision: int) -> None:
         """Raise OutOfRange if nothing can be read at that revision."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from codecs import iterdecode
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -29,12 +30,14 @@ from raftplug_kv.replies import checked
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL, prefix_end
 from raftplug_kv.together import batches
+from raftplug_kv.values import is_appendable
 
 _DOCUMENT_BYTES: Final = 512 << 20  # Of an export, which is parsed in memory.
 _LINE_BYTES: Final = 48 << 20  # Of a dump: the largest message, with each byte escaped.
 _HEAD_BYTES: Final = 64 << 10  # Tell the format of a file.
 _MOST_KEYS: Final = 128  # Of a batch, as of every transaction.
 _MOST_BYTES: Final = 256 << 10
+_APPEND_BYTES: Final = 32  # Of an append, beside its key and value.
 _UNDER_WAY: Final = 16  # Batches without an answer.
 
 Advance = Callable[[int], None]
@@ -136,7 +139,7 @@ def load(file: IO[bytes], first: int, target: Target, timeout: float, as_json: b
         total = sum(_validated(item, limit).kind != "dict" for item in _read(file, omitted) if item.line >= first)
         client, advance = stack.enter_context(target.connect()), stack.enter_context(_progress("load", total))
         items = (item for item in _read(file, Counter()) if item.line >= first)
-        count = _Load(client, timeout, advance, omitted).run(items, min(_MOST_BYTES, limit // 4), first)
+        count = _Load(client, timeout, advance, omitted).run(items, limit, first)
     _warn(omitted)
     emit({"loaded": count}, as_json)
 
@@ -195,10 +198,22 @@ def _request(item: Item) -> Request:
     return {"op": "put", "key": item.key, "value": item.value}
 
 
+def _parts(item: Item, limit: int) -> list[Request]:
+    """The item's request; for a text that outgrew one transition, a put and appends."""
+    request, room = _request(item), limit - len(item.key) - _APPEND_BYTES
+    if item.kind != "text" or not 4 <= room < len(item.value) or len(encode(request)) <= limit:
+        return [request]
+    if not is_appendable(request["key"], request["value"]):
+        return [request]
+    data, step = request["value"].encode(), room - 3  # A part may begin with the rest of a character.
+    texts = iterdecode((data[start : start + step] for start in range(0, len(data), step)), "utf-8")
+    return [{**request, "op": "append" if place else "put", "value": text} for place, text in enumerate(texts)]
+
+
 def _validated(item: Item, limit: int) -> Item:
     where = f"{'entry' if item.kind == 'imported' else 'line'} {item.line}"
     try:
-        size = len(encode(_request(item)))
+        size = max(map(len, map(encode, _parts(item, limit))))
     except RaftplugError as error:
         raise InvalidArgument(f"{where}: {error}") from None
     if size > limit:
@@ -220,8 +235,9 @@ class _Load:
         self._under_way: deque[tuple[list[Item], Request, Future]] = deque()
         self._count = 0
 
-    def run(self, items: Iterable[Item], batch_bytes: int, line: int) -> int:
+    def run(self, items: Iterable[Item], limit: int, line: int) -> int:
         """Store all items, which start at `line`.  Returns the number of keys; an error names where to resume."""
+        batch_bytes = min(_MOST_BYTES, limit // 4)
         try:
             for is_single, those in groupby(items, lambda item: item.kind in ("text", "dict")):
                 most = 1 if is_single else _MOST_KEYS
@@ -229,7 +245,9 @@ class _Load:
                     line = batch[0].line
                     if len(self._under_way) == _UNDER_WAY:
                         self._wait()
-                    request = self._transition(batch)
+                    *earlier, request = _parts(batch[0], limit) if is_single else [self._transition(batch)]
+                    for part in earlier:
+                        self._client.propose(part, self._timeout)
                     self._under_way.append((batch, request, self._client.propose_async(request, self._timeout)))
             while self._under_way:
                 self._wait()

@@ -106,7 +106,7 @@ class Values:
         if type(value) is not str:
             raise ValueError(f"append: the value of {short(key)} is not a string but {kind(value)}")
         value += addition
-        if admit is not None and _size(key, value) > _MOST_APPENDED:
+        if admit is not None and not is_appendable(key, value):
             raise ValueError(f"append: the value of {short(key)} would exceed {_MOST_APPENDED >> 20} MiB")
         self._store(key, value, admit)
         return value
@@ -121,6 +121,11 @@ class Values:
         self.sum.note(key)
         self._values[key] = value
         self.size += growth
+
+
+def is_appendable(key: str, value: Any) -> bool:
+    """Whether appends can build this value."""
+    return type(value) is str and _size(key, value) <= _MOST_APPENDED
 
 
 def _size(key: str, value: Any) -> int:
