@@ -151,14 +151,15 @@ def _planted(mutant: Mutant | None, core: str = "python") -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as directory:
         tree = Path(directory).resolve() / "src"
         for source in SOURCES:
-            ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", *(["*.so"] if core == "python" else []))
+            ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
             shutil.copytree(source, tree, ignore=ignored, dirs_exist_ok=True)
-        if mutant is not None and mutant.is_compiled:
+        number = 1 + COMPILED.index(mutant) if mutant in COMPILED else 0
+        if core == "cython":  # Also without a bug: only an editable install has an extension among the sources.
             with _BUILDING:
                 (tree / f"raftplug/_core{sysconfig.get_config_var('EXT_SUFFIX')}").write_bytes(_switched_core())
-            (tree / "raftplug/_mutant.py").write_text(f"MUTANT = {1 + COMPILED.index(mutant)}\n")
+            (tree / "raftplug/_mutant.py").write_text(f"MUTANT = {number}\n")
             (tree / "raftplug/_core.pyx").unlink()  # As in an installed package, whose core is never stale.
-        elif mutant is not None:
+        if mutant is not None and not number:
             path = tree / mutant.file
             path.write_text(mutant.plant(path.read_text()))
         yield tree
