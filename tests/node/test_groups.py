@@ -387,7 +387,9 @@ def test_a_node_carries_groups_with_machines_of_their_own(server: EmbeddedServer
         assert node.read({"op": "get", "key": "a"}, group="names") == 1
         assert node.read(lambda adder: adder.value) == 7
         assert node.leaders() == {"sums": "n1", "names": "n1"}
-        assert node.status("names")["applied"] < node.status()["applied"] + 2
+        sums, names = node.status()["applied"], node.status("names")["applied"]
+        node.propose({"op": "put", "key": "a", "value": 1}, group="names").result(10)
+        assert node.status()["applied"] == sums and node.status("names")["applied"] > names
         for ask in (node.propose, node.read):
             with pytest.raises(InvalidArgument, match=r"carries no group 'other'; it carries: names, sums"):
                 ask(1, group="other")

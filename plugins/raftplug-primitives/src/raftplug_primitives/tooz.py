@@ -77,8 +77,10 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         return self._client
 
     def _start(self) -> None:
-        with _errors():
+        try:
             self._client = Client(self._url, **self._client_options)
+        except RaftplugError as error:  # tooz expects this error for an unusable URL, too.
+            raise coordination.ToozConnectionError(str(error)) from error
         try:
             self._read("groups")
         except ToozError:
