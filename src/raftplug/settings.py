@@ -27,6 +27,17 @@ _RENAMED: Final = {"quiet_after_ms": "quiesce_after_ms"}
 _BOOLEAN: Final = ("repair_log",)
 _OPTIONAL: Final = ("quiesce_after_ms", "snapshot_entries", "digest_entries", "lease_ms")  # 0 or false disables them.
 _PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
+CONFIG_VARIABLE: Final = "RAFTPLUG_CONFIG"
+OPTIONS: Final = {
+    **dict.fromkeys(("id", "group", "machine", "prefix", "core", "log_format"), "text"),
+    **dict.fromkeys(("data_dir", "key_file", "redis_file"), "path"),
+    **dict.fromkeys(("bootstrap", "join", "auto_join", "verbose"), "flag"),
+    **dict.fromkeys(("peers", "groups"), "names"),
+    **dict.fromkeys(("redis", "serve"), "urls"),
+    "machine_options": "words",
+}
+"""The keys of the table [raftplug] that are options of commands, not settings, each with its kind of value."""
+_pipes: dict[str, str] = {}  # The text of files that can be read only once, such as /dev/stdin.
 
 
 class DefaultEntries(int):
@@ -120,7 +131,8 @@ class Settings:
         `"4MB"` (powers of 1024).  `false` or `"off"` may stand for a 0 that disables a feature.
 
         Args:
-            file: TOML with the settings in the table `[raftplug]`; other tables are ignored.
+            file: TOML with the settings in the table `[raftplug]`; other tables, and the options of commands, are
+                ignored.  The default is the file that RAFTPLUG_CONFIG names, if any.
             environ: variables such as RAFTPLUG_ELECTION_TIMEOUT_MS.  Unrelated RAFTPLUG_ variables are ignored; an
                 evident misspelling of a setting is an error.
             given: settings by name.
@@ -129,6 +141,8 @@ class Settings:
             InvalidArgument: the file is unreadable, a name is unknown, or a value is invalid; the message names the
                 setting, and its file or variable.
         """
+        if file is None:
+            file = environ.get(CONFIG_VARIABLE) or None
         values: dict[str, Any] = {}
         origins: dict[str, str] = {}
         arguments = ((name, value, "an argument") for name, value in given.items())
@@ -217,11 +231,18 @@ def settings_of(given: object) -> Settings:
 
 
 def _from_file(file: str | os.PathLike[str]) -> Iterator[tuple[str, Any, str]]:
-    """Name, value and origin of each key in the table [raftplug] of a TOML file."""
+    """Name, value and origin of each setting in a file."""
+    return ((name, value, os.fspath(file)) for name, value in read_table(file).items() if name not in OPTIONS)
+
+
+def read_table(file: str | os.PathLike[str], *, warn: bool = True) -> dict[str, Any]:
+    """The table [raftplug] of a TOML file, with known keys only.  `warn` logs the keys that may be misplaced."""
     import tomllib  # Imported here, because most commands need no file.
 
-    text = reading.read_text(file, "settings file", max_bytes=_FILE_BYTES)
+    text = _pipes.get(str(file)) or reading.read_text(file, "settings file", max_bytes=_FILE_BYTES)
     where = os.fspath(file)
+    if os.environ.get(CONFIG_VARIABLE) == where and not os.path.isfile(where):
+        _pipes[where] = text
     try:
         content = tomllib.loads(text)
         table = content.pop(_TABLE, None)
@@ -230,14 +251,20 @@ def _from_file(file: str | os.PathLike[str]) -> Iterator[tuple[str, Any, str]]:
         has_bare_unit = re.search(r"=[ \t]*[0-9.]+ ?[A-Za-z]", text)
         hint = '; put a value with a unit in quotes, as in "500ms"' if has_bare_unit else ""
         raise InvalidArgument(f"settings: {where} is not TOML: {error}{hint}") from None
-    for path in misplaced:
+    for path in [*misplaced, *((name,) for name in content if name in OPTIONS)]:
         problem = f"settings: {where}: {'.'.join(path)} is outside the table [{_TABLE}]"
-        if table is None or len(path) == 1 or get_close_matches(_TABLE, map(str.lower, path), 1, _NEAR):
+        is_bare_setting = len(path) == 1 and path[0] not in OPTIONS
+        if table is None or is_bare_setting or get_close_matches(_TABLE, map(str.lower, path), 1, _NEAR):
             raise InvalidArgument(f"{problem}; move it there")
-        logging.getLogger("raftplug").warning("%s, and is ignored", problem)  # It may be another program's setting.
+        if warn:  # It may be another program's key.
+            logging.getLogger("raftplug").warning("%s, and is ignored", problem)
     if not isinstance(table, dict):
         raise InvalidArgument(f"settings: {where} has no table [{_TABLE}]")
-    return ((name, value, where) for name, value in table.items())
+    for name in table:
+        if name not in (*_NAMES, *_RENAMED, *OPTIONS):
+            hint = reading.suggestion(name, (*_NAMES, *OPTIONS))
+            raise InvalidArgument(f"settings: unknown setting {short(name)} in {where}; {hint}")
+    return table
 
 
 def _settings_in(table: dict[str, Any], *path: str) -> Iterator[tuple[str, ...]]:

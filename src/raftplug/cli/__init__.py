@@ -1,6 +1,7 @@
 """The command line, `raftplug COMMAND`.  Each command is a module of its name, loaded when it is used.
 
 `options` holds the common options, and opens clients; `output` prints.  `demo` is a package, and a program of its own.
+`config` reads options from the file and the environment, `repeated` refuses repeated ones, `systemd` is sd_notify.
 Commands of plugins may use `SECONDS`, `Target`, `emit`, `parse_json`, `request_options` and `target`, imported lazily.
 
 This module turns every error into one line on stderr and an exit code: 2 for a wrong request, 1 for a failure, 130
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftplug.cli import output
+from raftplug.cli.repeated import refuse_repeated
 from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
 from raftplug.foreign import described, text_of
 
@@ -84,7 +86,10 @@ class _Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
-        if self.get_command(ctx, name) is None and not name.startswith("-"):
+        command = self.get_command(ctx, name)
+        if command is not None and not ctx.resilient_parsing:
+            refuse_repeated(command, name, args[1:], ctx)
+        if command is None and not name.startswith("-"):
             near = get_close_matches(name, self.list_commands(ctx), 1)
             ctx.fail(f"No such command {name!r}" + (f": did you mean {near[0]!r}?" if near else ""))
         return super().resolve_command(ctx, args)

@@ -17,12 +17,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from click.core import ParameterSource
 
 from raftplug import threads
 from raftplug.cli import memory, options, output
+from raftplug.cli.systemd import Notifier
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, StorageFailed, TransportError
 from raftplug.foreign import described, text_of
 from raftplug.ids import Id, check_group
+from raftplug.transport.cluster_key import cluster_keys, read_key_file
 from raftplug.version import VERSION
 
 if TYPE_CHECKING:
@@ -37,8 +40,11 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
 
 
 @click.command("node")
-@click.option("--id", "id", type=options.NODE_ID, required=True, metavar="ID", help="ID of this node, such as n1.")
-@click.option(
+@options.configured(
+    "id", "--id", "id", type=options.NODE_ID, required=True, metavar="ID", help="ID of this node, such as n1."
+)
+@options.configured(
+    "peers",
     "--peers",
     type=options.NODE_IDS,
     default=(),
@@ -47,7 +53,8 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     "membership comes from the log.",
 )
 @options.redis
-@click.option(
+@options.configured(
+    "groups",
     "--group",
     "groups",
     multiple=True,
@@ -56,39 +63,51 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     metavar="NAME[=MACHINE]",
     help="Group to host, optionally with its state machine. Repeatable.",
 )
-@click.option(
+@options.configured(
+    "machine",
     "--machine",
     metavar="NAME",
     help="State machine for each --group that names none. `raftplug plugins` lists them.",
 )
-@click.option(
+@options.configured(
+    "machine_options",
     "--machine-option",
     multiple=True,
     metavar="[GROUP:]NAME=VALUE",
     help="Option for a group's state machine. The group defaults to the first --group. Repeatable.",
 )
-@click.option(
+@options.configured(
+    "data_dir",
     "--data-dir",
     required=True,
     metavar="DIR",
     type=options.NamedPath(file_okay=False, path_type=Path),
     help="Directory for this node's durable state. Only one process can use it at a time.",
 )
-@click.option(
-    "--bootstrap",
-    is_flag=True,
-    help="Bootstrap a new cluster in a new data directory; use the same --peers and --group on every node. In an "
-    "existing directory, bootstrap only the groups that it does not contain yet.",
+@options.configured(
+    "bootstrap",
+    "--bootstrap/--no-bootstrap",
+    help="Create the cluster and its groups unless they exist; use the same --peers and --group on every node. "
+    "It can stay set for restarts.",
 )
-@click.option(
-    "--join", is_flag=True, help="Join an existing cluster with a new data directory. Then run `raftplug members add`."
+@options.configured(
+    "join",
+    "--join/--no-join",
+    help="Join an existing cluster with a new data directory. Then run `raftplug members add`.",
+)
+@options.configured(
+    "auto_join",
+    "--auto-join/--no-auto-join",
+    help="With a new data directory, become a member of the running cluster without `raftplug members`: as a new "
+    "node, or after the loss of a volume. Can be combined with --bootstrap.",
 )
 @click.option(
     "--no-repair",
     is_flag=True,
     help="Refuse to start with a corrupt log instead of repairing it from the leader.",
 )
-@click.option(
+@options.configured(
+    "serve",
     "--serve",
     multiple=True,
     metavar="URL",
@@ -96,21 +115,16 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     " the first --group. Repeatable; `raftplug plugins` lists the services.",
 )
 @options.prefix
-@options.key
-@click.option(
-    "--config",
-    metavar="FILE",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help='TOML file with settings in a [raftplug] table, such as election_timeout_ms = "1s". Environment variables '
-    "such as RAFTPLUG_ELECTION_TIMEOUT_MS take precedence.",
-)
-@click.option(
+@options.configured("key_file", "--key-file", metavar="FILE", help=options.KEY_HELP)
+@options.configured(
+    "core",
     "--core",
-    type=click.Choice(["auto", "cython", "python"]),
+    type=click.Choice(["auto", "cython", "python"], case_sensitive=False),
     help="Implementation of the Raft core. Environment: RAFTPLUG_CORE.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Also log versions, settings and rejected frames.")
-@click.option(
+@options.configured("verbose", "-v", "--verbose", is_flag=True, help="Also log versions, settings and rejected frames.")
+@options.configured(
+    "log_format",
     "--log-format",
     type=click.Choice(["text", "json"]),
     default="text",
@@ -119,27 +133,17 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
 )
 def command(
     id: Id,
-    peers: tuple[Id, ...],
-    url: str,
     groups: tuple[str, ...],
     machine: str | None,
     machine_option: tuple[str, ...],
-    data_dir: Path,
-    bootstrap: bool,
-    join: bool,
-    no_repair: bool,
-    serve: tuple[str, ...],
-    prefix: str,
-    key: options.KeyOption,
-    config: Path | None,
-    core: str | None,
     verbose: bool,
     log_format: str,
+    **more: Any,
 ) -> None:
     """Run a node in the foreground.
 
-    SIGTERM or SIGINT shuts the node down cleanly; a leader first transfers leadership. All acknowledged writes are in
-    the data directory: restart the node without --bootstrap. If Redis is unreachable, the node keeps retrying.
+    SIGTERM or SIGINT shuts the node down cleanly; a leader first transfers leadership. SIGHUP reloads the key file
+    and the services' tokens and certificates. If Redis is unreachable, the node keeps retrying.
 
     The log goes to stderr, one line per event: time (UTC), level, node ID and message.
 
@@ -147,7 +151,11 @@ def command(
     Exit codes: 0 stopped by a signal, or removed from its groups; 1 startup or runtime failure; 2 usage error.
 
     \b
-    Example of a first start (repeat for n2 and n3):
+    With all options in a file:
+      raftplug node --config raftplug.toml --id n1
+
+    \b
+    Without a file, for the first start and for restarts (repeat for n2 and n3):
       raftplug node --id n1 --peers n1,n2,n3 --redis redis://localhost:6379 \\
           --group accounts --machine kv --data-dir n1 --bootstrap
 
@@ -157,30 +165,80 @@ def command(
           --group accounts=kv --group names=kv --data-dir n1 --bootstrap
     """
     machines = _machines(groups, machine)
-    # Signal handlers may call the put of a SimpleQueue at any time.
-    wishes: queue.SimpleQueue[None] = queue.SimpleQueue()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: wishes.put(None))
+    control = _Control(more.pop("key_file"))
     _log_to_stderr(id, verbose, log_format == "json")
     with _logged_end() if log_format == "json" else contextlib.nullcontext():
-        _run_node(
-            id, wishes, machines, core=core, config=config, peers=peers, url=url, data_dir=data_dir,
-            bootstrap=bootstrap, join=join, no_repair=no_repair, serve=serve, prefix=prefix, key=key,
-            machine_options=options.machine_options(machine_option, next(iter(machines))),
-        )  # fmt: skip
+        config = options.configuration()
+        config.id = id
+        for warning in config.misspelt():
+            _logger.warning("%s", warning)
+        machine_options = options.machine_options(machine_option, next(iter(machines)))
+        for group in machines:
+            if in_file := config.options_of(group):
+                machine_options[group] = in_file | machine_options.get(group, {})
+        # A later node shares the configuration of the first members.
+        is_shared = click.get_current_context().get_parameter_source("bootstrap") is ParameterSource.DEFAULT_MAP
+        if more["join"] and is_shared:
+            more["bootstrap"] = False
+        if not more["auto_join"]:
+            del more["auto_join"]
+        _run_node(id, control, machines, key=control.read_key(), machine_options=machine_options, **more)
+
+
+class _Control:
+    """Acts on signals in the main thread, and keeps the service manager informed."""
+
+    def __init__(self, key_file: str | None) -> None:
+        self.notifier = Notifier()
+        self.note = ""  # The end of the status line, after a failed reload.
+        self._key_file = key_file
+        # Signal handlers may call the put of a SimpleQueue at any time.
+        self._signals: queue.SimpleQueue[int] = queue.SimpleQueue()
+        for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(each, lambda number, _: self._signals.put(number))
+
+    def read_key(self) -> options.KeyOption:
+        return None if self._key_file is None else read_key_file(self._key_file)
+
+    def watch(self, node: Node) -> None:
+        node.join()
+        self._signals.put(signal.SIGTERM)
+
+    def wait(self, node: Node, seconds: float) -> bool:
+        """Wait for a signal, at most `seconds`.  Returns whether the node is to keep running."""
+        try:
+            number = self._signals.get(timeout=seconds)
+        except queue.Empty:
+            return True
+        if number != signal.SIGHUP:
+            self.notifier.stopping()
+            return False
+        with self.notifier.reloading():
+            self._reload(node)
+        return True
+
+    def _reload(self, node: Node) -> None:
+        from raftplug.kit.listener import reload_all
+
+        errors, key = reload_all(), None
+        try:
+            if self._key_file is not None and not Path(self._key_file).is_fifo():  # A pipe can be read only once.
+                key = read_key_file(self._key_file)
+                node.rotate_key(key)
+        except (InvalidArgument, OSError) as error:
+            errors.append(InvalidArgument(text_of(error)))
+        for each in errors:
+            _logger.error("reload failed, the previous content stays in use: %s", each)
+        self.note = f"; reload failed: {errors[0]}" if errors else ""
+        if not errors:
+            ids = ", ".join(str(each.id) for each in cluster_keys(key)) if key else ""
+            _logger.info("reloaded tokens and certificates%s", ids and f", and the cluster key (ids: {ids})")
 
 
 def _run_node(
-    id: Id,
-    wishes: queue.SimpleQueue[None],
-    machines: dict[str, str],
-    *,
-    core: str | None,
-    config: Path | None,
-    no_repair: bool,
-    **more: Any,
+    id: Id, control: _Control, machines: dict[str, str], *, core: str | None, no_repair: bool, **more: Any
 ) -> None:
-    """Run the node until `wishes` has an item, or the node ends; `more` are the arguments of `Node`."""
+    """Run the node until a signal stops it, or it ends; `more` are the arguments of `Node`."""
     if core is not None:
         os.environ["RAFTPLUG_CORE"] = core  # The import below chooses the core.
     from raftplug import core as chosen
@@ -188,7 +246,7 @@ def _run_node(
     from raftplug.plugins import default
     from raftplug.settings import Settings
 
-    settings = Settings.load(config)
+    settings = Settings.load()
     if no_repair:
         settings = replace(settings, repair_log=0)
     _logger.debug("raftplug %s, Python %s, %s core: %s", VERSION, platform.python_version(), chosen.name, chosen.why)
@@ -199,21 +257,19 @@ def _run_node(
     memory.tune()
     node = Node(id, groups=machines, settings=settings, plugins=plugins, **more)
     with node.subscribe(*_EventLog.KINDS, callback=_EventLog(len(machines))):
-        if not _start(node, wishes):
+        if not _start(node, control):
             _logger.info("stopped")
             return
         leader = node.leader
         following = "no leader yet" if leader is None else "leading" if leader == id else f"following {leader}"
         carried = f"group {node.group}" if len(machines) == 1 else f"{len(machines)} groups"
         _logger.info("node of %s, %s core, %s", carried, chosen.name, following)
-        threads.start("raftplug-ended", _watch, node, wishes)
+        threads.start("raftplug-ended", control.watch, node)
+        control.notifier.ready()
         # With a limit, since the handler of a signal that arrives just before the wait runs only after it.
-        wished = False
-        while not wished:
+        while control.wait(node, _SIGNAL_S):
             memory.collect_young()
-            with contextlib.suppress(queue.Empty):
-                wishes.get(timeout=_SIGNAL_S)
-                wished = True
+            control.notifier.report(node, control.note)
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # A second Ctrl-C ends the process at once.
         node.stop()
         if isinstance(node.failure, Removed):
@@ -224,7 +280,7 @@ def _run_node(
         _logger.info("stopped")
 
 
-def _start(node: Node, wishes: queue.SimpleQueue[None]) -> bool:
+def _start(node: Node, control: _Control) -> bool:
     """Start the node as soon as its Redis is usable; returns False if a signal came before."""
     pause, logged = _BACKOFF_S[0], ""
     while True:
@@ -236,14 +292,12 @@ def _start(node: Node, wishes: queue.SimpleQueue[None]) -> bool:
             if str(error) != logged:
                 logged = str(error)
                 _logger.warning("waits for its Redis: %s", logged)
+                control.notifier.status(f"waiting: {logged}")
         else:
             return True
-        try:
-            wishes.get(timeout=pause)
-        except queue.Empty:
-            pause = min(2 * pause, _BACKOFF_S[1])
-        else:
+        if not control.wait(node, pause):
             return False
+        pause = min(2 * pause, _BACKOFF_S[1])
 
 
 def _machines(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
@@ -259,11 +313,6 @@ def _machines(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
             raise InvalidArgument(f"group {name} has no state machine: write --group {name}=kv, or --machine kv")
         machines[name] = chosen
     return machines
-
-
-def _watch(node: Node, wishes: queue.SimpleQueue[None]) -> None:
-    node.join()
-    wishes.put(None)
 
 
 def _as_error(failure: BaseException) -> RaftplugError:

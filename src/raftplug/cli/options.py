@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import math
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from raftplug import reading
+from raftplug.cli.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import short
 from raftplug.ids import Id, check_group, check_id, parse_id
+from raftplug.settings import CONFIG_VARIABLE, Settings
 from raftplug.transport.cluster_key import read_key_file
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -107,31 +110,119 @@ NODE_IDS = _Names()
 GROUP = _Group()
 
 
+class _Configured(click.Option):
+    """An option whose default is `key` of the configuration."""
+
+    def __init__(self, *arguments: Any, key: str, **more: Any) -> None:
+        super().__init__(*arguments, **more)
+        self.key = key
+
+
+class _ConfigFile(click.Option):
+    """--config.  It leaves the name to a plugin's command that has a --config of its own."""
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
+        if all(isinstance(each, _ConfigFile) for each in ctx.command.params if "--config" in each.opts):
+            super().add_to_parser(parser, ctx)
+
+
+def configured(key: str, *names: str, **more: Any) -> Callable[[_Command], _Command]:
+    """A `click.option` whose default is `key` in the environment or the file.  The command also gets --config."""
+    more["help"] += "" if VARIABLES[key] in more["help"] else f" Environment: {VARIABLES[key]}."
+    more.pop("envvar", None)
+
+    def decorate(function: _Command) -> _Command:
+        if not any(isinstance(each, _ConfigFile) for each in getattr(function, "__click_params__", ())):
+            function = _config_file(function)
+        return click.option(*names, cls=_Configured, key=key, **more)(function)
+
+    return decorate
+
+
+def configuration() -> Config:
+    """The configuration of the running command, which has a `configured` option."""
+    config: Config = click.get_current_context().meta[CONFIG_VARIABLE]
+    return config
+
+
+def _load_config(ctx: click.Context, parameter: click.Parameter, file: str | None) -> None:
+    if ctx.resilient_parsing:
+        return
+    if file is not None:
+        file = os.path.abspath(file)
+        ctx.find_root().with_resource(_exported(file))
+    config = ctx.meta[CONFIG_VARIABLE] = Config(file)
+    own = {each.name or "": each.key for each in ctx.command.params if isinstance(each, _Configured)}
+
+    def value(key: str) -> Any:
+        # click processes the options of the command line before it asks for defaults.
+        if "id" in own and isinstance(ctx.params.get("id"), str | int):
+            config.id = ctx.params["id"]
+        return config.get(key)
+
+    defaults = {name: functools.partial(value, key) for name, key in own.items() if config.has(key)}
+    ctx.default_map = {**(ctx.default_map or {}), **defaults}
+
+
+@contextlib.contextmanager
+def _exported(file: str) -> Iterator[None]:
+    """Name the file in the environment, where `Settings.load` of a plugin and child processes find it."""
+    previous, os.environ[CONFIG_VARIABLE] = os.environ.get(CONFIG_VARIABLE), file
+    try:
+        yield
+    finally:
+        os.environ.pop(CONFIG_VARIABLE, None)
+        if previous is not None:
+            os.environ[CONFIG_VARIABLE] = previous
+
+
+_config_file = click.option(
+    "--config",
+    "raftplug_config",
+    cls=_ConfigFile,
+    metavar="FILE",
+    type=NamedPath(dir_okay=False),
+    envvar=CONFIG_VARIABLE,
+    is_eager=True,
+    expose_value=False,
+    callback=_load_config,
+    help="TOML file with options and settings in a [raftplug] table. The command line and the environment take "
+    f"precedence. Environment: {CONFIG_VARIABLE}.",
+)
+
+
 def url(text: str, **more: Any) -> Callable[[_Command], _Command]:
-    """The option --redis, which is also --url; `text` is its help, `more` is what `click.option` takes."""
-    return click.option("--redis", "--url", "url", metavar="URL", help=text, **more)
+    """The option --redis, or --url: one URL, a list of several, or None.  `text` is its help; `more` is for click."""
+    return configured(
+        "redis", "--redis", "--url", "url", metavar="URL", multiple=True, callback=_one_or_list, help=text, **more
+    )
+
+
+def _one_or_list(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> str | list[str] | None:
+    distinct = list(dict.fromkeys(given))
+    return distinct[0] if len(distinct) == 1 else distinct or None
 
 
 redis = url(
-    "URL of the Redis or Valkey server, such as redis://localhost:6379, or of another installed transport. "
-    "Environment: RAFTPLUG_REDIS.",
-    envvar="RAFTPLUG_REDIS",
+    "URL of the Redis or Valkey server, such as redis://localhost:6379, or of another installed transport. Repeatable.",
     required=True,
 )
-group = click.option(
-    "--group", type=GROUP, metavar="NAME", default="default", show_default=True, help="Name of the Raft group."
+group = configured(
+    "group", "--group", type=GROUP, metavar="NAME", default="default", show_default=True, help="Name of the Raft group."
 )
-prefix = click.option(
-    "--prefix", metavar="TEXT", default="raftplug", show_default=True, help="Prefix of raftplug's keys in Redis."
+prefix = configured(
+    "prefix",
+    "--prefix",
+    metavar="TEXT",
+    default="raftplug",
+    show_default=True,
+    help="Prefix of raftplug's keys in Redis.",
 )
-key = click.option(
-    "--key-file",
-    "key",
-    type=_KeyFile(),
-    metavar="FILE",
-    help="File with the cluster key that all nodes and clients share, or with two keys during a rotation. "
-    "Alternatively, put the key itself in RAFTPLUG_CLUSTER_KEY.",
+KEY_HELP = (
+    "File with the cluster key that all nodes and clients share, or with two keys during a rotation. "
+    "Environment: RAFTPLUG_KEY_FILE, or the key itself in RAFTPLUG_CLUSTER_KEY."
 )
+key = configured("key_file", "--key-file", "key", type=_KeyFile(), metavar="FILE", help=KEY_HELP)
 as_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object, as the last line of stdout.")
 
 
@@ -151,27 +242,26 @@ def timeout(default: float) -> Callable[[_Command], _Command]:
 class Target:
     """The group that a command sends its requests to."""
 
-    url: str
+    url: str | list[str]
     group: str
     prefix: str
     key: KeyOption
 
     def connect(self, session: str | None = None) -> Client:
-        """Open a client of the group, with the settings of the environment, which are the nodes' as well.
+        """Open a client of the group, with the settings of the file and the environment, which are the nodes' as well.
 
         Raises: as `Client`.
         """
         from raftplug.client.client import Client
-        from raftplug.settings import Settings
 
         return Client(self.url, self.group, prefix=self.prefix, settings=Settings.load(), key=self.key, session=session)
 
 
 def target(function: Callable[..., None]) -> Callable[..., None]:
-    """The options --redis, --group, --prefix and --key-file; the command gets them as one argument, `target`."""
+    """The options --config, --redis, --group, --prefix and --key-file; the command gets one argument, `target`."""
 
     @functools.wraps(function)
-    def command(*, url: str, group: str, prefix: str, key: KeyOption, **others: Any) -> None:
+    def command(*, url: str | list[str], group: str, prefix: str, key: KeyOption, **others: Any) -> None:
         function(target=Target(url, group, prefix, key), **others)
 
     for option in (key, prefix, group, redis):
@@ -182,7 +272,7 @@ def target(function: Callable[..., None]) -> Callable[..., None]:
 def request_options(timeout_s: float = 10.0) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """The options of a command that sends requests to a group.
 
-    They are --redis, --group, --prefix, --key-file, --timeout and --json.  The command gets three arguments for them:
+    They are --config, --redis, --group, --prefix, --key-file, --timeout and --json.  The command gets three arguments:
     `target`, a `Target`; `timeout`, seconds; and `as_json`, a bool.
 
     Args:

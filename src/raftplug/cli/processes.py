@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftplug.cli.config import without_deployment
+
 _STOP_S: Final = 5.0
 # Ends the process group with SIGTERM, removes the directory, then kills the rest of the group and the shell itself.
 _GUARD: Final = (
@@ -57,7 +59,7 @@ class NodeProcesses:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=environment,
+                env=without_deployment(environment),
                 process_group=self._guard.pid,  # Ctrl-C reaches only the command; the guard ends its own group.
             )
 

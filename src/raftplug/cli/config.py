@@ -1,0 +1,217 @@
+"""The options of commands that come from the environment or from the table [raftplug] of the configuration file.
+
+A value is expanded only when a command asks for it, so a client needs none of the variables and secrets that only
+nodes use.  Errors quote no value that may be a secret.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from difflib import get_close_matches
+from typing import Any, Final
+from urllib.parse import quote, unquote_plus
+
+from raftplug import reading
+from raftplug.errors import InvalidArgument
+from raftplug.foreign import short
+from raftplug.ids import check_group, parse_id
+from raftplug.settings import CONFIG_VARIABLE, OPTIONS, read_table
+from raftplug.transport import cluster_key
+
+VARIABLES: Final = {name: f"RAFTPLUG_{name.upper()}" for name in OPTIONS}
+_SECRET_BYTES: Final = 64 << 10
+_REFERENCE: Final = re.compile(r"\$\$\{|\$\{([^{}]*)(\}?)")
+_BETWEEN_URLS: Final = re.compile(r"(?<![\s,])[\s,]+(?=[A-Za-z][A-Za-z0-9+.-]*://)")  # A URL may contain commas.
+_FILE_IN_URL: Final = re.compile(
+    r"([?&](?:tokens|certificate|key|clients|\w*ssl_(?:ca_certs|ca_path|certfile|keyfile))=)([^&]+)"
+)
+
+
+class Config:
+    """The options in the environment and, with lower precedence, in a file.  An empty variable counts as unset.
+
+    Raises:
+        InvalidArgument: the file is invalid; from the methods, a value is.
+    """
+
+    def __init__(self, file: str | None, environ: Mapping[str, str] = os.environ) -> None:
+        self._file = file
+        self._environ = environ
+        self._table = {} if file is None else read_table(file, warn=False)
+        self._variables = {name: text for name, each in VARIABLES.items() if (text := environ.get(each, "").strip())}
+        self.id: object = None
+        """The value of --id, which takes precedence in `${id}`."""
+        self._choose("redis", "redis_file")
+        if cluster_key.VARIABLE in environ:
+            self._table.pop("key_file", None)
+            if "key_file" in self._variables:
+                raise InvalidArgument(f"set {cluster_key.VARIABLE} or {VARIABLES['key_file']}, not both")
+        if "groups" in self._variables:
+            self._table.pop("group", None)
+
+    def has(self, name: str) -> bool:
+        """Whether an option has a value, of its own or derived from another."""
+        names = {name, {"redis": "redis_file", "group": "groups", "groups": "group"}.get(name, name)}
+        return any(map(self._is_set, names))
+
+    def get(self, name: str) -> Any:
+        """The value of an option that it `has`, in the form of the command line; a list for a repeatable option."""
+        if self._is_set(name):
+            with self._naming(name):
+                return self._read(name)
+        if name == "redis":
+            text = reading.read_text(self.get("redis_file"), "redis_file", max_bytes=_SECRET_BYTES)
+            return _urls(re.sub(r"(?m)^[ \t]*#.*", "", text))
+        if name == "groups":
+            return [self.get("group")]
+        groups = [each.partition("=")[0] for each in self.get("groups")]
+        return "default" if "default" in groups else groups[0]
+
+    def options_of(self, group: str) -> dict[str, Any]:
+        """The options that the file gives to the state machine of a group, with their TOML types."""
+        groups = self._table.get("groups")
+        entry = groups.get(group) if isinstance(groups, dict) else None
+        with self._naming(f"groups.{group}.options"):
+            return {} if entry is None else dict(self._expand_all(_group(group, entry)[1]))
+
+    def misspelt(self) -> Iterator[str]:
+        """A warning for each variable that resembles a known one.  It may belong to another program."""
+        known = [*OPTIONS, "config", "cluster_key"]
+        for variable in self._environ:
+            name = variable.removeprefix("RAFTPLUG_").lower()
+            if variable.startswith("RAFTPLUG_") and name not in known:
+                for near in get_close_matches(name, known, 1, 0.85):
+                    yield f"unknown variable {variable} is ignored; did you mean RAFTPLUG_{near.upper()}?"
+
+    def _is_set(self, name: str) -> bool:
+        return name in self._variables or name in self._table
+
+    def _choose(self, *names: str) -> None:
+        """Of options that are alternatives, one in the environment overrides all in the file."""
+        if any(name in self._variables for name in names):
+            self._table = {name: value for name, value in self._table.items() if name not in names}
+        if all(map(self._is_set, names)):
+            with self._naming(names[0]):
+                raise InvalidArgument(f"set {' or '.join(names)}, not both")
+
+    @contextmanager
+    def _naming(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except InvalidArgument as error:
+            where = VARIABLES[name] if name in self._variables else f"{self._file}: {name}"
+            raise InvalidArgument(f"{where}: {error}") from None
+
+    def _read(self, name: str) -> Any:
+        kind, is_file = OPTIONS[name], name not in self._variables
+        value = self._table[name] if is_file else self._variables[name]
+        if name == "groups" and isinstance(value, dict):
+            value = [f"{group}={_group(group, entry)[0]}".removesuffix("=") for group, entry in value.items()]
+        is_list = isinstance(value, list) and kind in ("names", "urls", "words")
+        texts = [_text(each, kind) for each in (value if is_list else [value])]
+        if is_file:
+            texts = [self._expand(text, name) for text in texts]
+        if kind == "urls":
+            return [self._anchored(url) if is_file else url for text in texts for url in _urls(text)]
+        if kind == "words":
+            try:
+                return texts if is_list else shlex.split(texts[0])
+            except ValueError as error:
+                raise InvalidArgument(str(error).lower()) from None
+        if kind == "names":
+            texts = re.findall(r"[^\s,]+", " ".join(texts))
+        if name in ("id", "peers"):
+            ids = tuple(map(parse_id, texts))
+            return ids if name == "peers" else ids[0]
+        if not (texts and texts[0]):
+            raise InvalidArgument("the value is empty")
+        if kind == "path":
+            return self._path(texts[0]) if is_file else os.path.expanduser(texts[0])
+        return reading.boolean(texts[0]) if kind == "flag" else texts if kind == "names" else texts[0]
+
+    def _path(self, path: str) -> str:
+        # Links are not resolved: Kubernetes updates a mounted secret by replacing one.
+        return os.path.join(os.path.dirname(os.path.abspath(self._file or "")), os.path.expanduser(path))
+
+    def _anchored(self, url: str) -> str:
+        """The URL with the files that it names relative to the configuration file."""
+        return _FILE_IN_URL.sub(lambda found: found[1] + quote(os.fsencode(self._path(unquote_plus(found[2])))), url)
+
+    def _expand_all(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: self._expand_all(each) for name, each in value.items()}
+        if isinstance(value, list):
+            return [self._expand_all(each) for each in value]
+        return self._expand(value, "groups") if isinstance(value, str) else value
+
+    def _expand(self, text: str, option: str) -> str:
+        """Replace each `${...}`.  The result is not expanded again."""
+
+        def replace(found: re.Match[str]) -> str:
+            if found[1] is None:
+                return "${"
+            if not found[2]:
+                raise InvalidArgument("${ is not closed; write $${ for these two characters")
+            value = self._referred(found[1], option)
+            is_data = "?" in text[: found.start()] or re.match(r"[^/]*@", _REFERENCE.sub("", text[found.end() :]))
+            return quote(os.fsencode(value), "") if OPTIONS[option] == "urls" and is_data else value
+
+        return _REFERENCE.sub(replace, text)
+
+    def _referred(self, reference: str, option: str) -> str:
+        if reference.startswith("file:"):
+            path = self._path(reference.removeprefix("file:"))
+            return reading.read_text(path, "secret file", max_bytes=_SECRET_BYTES).strip()
+        if reference == "hostname":
+            return socket.gethostname().partition(".")[0]
+        if reference == "id":
+            if option == "id" or (self.id is None and not self.has("id")):
+                raise InvalidArgument(f"${{id}} has no value: give --id or {VARIABLES['id']}")
+            return str(self.get("id") if self.id is None else self.id)
+        name, has_default, default = reference.partition(":-")
+        if not (self._environ.get(name) or has_default):
+            hint = f"; did you mean ${{{name.lower()}}}?" if name in ("HOSTNAME", "ID") else ""
+            raise InvalidArgument(f"the variable {short(name)} is not set{hint}")
+        return self._environ.get(name) or default
+
+
+def without_deployment(environ: Mapping[str, str]) -> dict[str, str]:
+    """The environment for a throwaway node, which must not take on the configuration of a real one."""
+    dropped = {CONFIG_VARIABLE, *VARIABLES.values()} - {VARIABLES["redis"], VARIABLES["core"]}
+    return {name: value for name, value in environ.items() if name not in dropped}
+
+
+def _text(value: object, kind: str) -> str:
+    if type(value) not in (str, int) and not (kind == "flag" and isinstance(value, bool)):
+        expected = {"flag": "true or false", "text": "a string", "path": "a string"}.get(kind, "a list of strings")
+        raise InvalidArgument(f"expected {expected}, found {type(value).__name__}")
+    if "\0" in str(value):
+        raise InvalidArgument("the value contains a NUL character")
+    return str(value).strip()
+
+
+def _urls(text: str) -> list[str]:
+    return [url for url in _BETWEEN_URLS.split(text.strip()) if url]
+
+
+def _group(name: str, entry: object) -> tuple[str, dict[str, Any]]:
+    """The machine and the options in an entry of [raftplug.groups]."""
+    check_group(name)
+    if isinstance(entry, str):
+        return entry, {}
+    if not isinstance(entry, dict):
+        raise InvalidArgument(f"{name} must be a machine's name or a table; other keys belong above [raftplug.groups]")
+    for key in entry:
+        if key not in ("machine", "options"):
+            raise InvalidArgument(
+                f"unknown key {short(key)} in {name}; {reading.suggestion(key, ('machine', 'options'))}"
+            )
+    machine, options = entry.get("machine", ""), entry.get("options", {})
+    if not (isinstance(machine, str) and isinstance(options, dict)):
+        raise InvalidArgument(f"in {name}, machine must be a string and options a table")
+    return machine, options
