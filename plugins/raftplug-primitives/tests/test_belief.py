@@ -9,7 +9,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftplug_primitives import Barrier, Counter, DoubleBarrier, Lease, Lock, Map, Primitives, Queue
+from raftplug_primitives import (
+    Barrier,
+    Counter,
+    DoubleBarrier,
+    Election,
+    Lease,
+    Lock,
+    LockingQueue,
+    Map,
+    Primitives,
+    Queue,
+)
 from raftplug_primitives.observer import AsyncObserver
 
 from raftplug.core import Future
@@ -153,6 +164,12 @@ def leave_barrier(client):
         (lambda client: Map(client, "m", timeout="1s")._popitem(), 0, "error"),
         (lambda client: Counter(client, "c", timeout=1)._value(), 0, "error"),
         (lambda client: Queue(client, "q", timeout=1)._put(1), 0, "error"),
+        (lambda client: Lock(client, "a", timeout=1)._locked(), 0, "error"),
+        (lambda client: Lock(client, "a", timeout=1)._contenders(), 0, "error"),
+        (lambda client: Lock(client, "a", timeout=1)._break_lock(), 0, "error"),
+        (lambda client: Election(client, "e", timeout=1)._leader(), 0, "error"),
+        (lambda client: LockingQueue(client, "q", timeout=1)._put(1), 0, "error"),
+        (lambda client: LockingQueue(client, "q", timeout=1)._size(), 0, "error"),
         (lambda client: Lease(client, "l", timeout=1)._obtain(), 0, "error"),
     ],
 )

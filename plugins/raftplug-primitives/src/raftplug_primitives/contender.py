@@ -27,7 +27,18 @@ from raftplug.facade import Steps
 from raftplug.kit.keepalive import clock, keepalive
 from raftplug_primitives.arguments import Duration, check_place, holder_of, leading_flag, seconds_of, ttl_of
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
-from raftplug_primitives.requests import TRY_S, answered, bounded, end_of, left_until, limit_of, proposed, read, waited
+from raftplug_primitives.requests import (
+    REQUEST_S,
+    TRY_S,
+    answered,
+    bounded,
+    end_of,
+    left_until,
+    limit_of,
+    proposed,
+    read,
+    waited,
+)
 from raftplug_primitives.tickets import Owner, Ticket, renew_tickets
 
 _logger = logging.getLogger("raftplug.primitives")
@@ -62,7 +73,8 @@ class Contender:
         client: of a group that runs the state machine "primitives".
         name: of the resource.
         ttl: seconds, 1 to 86,400: how long the resource stays held after this process has died.
-        timeout: seconds that `with` waits at most; None waits without limit, 0 only tries.
+        timeout: seconds that `with` waits at most; None waits without limit, 0 only tries.  It also limits
+            requests that do not wait, such as `locked`; with None these get 10 seconds.
         renew: False: the resource is lost when the TTL is over, unless `extend` is called.
         holder: the text that others see; None is host and process id.
         value: plain data that others see.
@@ -92,6 +104,7 @@ class Contender:
         self._client = client
         self._ttl = ttl_of(ttl)
         self._timeout = seconds_of(timeout)
+        self._request_s: float | None = REQUEST_S if timeout is None else self._timeout or TRY_S
         self._renew = renew
         self._holder = holder_of(holder)
         self._value = value
@@ -238,16 +251,17 @@ class Contender:
     def _holders(self) -> Steps[list[Holder]]:
         """Who holds the resource, in the order in which they got it."""
         request = {"op": "holders", "kind": self._kind, "name": self.name, "cursor": None}
-        return holders_of((yield from read(self._client, request))[1])
+        return holders_of((yield from read(self._client, request, self._request_s))[1])
 
     def _contenders(self) -> Steps[list[str]]:
         """Who holds the resource, then who waits for it, in their order."""
-        queue = yield from read(self._client, {"op": "queue", "kind": self._kind, "name": self.name})
+        queue = yield from read(self._client, {"op": "queue", "kind": self._kind, "name": self.name}, self._request_s)
         return [each["holder"] for each in (*queue["holders"], *queue["waiting"])]
 
     def _break_lock(self) -> Steps[bool]:
         """Take the resource from its holders, which lose it.  Returns whether there was one."""
-        return bool((yield from proposed(self._client, {"op": "break", "kind": self._kind, "name": self.name})))
+        transition = {"op": "break", "kind": self._kind, "name": self.name}
+        return bool((yield from proposed(self._client, transition, self._request_s)))
 
     def _enter_block(self) -> Steps[None]:
         taken = yield from self._take(self._timeout)

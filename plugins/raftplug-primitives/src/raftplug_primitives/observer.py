@@ -9,7 +9,17 @@ from raftplug import Client, Future
 from raftplug.errors import QueryFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import seconds_of
-from raftplug_primitives.requests import answered, bounded, completed, end_of, left_until, limit_of, page_of
+from raftplug_primitives.requests import (
+    REQUEST_S,
+    TRY_S,
+    answered,
+    bounded,
+    completed,
+    end_of,
+    left_until,
+    limit_of,
+    page_of,
+)
 
 T = TypeVar("T")
 
@@ -29,6 +39,7 @@ class _Observer(Generic[T]):
         self._client = client
         self._query = {**query, "cursor": None}
         self._timeout = seconds_of(timeout)
+        self._page_s = REQUEST_S if timeout is None else self._timeout or TRY_S
         self._convert = convert
         self._is_closed = False
         self._has_pages = True  # A node of release 0.1 has none.
@@ -46,7 +57,7 @@ class _Observer(Generic[T]):
             asked, self._asked = self._asked or self._ask(until), None
             if self._has_pages:
                 try:
-                    answer = yield from completed(self._client, self._query, (yield asked))
+                    answer = yield from completed(self._client, self._query, (yield asked), self._page_s)
                 except QueryFailed:
                     self._has_pages = False
                     continue

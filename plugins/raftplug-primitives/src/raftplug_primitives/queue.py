@@ -12,7 +12,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import Duration, check_place, leading_flag, seconds_of
 from raftplug_primitives.contender import Contender
-from raftplug_primitives.requests import REQUEST_S, end_of, proposed, read
+from raftplug_primitives.requests import REQUEST_S, end_of, limit_of, proposed, read
 from raftplug_primitives.tickets import Ticket
 
 
@@ -22,11 +22,10 @@ class _Calls:
     Args:
         client: of a group that runs the state machine "primitives".
         name: of the queue.
-        timeout: of every call except `get`; None is no limit.
+        timeout: of every call except `get`, and of removing an item that `get` was granted; None is no limit.
     """
 
     _empty_error: type[Exception] = Empty
-    _request_s: float | None = REQUEST_S
 
     def __init__(self, client: Client, name: str, *, timeout: Duration | None = REQUEST_S) -> None:
         check_place(client, name)
@@ -177,7 +176,8 @@ class _Items(_Calls):
         until = end_of(0 if block is False else seconds_of(timeout))
         one = _LockedItem(self._client, self.name)
         while isinstance(taken := (yield from one._contend(until)), Ticket):
-            if (yield from one._give(taken, "consume", until)):
+            limit = max(limit_of(until), end_of(self._request_s))  # Giving up now could lose the item.
+            if (yield from one._give(taken, "consume", limit, limit)):
                 return taken.item
         return self._no_item(block)
 

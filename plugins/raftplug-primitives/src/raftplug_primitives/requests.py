@@ -42,7 +42,7 @@ def answered(client: Client, request: Future) -> Steps[Any]:
         ) from error
 
 
-def proposed(client: Client, transition: dict[str, Any], timeout: float | None = REQUEST_S) -> Steps[Any]:
+def proposed(client: Client, transition: dict[str, Any], timeout: float | None) -> Steps[Any]:
     """The result of a transition.  A refusal by the state machine is raised as InvalidArgument or QuotaExceeded."""
     try:
         return (yield from answered(client, client.propose_async(transition, timeout)))
@@ -52,7 +52,7 @@ def proposed(client: Client, transition: dict[str, Any], timeout: float | None =
         raise InvalidArgument(error.message) from None
 
 
-def read(client: Client, query: dict[str, Any], timeout: float | None = REQUEST_S) -> Steps[Any]:
+def read(client: Client, query: dict[str, Any], timeout: float | None) -> Steps[Any]:
     """The answer to a query.  A listing is read in pages, and each has the timeout."""
     if query["op"] in WHOLE:
         with suppress(QueryFailed):  # A node of release 0.1 has no pages.
@@ -66,7 +66,7 @@ def page_of(query: dict[str, Any], after: list[int] | None = None) -> dict[str, 
     return {"op": "page", "query": query, "after": after}
 
 
-def completed(client: Client, query: dict[str, Any], page: Any, timeout: float | None = REQUEST_S) -> Steps[Any]:
+def completed(client: Client, query: dict[str, Any], page: Any, timeout: float | None) -> Steps[Any]:
     """The whole answer that begins with a page; None if the query waits."""
     for _ in range(_RESTARTS):
         if page is None:

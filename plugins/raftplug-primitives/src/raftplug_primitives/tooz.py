@@ -264,7 +264,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
     def _election(self, group_id: bytes) -> Election:
         options: dict[str, Any] = {"ttl": self.timeout, "renew": False, "holder": self._member_id.decode()}
-        return Election(self.client, _text(group_id), **options)
+        return Election(self.client, _text(group_id), timeout=self.timeout, **options)
 
     def _members(self, group_id: bytes) -> dict[bytes, dict[str, Any]]:
         members = self._read("members", name=_text(group_id))
@@ -284,11 +284,11 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
     def _propose(self, op: str, **fields: Any) -> Any:
         with _errors():
-            return self.client.propose({"op": op, **fields})
+            return self.client.propose({"op": op, **fields}, self.timeout)
 
     def _read(self, op: str, **fields: Any) -> Any:
         with _errors():
-            return _read_now(self.client, {"op": op, **fields})
+            return _read_now(self.client, {"op": op, **fields}, self.timeout)
 
 
 class _ToozLock(locking.Lock):  # type: ignore[misc]
@@ -348,7 +348,7 @@ class _ToozLock(locking.Lock):  # type: ignore[misc]
 
     def _lock(self, kind: type[Lock]) -> Lock:
         driver = self._driver
-        return kind(driver.client, _text(self.name), ttl=driver.timeout, holder=driver._member_id.decode())
+        return kind(driver.client, _text(self.name), driver.timeout, driver.timeout, holder=driver._member_id.decode())
 
 
 @contextmanager
