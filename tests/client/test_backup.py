@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
+import subprocess
+import sys
 import threading
 import time
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftplug import Client, Node, core, errors
-from raftplug.client.backup import Backup, Writer
+from raftplug.client.backup import Archive, Backup, Writer
+from raftplug.client.backup import verified as groups_in
+from raftplug.client.groups import served_groups
 from raftplug.client.restore import restore
 from raftplug.errors import Unavailable
 from raftplug.ids import names_digest
@@ -113,6 +119,101 @@ def test_restore_refuses_what_cannot_be_and_changes_nothing(tmp_path: Path) -> N
             restore(tmp_path / "file", tmp_path / directory, id=id, peers=peers, group=group)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "full"]
     assert (tmp_path / "full" / "mine").read_text() == "keep"
+
+
+class Pipe(io.BytesIO):
+    def seekable(self):
+        return False
+
+    seek = tell = None
+
+
+def archived(directory, target, groups=("a", "b", "c")):
+    """Write a file for each group, and all of them to `target`."""
+    with Archive(target, len(groups)) as archive:
+        for group in groups:
+            writer = archive.begin(group, written(directory / group, group, group))
+            with Backup(directory / group) as backup:
+                writer.write(backup.part(0))
+    return target
+
+
+def test_a_stream_of_several_groups_cannot_be_cut_or_changed_anywhere(tmp_path):
+    good = archived(tmp_path, Pipe()).getvalue()
+    assert [each.group for each in groups_in(Pipe(good), "pipe")] == ["a", "b", "c"]
+    bad = [good + good, good[: good.index(b"RAFTPLUG", 1)] + good[good.rindex(b"RAFTPLUG") :]]
+    for at in range(len(good)):
+        bad += [good[:at], good[:at] + bytes([good[at] ^ 3]) + good[at + 1 :]]
+    for data in bad:
+        with pytest.raises(errors.MalformedMessage, match="pipe is "):
+            groups_in(Pipe(data), "pipe")
+
+
+def test_one_file_a_stream_and_a_file_per_group_restore_the_same_cluster(tmp_path):
+    file, peers = archived(tmp_path, tmp_path / "all"), ["n1", "n2", "n3"]
+    sources = {"n1": file, "n2": Pipe(file.read_bytes()), "n3": [tmp_path / group for group in "cab"]}
+    assert len({restore(sources[id], tmp_path / id, id=id, peers=peers).cluster for id in peers}) == 1
+    restore(file, tmp_path / "part", id="n1", peers=peers, group=["c", "a"])
+    for name, groups in (("n1", "abc"), ("n2", "abc"), ("n3", "abc"), ("part", "ac")):
+        with contextlib.closing(DirectoryStorage(tmp_path / name, None)) as storage:
+            assert sorted(storage.groups()) == list(groups)
+            assert all(storage.piece(group, 0, 0).endswith(group.encode()) for group in groups)
+    with pytest.raises(errors.InvalidArgument, match="group 'b' is in both"):
+        restore([file, tmp_path / "b"], tmp_path / "twice", id="n1", peers=peers)
+
+
+def test_an_unfinished_archive_leaves_the_previous_backup(tmp_path):
+    snapshot, before = written(tmp_path / "file", "small"), (tmp_path / "file").read_bytes()
+    with (
+        pytest.raises(errors.InvalidArgument, match="incomplete"),
+        Archive(tmp_path / "file", 2, overwrite=True) as new,
+    ):
+        new.begin("g", snapshot).write(before[-snapshot.size :])
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [before]
+
+
+def test_streams_are_written_and_restored_in_bounded_memory(tmp_path):
+    snapshot = written(tmp_path / "file", [bytes(1 << 20)] * 64)
+    tracemalloc.start()
+    try:
+        with Backup(tmp_path / "file") as backup, (tmp_path / "stream").open("w+b") as stream:
+            with Archive(stream) as archive:
+                writer = archive.begin("g", snapshot)
+                for piece in backup.reader().pieces():
+                    writer.write(piece)
+            stream.seek(0)
+            restore(stream, tmp_path / "n1", id="n1", peers=["n1"])
+        assert tracemalloc.get_traced_memory()[1] < snapshot.size / 2
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_commands_pipe_all_groups_of_a_node_into_a_new_one(server, tmp_path):
+    def run(*words, data=b"", code=0):
+        done = subprocess.run([sys.executable, "-m", "raftplug", *words], input=data, capture_output=True, timeout=100)
+        assert done.returncode == code, done.stderr
+        return done.stdout
+
+    def node(name, groups, prefix, **more):
+        machines = {group: Counter() for group in groups}
+        return Node(
+            "n1", peers=["n1"], url=server.url, data_dir=tmp_path / name, groups=machines, prefix=prefix, **more
+        )
+
+    with node("old", "ab", "piped", bootstrap=True) as old:
+        for add, group in enumerate("ab", 1):
+            old.propose({"add": add}, group=group, timeout=60).result()
+        data = run("backup", "-", "--redis", server.url, "--prefix", "piped", "--json")
+        with node("other", "c", "piped", bootstrap=True), Client(server.url, "c", prefix="piped") as client:
+            client.info(60)
+            assert served_groups(server.url, prefix="piped", including="b") == ["b", "a"]
+            with pytest.raises(errors.InvalidArgument, match=r"several clusters .*a, b; c"):
+                served_groups(server.url, prefix="piped")
+    assert [each["group"] for each in json.loads(run("verify", "-", "--json", data=data))["groups"]] == ["a", "b"]
+    assert b"cut off" in run("verify", "-", "--json", data=data[:-1], code=1)
+    run("restore", "-", "--id", "n1", "--peers", "n1", "--data-dir", tmp_path / "new", data=data)
+    with node("new", "ab", "piped-new") as new:
+        assert [new.read(lambda counter: counter.value, group=group, timeout=60) for group in "ab"] == [1, 2]
 
 
 # ------------------------------------------------------------------------------------------------------ real processes

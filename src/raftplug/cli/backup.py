@@ -1,37 +1,84 @@
-"""`raftplug backup`: a whole group in one file."""
+"""`raftplug backup`: the groups of a cluster in one file or stream."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import sys
 
 import click
 
 from raftplug.cli import options, output
+from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.ids import Id
 
 
 @click.command("backup")
-@click.argument("file", type=options.NamedPath(dir_okay=False, path_type=Path), metavar="FILE")
-@click.option("--id", type=options.NODE_ID, metavar="ID", help="Node to take the backup from. Default: the leader.")
+@click.argument("file", type=options.NamedPath(dir_okay=False, allow_dash=True), metavar="FILE")
+@click.option("--id", type=options.NODE_ID, metavar="ID", help="Node to take the backup from. Default: the leaders.")
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
-@options.request_options(600.0)
-def command(file: Path, id: Id | None, force: bool, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Back up a group to a file.
+@options.redis
+@click.option(
+    "--group",
+    "only",
+    type=options.GROUP,
+    multiple=True,
+    metavar="NAME",
+    help="Back up only this group; repeatable. Default: all groups of the cluster, or of the node --id.",
+)
+@options.prefix
+@options.key
+@options.timeout(600.0)
+@options.as_json
+def command(
+    file: str,
+    id: Id | None,
+    force: bool,
+    url: str,
+    only: tuple[str, ...],
+    prefix: str,
+    key: options.KeyOption,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Back up all groups to a file, or to standard output.
 
-    The backup contains the group's state, sessions and membership, including every write acknowledged before the
-    command started. Its digest is verified before it is renamed to FILE. Writes continue during the backup. Use
-    `raftplug restore` to create a new cluster from it.
+    The backup contains each group's state and sessions, including every write acknowledged before the command started.
+    It is verified before it is renamed to FILE. Writes continue during the backup, and --timeout applies to each group.
+    Use `raftplug restore` to create a new cluster from it.
+
+    With - as FILE, the backup is streamed to standard output, and the report goes to standard error.
 
     \b
-    Example:
-      raftplug backup accounts.backup --redis redis://localhost:6379 --group accounts
+    Examples:
+      raftplug backup all.backup --redis redis://localhost:6379
+      raftplug backup - --redis redis://localhost:6379 --group accounts | gzip > accounts.backup.gz
     """
-    with target.connect() as client, output.progress(f"backup of {target.group}") as progress:
-        client.info(min(timeout, options.DISCOVERY_S))
-        done = client.backup(file, id=id, overwrite=force, timeout=timeout, progress=progress)
+    from raftplug.client.backup import Archive
+    from raftplug.client.groups import served_groups
+    from raftplug.settings import Settings
+
+    streams, find_s = file == "-", min(timeout, options.DISCOVERY_S)
+    if streams and sys.stdout.isatty():
+        raise InvalidArgument("a backup is binary: redirect standard output, or name a file")
+    groups = list(dict.fromkeys(only)) or served_groups(
+        url, prefix=prefix, key=key, settings=Settings.load(), id=id, timeout=find_s
+    )
+    done = []
+    with Archive(sys.stdout.buffer if streams else file, len(groups), overwrite=force) as archive:
+        for group in groups:
+            target = options.Target(url, group, prefix, key)
+            with target.connect() as client, output.progress(f"backup of {group}") as progress:
+                try:
+                    client.info(find_s)
+                    done.append(client.backup(archive, id=id, timeout=timeout, progress=progress))
+                except (InvalidArgument, Unavailable) as error:
+                    if len(groups) == 1:
+                        raise
+                    raise type(error)(
+                        f"group {group}: {error}; to leave it out, name the others with --group"
+                    ) from None
     if as_json:
-        output.emit_json(done)
+        click.echo(output.as_json({**done[0], "groups": done}), err=streams)
     else:
-        click.echo(
-            f"{file}: group {target.group} up to entry {done['index']}, {done['bytes']:,} bytes, {done['digest'][:16]}"
-        )
+        for each in done:
+            line = "{file}: group {group} up to entry {index}, {bytes:,} bytes, {digest:.16}"
+            click.echo(line.format_map(each), err=streams)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import click
@@ -11,7 +12,9 @@ from raftplug.ids import Id
 
 
 @click.command("restore")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path), metavar="FILE")
+@click.argument(
+    "files", type=click.Path(exists=True, dir_okay=False, allow_dash=True), nargs=-1, required=True, metavar="FILE..."
+)
 @click.option("--id", type=options.NODE_ID, required=True, metavar="ID", help="ID of the node, such as n1.")
 @click.option(
     "--peers",
@@ -27,14 +30,24 @@ from raftplug.ids import Id
     metavar="DIR",
     help="Data directory to create. It must be empty or not exist.",
 )
-@click.option("--group", type=options.GROUP, metavar="NAME", help="Fail unless the backup is of this group.")
+@click.option(
+    "--group",
+    "only",
+    type=options.GROUP,
+    multiple=True,
+    metavar="NAME",
+    help="Restore only this group; repeatable. Default: all groups in the backup.",
+)
 @options.as_json
-def command(id: Id, peers: tuple[Id, ...], file: Path, data_dir: Path, group: str | None, as_json: bool) -> None:
+def command(
+    id: Id, peers: tuple[Id, ...], files: tuple[str, ...], data_dir: Path, only: tuple[str, ...], as_json: bool
+) -> None:
     """Create a node's data directory from a backup.
 
-    FILE is the output of `raftplug backup`. Run this command for every node of the new cluster, with the same FILE and
-    --peers, then start the nodes without --bootstrap. Stop the original cluster first, or use a different Redis server
-    or --prefix: clients cannot tell which of the two to use.
+    FILE is the output of `raftplug backup`, or - for standard input. Several files must hold different groups. Run this
+    command for every node of the new cluster, with the same files and --peers, then start the nodes with all restored
+    groups. Stop the original cluster first, or use a different Redis server or --prefix: clients cannot tell which of
+    the two to use.
 
     The restored cluster has a new cluster ID, and a client stays with the first cluster that it found. Therefore
     restart every client that was running before the restore.
@@ -44,17 +57,21 @@ def command(id: Id, peers: tuple[Id, ...], file: Path, data_dir: Path, group: st
       raftplug restore accounts.backup --id n1 --peers n1,n2,n3 --data-dir n1
       raftplug node --id n1 --redis redis://localhost:6379 --group accounts --machine kv --data-dir n1
     """
-    from raftplug.client.backup import Backup
     from raftplug.client.restore import restore
     from raftplug.settings import Settings
 
+    sources = [sys.stdin.buffer if file == "-" else file for file in files]
     with output.progress(f"restore of {id}") as progress:
-        restored = restore(file, data_dir, id=id, peers=peers, group=group, settings=Settings.load(), progress=progress)
-    with Backup(file) as backup:
-        description = backup.describe()
+        restored = restore(
+            sources, data_dir, id=id, peers=peers, group=only or None, settings=Settings.load(), progress=progress
+        )
+    groups = list(restored.groups)
     if as_json:
-        output.emit_json({"node": id, "data_dir": str(data_dir), "cluster": restored.cluster.hex(), **description})
+        node = {"node": id, "data_dir": str(data_dir), "cluster": restored.cluster.hex()}
+        output.emit_json({**node, **groups[0], "groups": groups})
     else:
-        name, index = description["group"], description["index"]
-        click.echo(f"{data_dir}: node {id} of {', '.join(map(str, peers))}, group {name} up to entry {index}")
-        click.echo(f"start it without --bootstrap: raftplug node --id {id} --group {name} --data-dir {data_dir} …")
+        members = ", ".join(map(str, peers))
+        for each in groups:
+            click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}")
+        names = " ".join(f"--group {each['group']}" for each in groups)
+        click.echo(f"start it: raftplug node --id {id} {names} --data-dir {data_dir} …")

@@ -1,10 +1,12 @@
-"""`raftplug verify`: check a stopped node's data directory.  Offline; writes nothing."""
+"""`raftplug verify`: check a backup, or a stopped node's data directory.  Offline; writes nothing."""
 
 from __future__ import annotations
 
 import contextlib
+import os
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 import click
 
@@ -13,20 +15,52 @@ from raftplug.errors import Corrupt, MalformedMessage
 
 
 @click.command("verify")
-@click.argument("data_dir", type=options.NamedPath(exists=True, file_okay=False, path_type=Path), metavar="DIR")
+@click.argument("path", type=options.NamedPath(exists=True, allow_dash=True), metavar="PATH")
 @options.as_json
-def command(data_dir: Path, as_json: bool) -> None:
-    """Check the data directory of a stopped node for corruption.
+def command(path: str, as_json: bool) -> None:
+    """Check a backup, or a stopped node's data directory, for corruption.
 
-    Reads everything that a node reads at startup: the journal, and each group's log and snapshot. DIR is not modified.
+    PATH is a backup file, - for a backup on standard input, or a data directory. Every byte of a backup is checked. Of
+    a directory it reads what a node reads at startup: the journal, and each group's log and snapshot. Nothing changes.
 
     \b
     Exit codes: 0 intact; 1 corrupt or unreadable; 2 usage error.
 
     \b
-    Example:
+    Examples:
       raftplug verify n1
+      gunzip < all.backup.gz | raftplug verify -
     """
+    report = _of_directory(Path(path)) if path != "-" and os.path.isdir(path) else _of_backup(path)
+    groups, problems = report["groups"], report["problems"]
+    if as_json:
+        output.emit_json({"ok": not problems, **report})
+    else:
+        for problem in problems:
+            output.error(problem)
+        if groups:
+            output.table(tuple(groups[0]), [list(each.values()) for each in groups])
+    if problems:
+        raise click.exceptions.Exit(1)
+
+
+def _of_backup(path: str) -> dict[str, Any]:
+    from raftplug.client.backup import verified
+
+    name = "<stdin>" if path == "-" else path
+    with click.open_file(path, "rb") as file, output.progress(f"verify {name}") as progress:
+        try:
+            backups = verified(cast(BinaryIO, file), name, progress)
+        except MalformedMessage as error:
+            return {"file": name, "groups": [], "problems": [str(error)]}
+    groups = []
+    for backup in backups:
+        row = {key: value for key, value in backup.describe().items() if key != "file"}
+        groups.append({**row, "made": datetime.fromtimestamp(backup.made_at_ms // 1000, UTC).isoformat()})
+    return {"file": name, "groups": groups, "problems": []}
+
+
+def _of_directory(data_dir: Path) -> dict[str, Any]:
     from raftplug import core
     from raftplug.replica import snapshots
     from raftplug.storage.disk import DirectoryStorage
@@ -60,12 +94,4 @@ def command(data_dir: Path, as_json: bool) -> None:
                 groups.append({"group": group, "term": stored.term, "snapshot": log.base_index, "last": log.last_index})
             except (Corrupt, MalformedMessage) as error:
                 problems.append(str(error))
-    if as_json:
-        output.emit_json({"ok": not problems, "node": node, "groups": groups, "problems": problems})
-    else:
-        for problem in problems:
-            output.error(problem)
-        if groups:
-            output.table(("group", "term", "snapshot", "last"), [list(each.values()) for each in groups])
-    if problems:
-        raise click.exceptions.Exit(1)
+    return {"node": node, "groups": groups, "problems": problems}

@@ -1,17 +1,21 @@
-"""Backup files: a group's state in one file.
+"""Backup files: the state of one or more groups, written and verified in a single pass.
 
-A backup is a snapshot with a head that describes it::
+Each group is a snapshot with a head that describes it::
 
     "RAFTPLUG"  version  length     struct HEAD
     head                            plain data: group, index, term, checksum, size, digest, and the time it was made
     digest of everything before     32 bytes, BLAKE2b
     the bytes of the snapshot       configuration, session table and the machine's state, as `snapshots` describes them
+
+The last group has version 1, so earlier releases read a file of one group.  The others have version 2, and their head
+counts the groups that follow: a file that is cut off between two groups is detected.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -19,7 +23,8 @@ from struct import Struct
 from typing import Any, BinaryIO, Final
 
 from raftplug import codec
-from raftplug.errors import MalformedMessage
+from raftplug.errors import InvalidArgument, MalformedMessage
+from raftplug.foreign import short
 from raftplug.replica import snapshots
 from raftplug.replica.snapshots import Reader
 from raftplug.storage.directory import create, os_errors, path_of, room, sync
@@ -27,11 +32,14 @@ from raftplug.storage.interface import StoredSnapshot
 
 _MAGIC: Final = b"RAFTPLUG"
 _VERSION: Final = 1
+_VERSION_FOLLOWED: Final = 2
 _HEAD: Final = Struct("<8sHI")
 _DIGEST_BYTES: Final = 32
 _HEAD_BYTES: Final = 64 << 10
 _PART_BYTES: Final = 256 << 10
 
+File = str | os.PathLike[str] | BinaryIO
+"""A path, or a binary stream, which need not be seekable and is left open."""
 Progress = Callable[[int, int], None]
 """Called with two numbers: the bytes that are done, and all bytes."""
 
@@ -40,28 +48,98 @@ def ignore(done: int, of: int) -> None:
     """The default for `Progress`."""
 
 
-class Writer:
-    """Writes a backup.  The file gets its name when it is complete, verified and durable.
+def name_of(file: File, method: str) -> str:
+    """A file's name in messages and results.  Raises InvalidArgument unless it is a path, or a stream with `method`."""
+    if isinstance(file, str | os.PathLike):
+        return os.fspath(file)
+    if isinstance(file, io.TextIOBase) or not hasattr(file, method):
+        raise InvalidArgument(f"file must be a path or a binary stream, not {short(file)}")
+    name = getattr(file, "name", None)
+    return name if isinstance(name, str) and name else "<stream>"
+
+
+def describe(file: str, group: str, snapshot: StoredSnapshot) -> dict[str, Any]:
+    """Plain data for the user: {"file", "group", "index", "term", "bytes", "digest"}."""
+    place = {"index": snapshot.index, "term": snapshot.term}
+    return {"file": file, "group": group, **place, "bytes": snapshot.size, "digest": snapshot.digest.hex()}
+
+
+class Archive:
+    """One backup of several groups.  A file gets its name at the end of the block::
+
+        with Archive("all.backup", groups=2) as archive:
+            accounts.backup(archive)
+            locks.backup(archive)
 
     Args:
-        path: of the file; an existing one is replaced.
-        group: the group's name.
-        snapshot: the description of the snapshot that is written.
-
-    Attributes:
-        written: the bytes of the snapshot that were written.
+        file: a path, or a binary stream.
+        groups: how many groups it will hold.
+        overwrite: whether an existing file is replaced.
 
     Raises:
-        StorageFailed, DiskFull: the file cannot be written.
+        InvalidArgument: the file exists, or the block did not back up so many different groups.
     """
 
-    def __init__(self, path: str | os.PathLike[str], group: str, snapshot: StoredSnapshot) -> None:
-        self._path = path_of(path, "the backup")
-        self._new = f"{self._path}.{os.getpid()}.new"
-        self._size = snapshot.size
+    def __init__(self, file: File, groups: int = 1, *, overwrite: bool = False) -> None:
+        self.name = name_of(file, "write")
+        if isinstance(file, str | os.PathLike) and os.path.lexists(file):
+            if os.path.exists(file) and not os.path.isfile(file):  # Renaming would replace a device or a pipe.
+                raise InvalidArgument(f"{self.name} is not a regular file: give another name, or stream the backup")
+            if not overwrite:
+                raise InvalidArgument(f"{self.name} is there already: give another name, or overwrite=True")
+        self._file = file
+        self._left = groups
+        self._groups: set[str] = set()
+        self._writer: StreamWriter | None = None
+
+    def begin(self, group: str, snapshot: StoredSnapshot) -> StreamWriter:
+        """Write the head of the next group; returns the writer of its bytes."""
+        if group in self._groups or self._left < 1:
+            raise InvalidArgument(f"{self.name} already holds group {group!r}, or all of its groups")
+        self._groups.add(group)
+        self._left -= 1
+        if self._writer is not None:
+            self._writer.end_group()
+            self._writer.begin_group(group, snapshot, self._left)
+        elif isinstance(self._file, str | os.PathLike):
+            self._writer = Writer(self._file, group, snapshot, self._left)
+        else:
+            self._writer = StreamWriter(self._file, self.name)
+            self._writer.begin_group(group, snapshot, self._left)
+        return self._writer
+
+    def __enter__(self) -> Archive:
+        return self
+
+    def __exit__(self, error: object, *_: object) -> None:
+        try:
+            if error is None:
+                if self._left or self._writer is None:
+                    raise InvalidArgument(f"{self.name} is incomplete: back up each of its groups")
+                self._writer.end_group()
+                if isinstance(self._writer, Writer):
+                    self._writer.finish()
+        finally:
+            if isinstance(self._writer, Writer):
+                self._writer.abandon()
+
+
+class StreamWriter:
+    """Writes groups to a stream.  Its methods raise StorageFailed or DiskFull if that fails.
+
+    Attributes:
+        written: the bytes of the current group's snapshot that were written.
+    """
+
+    def __init__(self, file: BinaryIO, name: str) -> None:
+        self._file = file
+        self._path = name
         self.written = 0
-        with self._errors():
-            self._file = open(create(self._new), "wb")  # noqa: SIM115
+
+    def begin_group(self, group: str, snapshot: StoredSnapshot, following: int) -> None:
+        """Write the head of a group after which so many others follow."""
+        self._snapshot, self.written = snapshot, 0
+        self._hasher = snapshots.digest(snapshot.index, snapshot.term, snapshot.checksum)
         head = {
             "group": group,
             "index": snapshot.index,
@@ -71,35 +149,61 @@ class Writer:
             "digest": snapshot.digest,
             "made_at_ms": time.time_ns() // 1_000_000,
         }
-        data = codec.encode(head)
-        data = _HEAD.pack(_MAGIC, _VERSION, len(data)) + data
-        try:
-            self.write(data + _digest(data))
-        except BaseException:
-            self.abandon()
-            raise
-        self.written = 0
+        data = codec.encode({**head, "following": following} if following else head)
+        data = _HEAD.pack(_MAGIC, _VERSION_FOLLOWED if following else _VERSION, len(data)) + data
+        self._put(data + _digest(data))
+
+    def write(self, data: bytes) -> None:
+        """Append the next bytes of the snapshot."""
+        self._put(data)
+        self._hasher.update(data)
+        self.written += len(data)
+
+    def end_group(self) -> None:
+        """Flush the stream.  Raises MalformedMessage if the bytes were not those of the snapshot."""
+        if self._hasher.digest() != self._snapshot.digest:
+            raise MalformedMessage(f"{self._path} is unusable: the received snapshot has a wrong digest")
+        with self._errors():
+            self._file.flush()
+
+    def _put(self, data: bytes) -> None:
+        with self._errors():
+            while data:
+                count = self._file.write(data)
+                data = data[count:] if isinstance(self._file, io.RawIOBase) else b""
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:
-        with (
-            os_errors(self._path, "written"),
-            room(os.path.dirname(self._path), self._size - self.written, "the backup"),
-        ):
+        with os_errors(self._path, "written"):
             yield
 
-    def write(self, data: bytes) -> None:
-        """Append the next bytes of the snapshot.
 
-        Raises:
-            StorageFailed, DiskFull: the file cannot be written.
-        """
-        with self._errors():
-            self._file.write(data)
-        self.written += len(data)
+class Writer(StreamWriter):
+    """Writes a backup file, which gets its name when it is complete, verified and durable.
+
+    Args:
+        path: of the file; an existing one is replaced.
+        group, snapshot, following: of the first group, see `begin_group`.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], group: str, snapshot: StoredSnapshot, following: int = 0) -> None:
+        path = path_of(path, "the backup")
+        self._new = f"{path}.{os.urandom(4).hex()}.new"  # Not the pid, which repeats in a container.
+        with os_errors(path, "written"):
+            super().__init__(open(create(self._new), "wb"), path)  # noqa: SIM115
+        try:
+            self.begin_group(group, snapshot, following)
+        except BaseException:
+            self.abandon()
+            raise
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        with super()._errors(), room(os.path.dirname(self._path), self._snapshot.size - self.written, "the backup"):
+            yield
 
     def finish(self) -> Backup:
-        """Verify the file, and give it its name.  Returns: the backup, closed.
+        """Verify the file, and give it its name.  Returns: its first group, closed.
 
         Raises:
             MalformedMessage: the bytes have another digest than the snapshot.
@@ -109,75 +213,106 @@ class Writer:
             self._file.flush()
             os.fsync(self._file.fileno())
             self._file.close()
-            with Backup(self._new) as written:
-                written.verify()
+            with open(self._new, "rb") as file:
+                written = verified(file, self._path)
             os.replace(self._new, self._path)
             sync(os.path.dirname(self._path))
-        return written
+        return written[0]
 
     def abandon(self) -> None:
-        """Remove the unfinished file."""
+        """Remove the file if it is unfinished."""
         with contextlib.suppress(OSError):
             self._file.close()  # Closing writes what is buffered, which may fail.
         with contextlib.suppress(OSError):
             os.unlink(self._new)
 
 
+def verified(file: BinaryIO, name: str, progress: Progress = ignore) -> list[Backup]:
+    """Read a whole backup from a buffered stream, and return its groups.
+
+    Raises:
+        MalformedMessage: it is no backup, is damaged or cut off, or has a newer version.
+        StorageFailed: it cannot be read.
+    """
+    groups: list[Backup] = []
+    while not groups or groups[-1].following:
+        groups.append(Backup(name, file, groups[-1] if groups else None))
+        groups[-1].verify(progress)
+    with os_errors(name, "read"):
+        if file.read(1):
+            raise MalformedMessage(f"{name} is too long: data follows its last group")
+    return groups
+
+
 class Backup:
-    """A backup file, open for reading.
+    """The backup of one group, open for reading.  `verified` reads a file of any number of groups.
 
     Args:
         path: of the file.
+        file: the file, open at the group's head.  If it is not seekable, the parts can be read once, in order.
+        previous: the group before this one in `file`.
 
     Attributes:
         group: the group's name.
         snapshot: the description of the snapshot; its pieces are parts of the file, its slot has no meaning.
         made_at_ms: when it was made, by the wall clock of the client that wrote it, milliseconds.
+        following: how many groups follow it in the file.
 
     Raises:
         MalformedMessage: the file is no backup, is cut off, or has another version.
+        InvalidArgument: it has several groups, and `file` is not given.
         StorageFailed: the file cannot be read.
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    def __init__(
+        self, path: str | os.PathLike[str], file: BinaryIO | None = None, previous: Backup | None = None
+    ) -> None:
         self.path = os.fspath(path)
-        with os_errors(self.path, "read"):
-            self._file: BinaryIO = open(path, "rb")  # noqa: SIM115
-        try:
-            with os_errors(self.path, "read"):
-                self._read_head()
-        except BaseException:
-            self._file.close()
-            raise
+        with os_errors(self.path, "read"), contextlib.ExitStack() as on_error:
+            self._file: BinaryIO = file or on_error.enter_context(open(path, "rb"))
+            self._read_head(previous)
+            self._start = self._file.tell() if self._file.seekable() else None
+            if file is None:
+                if self.following:
+                    raise InvalidArgument(f"{self.path} holds several groups: read it with `verified`")
+                if (size := os.path.getsize(path) - self._file.tell()) != self.snapshot.size:
+                    held = f"{size} bytes of a snapshot of {self.snapshot.size}"
+                    raise MalformedMessage(f"{self.path} is cut off, or too long: it holds {held}")
+            on_error.pop_all()
 
-    def _read_head(self) -> None:
-        size = os.fstat(self._file.fileno()).st_size
+    def _read_head(self, previous: Backup | None) -> None:
         fixed = self._file.read(_HEAD.size)
         if len(fixed) < _HEAD.size or fixed[: len(_MAGIC)] != _MAGIC:
+            if previous is not None:
+                raise MalformedMessage(f"{self.path} is cut off or damaged after group {previous.group!r}")
             raise MalformedMessage(f"{self.path} is no backup of raftplug's")
         _, version, length = _HEAD.unpack(fixed)
-        if version != _VERSION:
-            raise MalformedMessage(f"{self.path} is a backup of version {version}, this raftplug reads {_VERSION}")
+        if version not in (_VERSION, _VERSION_FOLLOWED):
+            raise MalformedMessage(f"{self.path} is a backup of version {version}, this raftplug reads 1 and 2")
         data = self._file.read(min(length, _HEAD_BYTES))
         if self._file.read(_DIGEST_BYTES) != _digest(fixed + data):
             raise MalformedMessage(f"{self.path} is damaged: its head has another digest")
-        head = codec.decode(data)  # The digest matches, so the fields are those that `Writer` wrote.
+        head = codec.decode(data)  # The digest matches, so the fields are those that `StreamWriter` wrote.
         self.group: str = head["group"]
         self.made_at_ms: int = head["made_at_ms"]
-        self._start = self._file.tell()
+        self.following: int = head.get("following", 0)
+        if previous is not None and self.following != previous.following - 1:
+            raise MalformedMessage(f"{self.path} is damaged: a group is missing after {previous.group!r}")
         count = -(-head["size"] // _PART_BYTES)
         self.snapshot = snapshots.checked(
             StoredSnapshot(head["index"], head["term"], head["check"], head["size"], count, head["digest"])
         )
-        if size - self._start != self.snapshot.size:
-            held = f"{size - self._start} bytes of a snapshot of {self.snapshot.size}"
-            raise MalformedMessage(f"{self.path} is cut off, or too long: it holds {held}")
 
     def part(self, number: int) -> bytes:
         """The bytes of the snapshot's part `number`, from 0."""
+        size = min(_PART_BYTES, self.snapshot.size - number * _PART_BYTES)
         with os_errors(self.path, "read"):
-            self._file.seek(self._start + number * _PART_BYTES)
-            return self._file.read(min(_PART_BYTES, self.snapshot.size - number * _PART_BYTES))
+            if self._start is not None:
+                self._file.seek(self._start + number * _PART_BYTES)
+            data = self._file.read(size)
+        if len(data) < size:
+            raise MalformedMessage("it is cut off")
+        return data
 
     def verify(self, progress: Progress = ignore) -> None:
         """Read the whole snapshot, and compare its digest with the head's.
@@ -191,7 +326,7 @@ class Backup:
             for number, _ in enumerate(snapshots.verify(self.snapshot, parts), 1):
                 progress(min(number * _PART_BYTES, self.snapshot.size), self.snapshot.size)
         except MalformedMessage as error:
-            raise MalformedMessage(f"{self.path} is damaged: {error}") from None
+            raise MalformedMessage(f"{self.path} is damaged in group {self.group!r}: {error}") from None
 
     def reader(self) -> Reader:
         """Reads the contents of the snapshot: configuration, sessions and the machine's state."""
@@ -199,15 +334,7 @@ class Backup:
 
     def describe(self) -> dict[str, Any]:
         """Plain data for the user: {"file", "group", "index", "term", "bytes", "digest"}."""
-        snapshot = self.snapshot
-        return {
-            "file": self.path,
-            "group": self.group,
-            "index": snapshot.index,
-            "term": snapshot.term,
-            "bytes": snapshot.size,
-            "digest": snapshot.digest.hex(),
-        }
+        return describe(self.path, self.group, self.snapshot)
 
     def close(self) -> None:
         self._file.close()

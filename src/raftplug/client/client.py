@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import forks, threads
 from raftplug.arguments import check_consistency, seconds
-from raftplug.client.backup import Writer
+from raftplug.client.backup import Archive, File, describe
 from raftplug.client.download import Download
 from raftplug.client.loop import ClientLoop
 from raftplug.client.pipeline import Pipeline
@@ -528,7 +528,7 @@ class Client(forks.OfOneProcess):
 
     def backup(
         self,
-        file: str | os.PathLike[str],
+        file: File | Archive,
         *,
         id: Id | None = None,
         overwrite: bool = False,
@@ -538,7 +538,8 @@ class Client(forks.OfOneProcess):
         """Write the group's state into a file, with every write that was acknowledged before the call.
 
         Args:
-            file: the path; the file appears when it is complete, verified and durable.
+            file: a path, where the file appears when it is complete, verified and durable; a binary stream; or an
+                `Archive` of `raftplug.client.backup`, for several groups in one file.
             id: the node that makes and sends the snapshot; None is the leader.
             overwrite: whether an existing file is replaced.
             timeout: seconds.
@@ -553,18 +554,17 @@ class Client(forks.OfOneProcess):
         """
         self._may_wait()
         until = _until(timeout)
-        if not isinstance(file, str | os.PathLike):
-            raise InvalidArgument(f"file must be a path, not {short(file)}")
+        if not isinstance(file, Archive):
+            with Archive(file, overwrite=overwrite) as archive:
+                return self.backup(archive, id=id, timeout=timeout, progress=progress)
         if progress is not None and not callable(progress):
             raise InvalidArgument(f"progress must be a function of two numbers, not {short(progress)}")
         if id is not None:
             check_id(id)
-        if not overwrite and os.path.lexists(file):
-            raise InvalidArgument(f"{os.fspath(file)} is there already: give another name, or overwrite=True")
         node = self._node(id, until)
         index = self._submit(self._loop.ask, _left(until), ReadIndex(False)).result()
         snapshot = self._snapshot_at(node, index, until)
-        writer = Writer(file, self._group, snapshot)
+        writer = file.begin(self._group, snapshot)
         download = Download(node, snapshot, self._settings)
         try:
             self._runner.call(self._loop.begin, download)
@@ -572,10 +572,7 @@ class Client(forks.OfOneProcess):
                 writer.write(self._submit(download.read, _left(until)).result())
                 if progress is not None:
                     progress(writer.written, snapshot.size)
-            return {**writer.finish().describe(), "file": os.fspath(file)}
-        except BaseException:
-            writer.abandon()
-            raise
+            return describe(file.name, self._group, snapshot)
         finally:
             self._runner.call(download.close)
 

@@ -10,17 +10,18 @@ import contextlib
 import hashlib
 import os
 import shutil
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from dataclasses import dataclass, field
+from typing import Any, BinaryIO, Final, cast
 
 import msgpack
 
 from raftplug import codec, core
-from raftplug.client.backup import Backup, Progress, ignore
+from raftplug.client.backup import Backup, File, Progress, ignore, name_of, verified
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id, check_id, check_ids
+from raftplug.ids import Id, check_id, check_ids, listed
 from raftplug.protocol import HAS_EPOCHS, Protocol
 from raftplug.replica import snapshots
 from raftplug.replica.snapshots import Reader, SnapshotBuilder
@@ -40,20 +41,21 @@ backup.  The nodes need not agree on it: the highest one wins."""
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The result of `restore`: the directory, the id of its cluster, and the snapshot in it."""
+    """The result of `restore`: the directory, the id of its cluster, the first group's snapshot, and all groups."""
 
     data_dir: str
     cluster: bytes
     snapshot: StoredSnapshot
+    groups: tuple[dict[str, Any], ...] = field(default=(), compare=False)
 
 
 def restore(
-    file: str | os.PathLike[str],
+    file: File | Sequence[File],
     data_dir: str | os.PathLike[str],
     *,
     id: Id,
     peers: Sequence[Id],
-    group: str | None = None,
+    group: str | Sequence[str] | None = None,
     settings: Settings | None = None,
     progress: Progress = ignore,
 ) -> Restored:
@@ -63,11 +65,11 @@ def restore(
     state, with the sessions of the backup, and form one cluster.  If it raises, nothing was changed.
 
     Args:
-        file: the backup.
+        file: the backup, or a list of backups of different groups.  A stream is first copied next to `data_dir`.
         data_dir: the directory to make; it may exist if it is empty, and gets its name when it is complete.
         id: the node's id.
         peers: the ids of all voters of the new cluster, this node among them.
-        group: the name that the group must have; None accepts every name.
+        group: the group or groups to restore; None restores all.
         settings: only `snapshot_piece_bytes` is used.
         progress: see `Progress`.
 
@@ -89,23 +91,59 @@ def restore(
             if os.path.ismount(directory):
                 raise InvalidArgument(f"{directory} is a mount point: give a directory in it")
         directory = os.path.realpath(directory)
-    with Backup(file) as backup:
-        if group is not None and group != backup.group:
-            raise InvalidArgument(f"{backup.path} is of group {backup.group!r}, not {group!r}")
-        backup.verify(progress)
-        reader = backup.reader()
+    with contextlib.ExitStack() as stack:
+        found: list[Backup] = []
+        for each in file if isinstance(file, list | tuple) else [cast(File, file)]:
+            name = name_of(each, "read")
+            found += verified(_seekable(each, name, directory, stack), name, progress)
+        backups = _chosen(found, [group] if isinstance(group, str) else group)
         configuration = core.Configuration(voters).plain()
-        uuid = restored_cluster(backup.group, voters, backup.snapshot)
+        ids = sorted(restored_cluster(backup.group, voters, backup.snapshot) for backup in backups)
+        uuid = ids[0] if len(ids) == 1 else hashlib.blake2b(b"".join(ids), digest_size=16).digest()
         piece_bytes = settings_of(settings).snapshot_piece_bytes
+        term = int((time.time() - _TERMS_FROM_S) * _TERMS_PER_S)
         with (
-            _made(directory, backup.snapshot.size) as new,
+            _made(directory, sum(backup.snapshot.size for backup in backups)) as new,
             contextlib.closing(DirectoryStorage(new, id, cluster=uuid, bootstrap=True)) as storage,
         ):
-            storage.create(backup.group, codec.encode(configuration))
-            made = fill(storage, backup.group, backup.snapshot, reader, configuration, piece_bytes, progress)
-            term = int((time.time() - _TERMS_FROM_S) * _TERMS_PER_S)
-            storage.commit([Write(backup.group, max(made.term, term), None)])
-        return Restored(directory, uuid, made)
+            storage.create_all([backup.group for backup in backups], codec.encode(configuration))
+            made = [
+                fill(storage, backup.group, backup.snapshot, backup.reader(), configuration, piece_bytes, progress)
+                for backup in backups
+            ]
+            storage.commit([Write(backup.group, max(backup.snapshot.term, term), None) for backup in backups])
+        return Restored(directory, uuid, made[0], tuple(backup.describe() for backup in backups))
+
+
+def _seekable(file: File, name: str, directory: str, stack: contextlib.ExitStack) -> BinaryIO:
+    """Open a backup.  A stream goes to an unnamed file on the disk of `directory`, since /tmp may be memory."""
+    if isinstance(file, str | os.PathLike):
+        with os_errors(name, "read"):
+            file = stack.enter_context(open(file, "rb"))  # noqa: SIM115
+        if file.seekable():
+            return file
+    with os_errors(name, f"copied next to {directory}"):
+        above = os.path.dirname([*missing(directory), directory][0])
+        copy = stack.enter_context(tempfile.TemporaryFile(dir=above))  # noqa: SIM115
+        shutil.copyfileobj(file, copy)
+        copy.seek(0)
+    return copy
+
+
+def _chosen(backups: list[Backup], groups: Sequence[str] | None) -> list[Backup]:
+    """The backups of `groups`, or all; raises InvalidArgument unless there is exactly one of each."""
+    chosen: dict[str, Backup] = {}
+    for backup in backups:
+        if (groups is None or backup.group in groups) and chosen.setdefault(backup.group, backup) is not backup:
+            raise InvalidArgument(f"group {backup.group!r} is in both {chosen[backup.group].path} and {backup.path}")
+    for group in groups or ():
+        if group not in chosen:
+            raise InvalidArgument(
+                f"the backup has no group {group!r}; it has: {listed(each.group for each in backups)}"
+            )
+    if not chosen:
+        raise InvalidArgument("nothing to restore: give at least one file and group")
+    return list(chosen.values())
 
 
 @contextlib.contextmanager

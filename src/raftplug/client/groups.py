@@ -1,0 +1,82 @@
+"""Lists the groups of a cluster, from the records of its nodes in the transport's directory."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import closing
+from typing import Any, Final
+
+from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.ids import NO_CLUSTER, Id, listed
+from raftplug.plugins import default
+from raftplug.settings import Settings, settings_of
+from raftplug.transport.cluster import with_defaults
+from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
+from raftplug.transport.directory_record import NodeRecord, is_authentic, read_record
+
+_STALE_MS: Final = 30_000  # A record that is so much older than the newest one is of a stopped node.
+
+
+def served_groups(
+    url: str,
+    *,
+    prefix: str = "raftplug",
+    key: KeyInput | None = None,
+    settings: Settings | None = None,
+    id: Id | None = None,
+    including: str = "default",
+    timeout: float = 10.0,
+) -> list[str]:
+    """The names of a cluster's groups: `including` if it is one of them, then the others in order.
+
+    Args:
+        url, prefix, key, settings: as for `Client`.
+        id: only the groups of this node.
+        including: of several clusters under the prefix, the one with this group is meant.
+        timeout: seconds.
+
+    Raises:
+        InvalidArgument: it is unclear which cluster is meant.
+        Unavailable: no node was found.
+    """
+    keys, until = cluster_keys(key), time.monotonic() + timeout
+    require_key(url, keys)
+    options: dict[str, Any] = {"own_id": "~" + os.urandom(8).hex(), "prefix": prefix, "settings": settings_of(settings)}
+    with closing(
+        with_defaults(default().open_cluster(url, signed=bool(keys), cluster=NO_CLUSTER, **options))
+    ) as cluster:
+        cluster.believe(lambda record: is_authentic(record, keys))
+        while True:
+            nodes = _nodes([record for record in cluster.directory() if is_authentic(record, keys)], id)
+            is_late = time.monotonic() >= until
+            if nodes and (is_late or cluster.directory_is_complete()):
+                return _groups(nodes, including)
+            if is_late:
+                text = f"no node{'' if id is None else f' {id}'} was found: check the URL, prefix= and the cluster key"
+                raise Unavailable("; ".join([text, *cluster.problems()]))
+            cluster.wait(0.05)
+
+
+def _nodes(records: list[dict[str, Any]], id: Id | None) -> list[tuple[NodeRecord, list[str]]]:
+    found = []
+    for record in records:
+        groups = record.get("groups")
+        if isinstance(groups, list) and groups and all(isinstance(group, str) for group in groups):
+            node = read_record(record, groups[0])
+            if node is not None and (id is None or str(node.id) == str(id)):
+                found.append((node, groups))
+    return found
+
+
+def _groups(nodes: list[tuple[NodeRecord, list[str]]], including: str) -> list[str]:
+    newest = max(node.when_ms for node, _ in nodes)
+    clusters: dict[bytes, set[str]] = {node.names: set() for node, _ in nodes if not newest - node.when_ms > _STALE_MS}
+    for node, groups in nodes:
+        if node.names in clusters:  # Also of its stopped nodes: a group that is down must not be left out in silence.
+            clusters[node.names].update(groups)
+    meant = [groups for groups in clusters.values() if including in groups] or list(clusters.values())
+    if any(groups != meant[0] for groups in meant):
+        choices = "; ".join(sorted(map(listed, meant))[:10])
+        raise InvalidArgument(f"several clusters share this prefix ({choices}): name each group with group=")
+    return sorted(meant[0], key=lambda group: (group != including, group))
