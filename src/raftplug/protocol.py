@@ -3,8 +3,8 @@
 A group writes the forms of protocol 1 until every member supports a later one and the leader has logged it.  Protocol 2
 adds SESSION_CLOSE entries, epochs, logged limits, and snapshot layout 3.
 
-The entry is a TICK with the highest possible machine version.  A process that knows protocol 1 only would skip an entry
-of a new kind in silence; at this one its state machine stops, if it has `apply_at`.
+The entry that begins protocol 2 is `FENCE`.  Epochs, limits and later versions are a TICK with the highest possible
+machine version.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final, NamedTuple
 
+from raftplug import codec
 from raftplug.errors import MalformedMessage
 from raftplug.settings import MOST
 
@@ -22,6 +23,13 @@ HAS_EPOCHS: Final = 2
 HAS_LIMITS: Final = 2
 NO_MACHINE_VERSION: Final = (1 << 32) - 1
 """In the place of the machine version of a TICK that carries a `Protocol`."""
+FENCED: Final = 2
+FENCE: Final = codec.encode([None] * 7 + ["protocol 2"])
+"""The payload of a CONFIGURATION entry that changes no members, and raises the protocol version to `FENCED`.
+
+A process of protocol 1 would skip an entry of a new kind in silence, but it refuses a configuration with an eighth
+field, from a leader or from its own disk.  So its log ends before this entry, too short to get a vote.
+"""
 
 _ENTRY: Final = Struct("<8xQIII")
 _LIMITS: Final = Struct("<QQ")

@@ -6,7 +6,7 @@ import pytest
 
 from raftplug import codec
 from raftplug.client.restore import fill
-from raftplug.constants import TICK
+from raftplug.constants import CONFIGURATION, TICK
 from raftplug.core import Future
 from raftplug.errors import LocalFailure, MachineFailed, MalformedMessage
 from raftplug.operations import CloseSession, MakeSnapshot, OpenSession
@@ -99,6 +99,23 @@ def test_the_protocol_rises_only_when_the_last_member_is_upgraded(core):
     make_old(world.nodes[old])
     world.run(4_000)
     assert "too old" in world.driver(leader).status()["problems"][0]
+
+
+def test_protocol_2_begins_with_an_entry_that_release_892cfac_refuses(core):
+    world = World(core)
+    leader = world.elect()
+    world.run(300)
+    session, raft = ask(world, OpenSession(None)), world.raft(leader)
+    index, members = raft.log.last_index + 1, raft.configuration
+    ask(world, CloseSession(session))
+    assert raft.log.kind_at(index) == CONFIGURATION and len(codec.decode(raft.log.payload_at(index))) > 7
+    for id in IDS:
+        world.restart(id)
+    world.elect()
+    world.run(300)
+    assert all(
+        (world.raft(id).configuration, world.driver(id).sessions.protocol) == (members, Protocol(2)) for id in IDS
+    )
 
 
 def test_a_replica_stops_at_a_newer_protocol_and_names_it(core):

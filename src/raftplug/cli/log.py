@@ -65,7 +65,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug import codec, constants
     from raftplug.apply_context import Tick
     from raftplug.core import decode_open, decode_transition
-    from raftplug.protocol import Protocol, StateLimits
+    from raftplug.protocol import FENCE, FENCED, Protocol, StateLimits
 
     try:
         if kind == constants.SESSION_TRANSITION:
@@ -81,6 +81,8 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
                 return "protocol", protocol._asdict()
             tick = Tick.decode(payload)
             return "tick", [tick.time_us, tick.wall_us]
+        if kind == constants.CONFIGURATION and payload == FENCE:
+            return "protocol", Protocol(FENCED)._asdict()
         names = {constants.TRANSITION: "transition", constants.CONFIGURATION: "configuration"}
         return names.get(kind, "no-op"), codec.decode(payload) if kind in names else None
     except MalformedMessage:

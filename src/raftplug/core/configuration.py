@@ -9,6 +9,7 @@ from typing import Any
 from raftplug import codec
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, MalformedMessage
+from raftplug.protocol import FENCE
 
 _FIELDS = 7  # Of `Configuration.plain`.
 
@@ -100,7 +101,7 @@ class Configuration:
         try:
             return Configuration.from_plain(data)
         except InvalidArgument as error:
-            if isinstance(data, list) and len(data) > _FIELDS:
+            if isinstance(data, list) and len(data) > _FIELDS and payload != FENCE:
                 raise
             raise MalformedMessage(str(error)) from None
 

@@ -16,6 +16,7 @@ import msgpack
 from raftplug import codec
 from raftplug.apply_context import ApplyContext, Tick, Topic
 from raftplug.constants import (
+    CONFIGURATION,
     FAILED,
     HIGHEST,
     NEVER,
@@ -33,7 +34,7 @@ from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, TransitionFailed, WrongDirectory
 from raftplug.foreign import described, is_interrupt, log_raised, short, text_of, type_name
 from raftplug.ids import Name
-from raftplug.protocol import SUPPORTED, Protocol, StateLimits
+from raftplug.protocol import FENCE, FENCED, SUPPORTED, Protocol, StateLimits
 from raftplug.settings import Settings
 from raftplug.state_machine import Abilities, Snapshot, TransitionState, abilities
 
@@ -306,6 +307,8 @@ class Applier:
             self.sessions.close(int.from_bytes(payload, "little"))
         if kind == TICK:
             self._take_tick(index, payload)
+        if kind == CONFIGURATION and payload == FENCE:
+            self.sessions.protocol = self.sessions.protocol.after(Protocol(FENCED))
         if kind == NOOP and self._noop_transition is not None:
             return self._join(encode(self._noop_transition), None)
         return _DONE
@@ -394,7 +397,7 @@ class Applier:
             if known is None:
                 self.sessions.record(session, sequence, UNKNOWN, b"")
             return self.sessions.reply(session, known or (UNKNOWN, b""))
-        if kind in (SESSION_OPEN, SESSION_CLOSE):
+        if kind in (SESSION_OPEN, SESSION_CLOSE, CONFIGURATION):
             return self._take_other(index, kind, payload)
         if kind == TICK:
             self._note_tick(payload)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftplug.constants import LEADER, TICK
-from raftplug.protocol import HAS_LIMITS, Protocol, StateLimits, new_epoch
+from raftplug.constants import CONFIGURATION, LEADER, TICK
+from raftplug.protocol import FENCE, FENCED, HAS_LIMITS, StateLimits, new_epoch
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 
@@ -36,8 +36,8 @@ class Upgrades:
             return True
         if any(self._protocol_of(member) < version for member in raft.configuration.members()):
             return False
-        raft.propose(TICK, Protocol(version).encode())
-        self._logged = raft.term, version
+        raft.propose(CONFIGURATION, FENCE)
+        self._logged = raft.term, FENCED
         return True
 
     def log_limits(self) -> bool:

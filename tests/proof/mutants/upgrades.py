@@ -26,6 +26,14 @@ MUTANTS = (
         "True",
         tests=GATE,
     ),
+    Mutant(
+        "protocol raised by an entry that an old node skips",
+        "replica/upgrades.py",
+        "Upgrades.reach",
+        "raft.propose(CONFIGURATION, FENCE)",
+        "raft.propose(TICK, StateLimits().encode())",
+        tests=(_TESTS + "protocol_2_begins_with_an_entry_that_release_892cfac_refuses",),
+    ),
     Mutant("named session closed", "core/sessions.py", "Sessions.close", "self._anonymous", "self", tests=CLOSE),
     Mutant(
         "protocol left out of a snapshot",
