@@ -45,11 +45,13 @@ def why_not() -> str:
 def compile_arguments() -> list[str]:
     """Of the compiler.  Without debug information the build takes a fifth less time, and a seventh of the space.
 
-    Python's own flags ask for it; CFLAGS="-g" keeps it.
+    Python's own flags ask for it; CFLAGS="-g" keeps it.  An optimization level in CFLAGS replaces -O3.
     """
     if sys.platform == "win32":
         return []
-    return ["-O3"] if "-g" in os.environ.get("CFLAGS", "").split() else ["-O3", "-g0"]
+    given = os.environ.get("CFLAGS", "").split()
+    levels = [flag for flag in given if flag.startswith("-O")] or ["-O3"]
+    return levels[-1:] if "-g" in given else [levels[-1], "-g0"]
 
 
 def extensions() -> list[Extension]:

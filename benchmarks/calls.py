@@ -57,7 +57,7 @@ class Counter:
 def main(unix: bool, file: Path | None) -> None:
     """Count the system calls of a commit."""
     figures: dict[str, float] = {}
-    with EmbeddedServer() as server, tempfile.TemporaryDirectory() as name:
+    with EmbeddedServer(real=True) as server, tempfile.TemporaryDirectory() as name:
         url = server.unix_url if unix else server.url
         directory = Path(name) / "nodes"
         directory.mkdir()

@@ -139,7 +139,7 @@ def processes() -> dict[int, float]:
 
 def start_ours(stack: ExitStack, made: Path) -> list[str]:
     """Start three nodes, which end with the stack.  Returns: their URLs."""
-    server = stack.enter_context(EmbeddedServer())
+    server = stack.enter_context(EmbeddedServer(real=True))
     urls = []
     for id in IDS:
         port = 20_000 + random.SystemRandom().randrange(20_000)

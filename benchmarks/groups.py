@@ -62,7 +62,7 @@ def measure(count: int, core: str, idle_s: float = 15.0) -> dict[str, Any]:
     """The figures of three nodes that carry `count` groups."""
     directory = Path(tempfile.mkdtemp(prefix="raftplug-groups-"))
     try:
-        with EmbeddedServer() as server:
+        with EmbeddedServer(real=True) as server:
             at = time.monotonic()
             options = {"redis": server.url, "directory": str(directory), "groups": count, "at": at}
             commands = {id: [sys.executable, __file__, "child", json.dumps({**options, "id": id})] for id in IDS}

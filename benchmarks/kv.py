@@ -179,7 +179,7 @@ def processes(*ids: str) -> Iterator[Client]:
     """A client of nodes in processes."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
-        url = stack.enter_context(EmbeddedServer()).url
+        url = stack.enter_context(EmbeddedServer(real=True)).url
         for id in ids:
             options = ["--id", id, "--peers", ",".join(ids), "--bootstrap", "--machine", "kv", "--redis", url]
             command = [sys.executable, "-m", "raftplug", "node", *options, "--data-dir", f"{directory}/{id}"]

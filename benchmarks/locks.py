@@ -187,7 +187,7 @@ def zookeeper_lock(place: str) -> Callable[[], object]:
 @click.option("--zookeeper", metavar="HOST:PORT", help="Measure kazoo's lock, too.")
 def main(file: Path | None, etcd: str | None, zookeeper: str | None) -> None:
     """Measure locks."""
-    with EmbeddedServer() as server, three_nodes(server.url) as (applied, client):
+    with EmbeddedServer(real=True) as server, three_nodes(server.url) as (applied, client):
         others = {"redis": redis_lock(server.url)}
         if etcd is not None:
             others["etcd"] = etcd_lock(etcd)

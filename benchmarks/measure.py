@@ -112,7 +112,7 @@ def main(only: tuple[str, ...], smoke: bool) -> None:
         for folder in ("docs", "benchmarks"):
             shutil.copytree(ROOT / folder, root / folder)
     click.echo(f"writing to {root}")
-    with EmbeddedServer() as server:
+    with EmbeddedServer(real=True) as server:
         version = server.version
     measured_on, failed = conditions(version), []
     for name in only or SECTIONS:

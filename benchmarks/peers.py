@@ -113,7 +113,7 @@ def _libraries(report: Report, made: Path, seconds: float, runs: int, step: Call
 def _clusters(report: Report, made: Path, seconds: float, runs: int, step: Callable[[], None]) -> None:
     """Three processes each of raftplug, PySyncObj and etcd.  All run, and one cluster at a time has load."""
     with ExitStack() as stack:
-        server = stack.enter_context(EmbeddedServer())
+        server = stack.enter_context(EmbeddedServer(real=True))
         report.machine["server"] = server.version
         (made / "raftplug").mkdir()
         members = stack.enter_context(Members(server.url, made / "raftplug", present_cores()[-1]))

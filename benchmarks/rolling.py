@@ -115,7 +115,7 @@ def measure(rounds: int, writers: int, directory: Path) -> dict[str, Any]:
     """The figures of `rounds` rolling restarts."""
     nodes: dict[str, subprocess.Popen[bytes]] = {}
     restarts: list[tuple[float, float]] = []
-    with EmbeddedServer() as server, Client(url=server.url, group="g") as client:
+    with EmbeddedServer(real=True) as server, Client(url=server.url, group="g") as client:
         try:
             for id in IDS:
                 nodes[id] = start(id, directory, server.url, "--peers", ",".join(IDS), "--bootstrap")

@@ -90,7 +90,7 @@ def cores(smoke: bool) -> Section:
 
 def end_to_end(smoke: bool) -> Section:
     report, found = Report(), list[e2e.Runs]()
-    with EmbeddedServer() as server:
+    with EmbeddedServer(real=True) as server:
         for which, transport in (("cython", "tcp"), ("cython", "unix"), ("python", "tcp")):
             found.append(defaultdict(list))
             url = server.url if transport == "tcp" else server.unix_url
@@ -200,7 +200,7 @@ def rolling(smoke: bool) -> Section:
 
 
 def locking(smoke: bool) -> Section:
-    with EmbeddedServer() as server, locks.three_nodes(server.url) as (applied, client):
+    with EmbeddedServer(real=True) as server, locks.three_nodes(server.url) as (applied, client):
         free = locks.free_lock(applied, client, {"redis": locks.redis_lock(server.url)})["ms"]
         handover = asyncio.run(locks.handover(applied, client))["handover_ms"]
     rows = [

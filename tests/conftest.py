@@ -20,15 +20,6 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 hypothesis.settings.register_profile("raftplug", hypothesis.settings.default, deadline=None)
 hypothesis.settings.load_profile("raftplug")
 
-SERVERS = {"server", "redis_server", "valkey_server", "start_server", "start_redis_cluster"}
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what starts a server: each such fixture has one of these names, or uses one that has."""
-    for item in items:
-        if SERVERS.intersection(getattr(item, "fixturenames", ())):
-            item.add_marker("server")
-
 
 def pytest_collection_finish() -> None:
     """Keep the collected tests out of later garbage collections, which would pause the nodes of this process."""

@@ -99,10 +99,12 @@ def renamed(**names: str) -> Callable[[_Class], _Class]:
 
 def accept_repair(storage: Any) -> None:
     """Let a subclass of `Storage` whose `load` takes only the group ignore `repair`: it refuses a damaged log."""
-    from inspect import isfunction, signature  # Imported here: `--help` does not need it.
+    from inspect import isfunction  # Imported here: `--help` does not need it.
+
+    from raftplug.signatures import signature_of
 
     load = vars(storage).get("load")
-    if isfunction(load) and load.__code__.co_argcount == 2 and len(signature(load).parameters) == 2:
+    if isfunction(load) and load.__code__.co_argcount == 2 and len(signature_of(load).parameters) == 2:
         deprecated(f"{storage.__name__}.load(group)", "load(group, repair=False)")
         storage.load = lambda self, group, repair=False: load(self, group)
 

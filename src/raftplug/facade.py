@@ -28,12 +28,12 @@ or `finally` can begin to take back what was asked.  It must leave the generator
 from __future__ import annotations
 
 import ast
-import inspect
 from collections.abc import Callable, Coroutine, Generator
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, get_args
 
 from raftplug import threads
+from raftplug.signatures import signature_of
 
 if TYPE_CHECKING:
     from raftplug.core import Future
@@ -97,10 +97,13 @@ def _describe(call: Any, steps: Callable[..., object]) -> None:
     """Give a function the public name, and the signature without the generator: for `help` and editors."""
     call.__name__ = steps.__name__.lstrip("_")
     call.__qualname__ = f"{steps.__qualname__.removesuffix(steps.__name__)}{call.__name__}"
-    signature = inspect.signature(steps)
+    signature = signature_of(steps)
     returns = _last_argument(signature.return_annotation)
     call.__signature__ = signature.replace(return_annotation=returns)
-    call.__annotations__ = {**steps.__annotations__, "return": returns}
+    annotated = {
+        name: each.annotation for name, each in signature.parameters.items() if each.annotation is not each.empty
+    }
+    call.__annotations__ = {**annotated, "return": returns}
 
 
 def _last_argument(annotation: Any) -> Any:

@@ -6,13 +6,13 @@ in earlier releases, so its defaults and a method `close` of its machine keep th
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any, Final
 
 from raftplug import replicated_class
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.foreign import described, is_interrupt
+from raftplug.signatures import signature_of
 from raftplug.state_machine import abilities
 
 _OFFERED: Final = ("node_id", "group", "directory", "options")
@@ -25,7 +25,7 @@ def asked(factory: Any) -> tuple[str, ...]:
     if not isinstance(factory, type) and (hasattr(factory, "apply_transition") or hasattr(factory, "apply_at")):
         return ()
     try:
-        parameters = inspect.signature(factory).parameters.values()
+        parameters = signature_of(factory).parameters.values()
     except (TypeError, ValueError):  # Some compiled classes have no signature.
         return ()
     named = [p for p in parameters if p.name in _OFFERED and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]

@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from raftplug.arguments import seconds
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import short, type_name
+from raftplug.signatures import signature_of
 from raftplug.state_machine import Snapshot
 
 if TYPE_CHECKING:
@@ -110,7 +111,7 @@ class _Proxy:
             raise AttributeError(f"{self._machine.__name__} has no method {name!r}, and only methods can be called")
         ask = self._propose if name in getattr(self._machine, _NAMES) else self._client.read
         is_static = isinstance(inspect.getattr_static(self._machine, name), staticmethod)
-        signature = inspect.signature(method if is_static else MethodType(method, self))
+        signature = signature_of(method if is_static else MethodType(method, self))
 
         @wraps(method)
         def call(*args: Any, **kwargs: Any) -> Any:

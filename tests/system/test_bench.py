@@ -247,6 +247,9 @@ def bare_path(tmp_path: Path) -> str:
     programs.mkdir()
     for name in ("rm", "sleep"):  # Those that watchdogs need.
         (programs / name).symlink_to(shutil.which(name) or f"/bin/{name}")
+    EmbeddedServer(real=True)  # Without one, the test is skipped.
+    for server in filter(None, map(shutil.which, ("valkey-server", "redis-server"))):
+        (programs / Path(server).name).symlink_to(server)
     return str(programs)
 
 

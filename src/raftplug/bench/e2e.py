@@ -54,11 +54,11 @@ def measure(
         directory: for the data directories; None is the system's temporary directory.
 
     Raises:
-        TransportError: there is no embedded server.
+        TransportError: no real server is installed.
         Unavailable: a cluster did not start, or a node process ended.
     """
     found: dict[tuple[str, str], Runs] = {}
-    with EmbeddedServer() as server:
+    with EmbeddedServer(real=True) as server:
         report.machine["server"] = server.version
         variants = _variants(quick)
         for _ in range(max(rounds for _, _, rounds in variants)):

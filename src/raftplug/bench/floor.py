@@ -23,6 +23,8 @@ from time import perf_counter
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
+from raftplug.syncs import sync_data
+
 DISKS: Final = ("sqlite", "fdatasync")
 """One SQLite transaction with synchronous=FULL, or a bare write and fdatasync."""
 
@@ -113,6 +115,7 @@ class _Sqlite:
         for statement in (
             "PRAGMA journal_mode = WAL",
             "PRAGMA synchronous = FULL",
+            "PRAGMA fullfsync = ON",
             "CREATE TABLE log (number INTEGER PRIMARY KEY, block BLOB)",
         ):
             self._connection.execute(statement)
@@ -130,7 +133,7 @@ class _File:
 
     def commit(self, data: bytes) -> None:
         os.write(self._fd, data)
-        os.fdatasync(self._fd)
+        sync_data(self._fd)
 
     def close(self) -> None:
         os.close(self._fd)

@@ -17,6 +17,7 @@ from typing import Final
 from raftplug import threads
 from raftplug.errors import Unavailable
 from raftplug.storage.directory import create
+from raftplug.syncs import sync_all, sync_data
 
 _READ: Final = 64  # Descriptors kept open for `read_at`.
 _FILLED_AT_ONCE: Final = 1 << 20
@@ -82,7 +83,7 @@ class Files:
                 _fill(descriptor, size)
             for at, data in parts.items():
                 _write(descriptor, data, at)
-            os.fsync(descriptor)
+            sync_all(descriptor)
         finally:
             os.close(descriptor)
 
@@ -92,7 +93,7 @@ class Files:
 
     def sync(self, name: str) -> None:
         """Wait until the data written into a file is on the disk."""
-        os.fdatasync(self._written[name])
+        sync_data(self._written[name])
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing an existing one."""
@@ -131,7 +132,7 @@ class Files:
 
     def sync_names(self) -> None:
         """Wait until created, renamed and removed names are on the disk."""
-        os.fsync(self._directory)
+        sync_all(self._directory)
 
     def close(self) -> None:
         """Close all descriptors.  May be called again; no other method may follow."""
@@ -175,7 +176,9 @@ def _remove(names: Sequence[str], directory: int) -> None:
 
 
 def _allocated(descriptor: int, size: int) -> bool:
-    """Allocate a new file's bytes; return False if the file system cannot."""
+    """Allocate a new file's bytes; return False if the system or the file system cannot."""
+    if not hasattr(os, "posix_fallocate"):
+        return False
     try:
         os.posix_fallocate(descriptor, 0, size)
     except OSError as error:

@@ -1,6 +1,7 @@
 """Public tools for tests of plugins and of raftplug.
 
 nodes.py            `ThreeNodes`: a whole cluster in the process of a test
+fixtures.py         pytest fixtures: a cluster on fakeredis
 kits/               what the state machine, transport or service of a plugin must hold
 simulation/         the simulator
 linearizability.py  whether a history is linearizable

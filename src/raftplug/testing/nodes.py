@@ -7,11 +7,12 @@ import os
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftplug.client.client import Client
 from raftplug.ids import Id
 from raftplug.machine_factory import for_node
+from raftplug.node.loop import NodeLoop
 from raftplug.node.node import Node
 from raftplug.settings import Settings
 from raftplug.transport.memory import MemoryHub
@@ -19,8 +20,16 @@ from raftplug.transport.memory import MemoryHub
 _IDS: Final = ("n1", "n2", "n3")
 
 
+class _Node(Node):
+    is_killed = False
+
+    def _hand_over(self, loop: NodeLoop) -> None:
+        if not self.is_killed:
+            super()._hand_over(loop)
+
+
 class ThreeNodes:
-    """Three nodes and a client in this process, which talk over `memory://`.  It is a context manager.
+    """Three nodes and a client in this process, by default over `memory://`.  It is a context manager.
 
     ::
 
@@ -35,9 +44,12 @@ class ThreeNodes:
         machine: makes the state machine of each node: a class or another factory, or the name of an installed plugin's.
         settings: those of the nodes and the client.
         options: for a factory that asks for them.
+        url: of a Redis or another transport to use instead.
+        prefix: of the keys there; clusters on one Redis need different ones.
 
     Attributes:
         url: the transport's, for further clients.
+        prefix: of the keys, for further clients.
         nodes: the nodes that run, by their ids "n1", "n2" and "n3".
         client: a client of the group.
     """
@@ -50,9 +62,12 @@ class ThreeNodes:
         settings: Settings | None = None,
         *,
         options: Mapping[str, Any] | None = None,
+        url: str | None = None,
+        prefix: str = "raftplug",
     ) -> None:
         name = f"three-{os.urandom(8).hex()}"
-        self.url = f"memory://{name}"
+        self.url = f"memory://{name}" if url is None else url
+        self.prefix = prefix
         self.nodes: dict[Id, Node] = {}
         self._machine = machine
         self._options = options or {}
@@ -69,7 +84,7 @@ class ThreeNodes:
             ending.callback(self._stop)
             for id in _IDS:
                 self._start(id)
-            self.client = ending.enter_context(Client(self.url, settings=self._settings))
+            self.client = ending.enter_context(Client(self.url, prefix=self.prefix, settings=self._settings))
             self._ending = ending.pop_all()
         return self
 
@@ -77,9 +92,10 @@ class ThreeNodes:
         self._ending.close()
 
     def kill(self, id: Id) -> None:
-        """End a node as a crash does: from now on, none of its messages arrives.  Its data directory remains."""
+        """End a node as a crash does: without handing over its leadership.  Its data directory remains."""
         node = self.nodes.pop(id)
         self._killed.add(id)
+        cast("_Node", node).is_killed = True
         node.stop()
 
     def restart(self, id: Id) -> None:
@@ -93,7 +109,7 @@ class ThreeNodes:
         machine = {"state_machine": for_node(self._machine), "machine_options": {"default": self._options}}
         data_dir = self._directory / str(id)
         options: dict[str, Any] = {"url": self.url, "data_dir": data_dir, "settings": self._settings, **machine}
-        self.nodes[id] = Node(id, peers=_IDS, bootstrap=not data_dir.exists(), **options).start()
+        self.nodes[id] = _Node(id, peers=_IDS, prefix=self.prefix, bootstrap=not data_dir.exists(), **options).start()
 
     def _stop(self) -> None:
         for id in list(self.nodes):

@@ -10,5 +10,5 @@ one process sends another, `outbox` collects items for it, `cluster_key` signs i
 compares ids, `redis_answers` bounds what clients leave unread.  `redis_fast_path` and channel.pxi are its compiled
 part.
 
-`embedded_server` starts a server for demos and tests.
+`embedded_server` starts a server for demos and tests; `fake_server` is the one on fakeredis.
 """

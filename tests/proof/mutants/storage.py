@@ -380,7 +380,7 @@ MUTANTS = (
         "a copied file is named before it is synced",
         FILES,
         "Files.create",
-        "            os.fsync(descriptor)\n",
+        "            sync_all(descriptor)\n",
         "",
         tests=(
             "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards",

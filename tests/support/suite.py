@@ -1,0 +1,46 @@
+"""The pytest plugin for the tests of all packages: import paths, bytecode, and tests that need a real server."""
+
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+NEEDS_SERVER = "needs a real server"
+# Each fixture that starts a server has one of these names, or uses one that has.
+SERVERS = {"server", "redis_server", "valkey_server", "start_server", "start_redis_cluster", "raftplug_redis"}
+
+
+def pytest_addoption(parser):
+    parser.addoption("--require-servers", action="store_true", help="fail tests that lack a real Redis or Valkey")
+
+
+def pytest_configure(config):
+    sys.path += map(str, sorted(Path(__file__).parents[2].glob("plugins/*/tests")))
+    if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
+        # Hundreds of processes would compile the same modules.  The tree stays as clean as the variable asks.
+        cache = tempfile.TemporaryDirectory(prefix="bytecode-", ignore_cleanup_errors=True)
+        config.add_cleanup(cache.cleanup)
+        os.environ["PYTHONPYCACHEPREFIX"] = cache.name
+
+
+def pytest_itemcollected(item):
+    if SERVERS.intersection(getattr(item, "fixturenames", ())):
+        item.add_marker("server")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    from raftplug.transport.embedded_server import NoRealServer  # Only after pytest has loaded raftplug's fixtures.
+
+    report = yield
+    if call.excinfo and call.excinfo.errisinstance(NoRealServer) and not item.config.getoption("require_servers"):
+        report.outcome = "skipped"
+        report.longrepr = (str(item.path), item.location[1] + 1, f"Skipped: {NEEDS_SERVER}")
+    return report
+
+
+def pytest_terminal_summary(terminalreporter):
+    if count := sum(NEEDS_SERVER in str(each.longrepr) for each in terminalreporter.stats.get("skipped", ())):
+        terminalreporter.line(f"{count} skipped tests need a real server: install redis-server and valkey-server")

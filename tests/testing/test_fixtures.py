@@ -1,0 +1,31 @@
+"""The fixtures that users get: clusters on fakeredis."""
+
+import random
+
+import raftplug
+from support.servers import Sum
+
+
+class Echo(raftplug.StateMachine):
+    def apply_transition(self, transition):
+        return transition
+
+
+def test_a_cluster_outlives_its_leader_and_its_redis(raftplug_cluster, raftplug_redis):
+    cluster = raftplug_cluster(Sum)
+    assert cluster.client.propose(1, timeout=60) == 1
+    killed = cluster.client.status()["leader"] or "n1"
+    cluster.kill(killed)
+    assert cluster.client.propose(1, timeout=60) == 2
+    raftplug_redis.restart()
+    cluster.restart(killed)
+    with raftplug.Client(raftplug_redis.url) as client:
+        assert client.propose(1, timeout=60) == 3
+
+
+def test_two_clusters_of_a_test_stay_apart_and_carry_large_transitions(raftplug_cluster):
+    sums, echo = raftplug_cluster(Sum), raftplug_cluster(Echo)
+    data = random.Random(1).randbytes(500_000)
+    with raftplug.Client(echo.url, prefix=echo.prefix) as client:
+        assert client.propose(data, timeout=60) == data
+    assert [sums.client.propose(2, timeout=60) for _ in range(2)] == [2, 4]
