@@ -175,7 +175,7 @@ class System:
 
 class Raftplug(System):
     def __init__(self, stack: ExitStack, directory: Path, ids: Sequence[str] = ("n1", "n2", "n3")) -> None:
-        self._url = stack.enter_context(EmbeddedServer()).url
+        self._url = stack.enter_context(EmbeddedServer(real=True)).url
         self._client = stack.enter_context(Client(self._url))
         node = [sys.executable, "-m", "raftplug", "node", "--peers=" + ",".join(ids), "--bootstrap", "--machine=kv"]
         commands = {id: [*node, f"--url={self._url}", f"--id={id}", f"--data-dir={directory / id}"] for id in ids}

@@ -202,7 +202,7 @@ def counted(options: dict[str, Any]) -> None:
 def measure(directory: Path, options: dict[str, Any]) -> float:
     """The instructions of one role for one operation."""
     directory.mkdir()
-    with EmbeddedServer() as server:
+    with EmbeddedServer(real=True) as server:
         given = json.dumps({**options, "url": server.url, "directory": str(directory)})
         tool = ["valgrind", "-q", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"]
         command = [*tool, f"--callgrind-out-file={directory}/counts", sys.executable, __file__, "--run", given]

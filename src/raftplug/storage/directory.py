@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from raftplug.errors import DirectoryInUse, DiskFull, InvalidArgument, StorageError, StorageFailed
 from raftplug.forks import follow
+from raftplug.syncs import sync_all
 
 _logger = logging.getLogger("raftplug")
 PID_NAME: Final = "pid"
@@ -100,7 +101,7 @@ def sync(path: str) -> None:
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_all(descriptor)
     finally:
         os.close(descriptor)
 
