@@ -19,7 +19,12 @@ from raftplug.reading import suggestion
 
 REDIS_SCHEMES: Final = {
     "unix": "unix",
-    **{name + kind: f"redis{kind}" for name in ("redis", "valkey") for kind in ("", "s", "+sentinel", "+cluster")},
+    **{
+        name + tls + kind: f"redis{tls}{kind}"
+        for name in ("redis", "valkey")
+        for tls in ("", "s")
+        for kind in ("", "+sentinel", "+cluster")
+    },
 }
 """The schemes of the Redis transport, each with its canonical name."""
 

@@ -408,11 +408,15 @@ def test_the_transports_that_come_with_raftplug_are_there() -> None:
         "redis+cluster",
         "redis+sentinel",
         "rediss",
+        "rediss+cluster",
+        "rediss+sentinel",
         "unix",
         "valkey",
         "valkey+cluster",
         "valkey+sentinel",
         "valkeys",
+        "valkeys+cluster",
+        "valkeys+sentinel",
     ]
     assert Plugins(built_in=False).schemes() == []
     assert callable(Plugins().open_cluster("memory://test_plugins", own_id="n1", cluster=bytes(16)).send_message)

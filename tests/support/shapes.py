@@ -16,10 +16,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from raftplug.transport import redis_streams
-from raftplug.transport.embedded_server import _free_port
+from raftplug.transport.embedded_server import EmbeddedServer, _free_port
 from support.waiting import wait_until
 
-BINARY = shutil.which("redis-server") or shutil.which("valkey-server")
+BINARY = shutil.which("redis-server") or "valkey-server"
 ACCESS = ("plain", "password", "acl", "tls")
 ACL = " ".join(re.search(r"ACL SETUSER raftplug (.*?)\n\n", redis_streams.__doc__, re.DOTALL)[1].split())
 SENTINEL_ACL = "on >PASSWORD -@all +sentinel|get-master-addr-by-name"
@@ -81,6 +81,7 @@ class Single:
         self._ports = set()
 
     def __enter__(self):
+        EmbeddedServer(self.binary)  # Skips the test if there is no such server.
         self.directory.mkdir(parents=True, exist_ok=True)
         if self.access == "tls":
             words = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=test"

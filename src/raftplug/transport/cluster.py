@@ -8,14 +8,21 @@ The other methods have working defaults; override them for speed, clients and di
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, Union
 
 from raftplug.constants import LARGEST_MESSAGE, MESSAGE_OVERHEAD
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import type_name
 from raftplug.ids import Id
 from raftplug.settings import Settings
+
+if TYPE_CHECKING:
+    from redis import ConnectionPool, Redis, RedisCluster
+
+Server: TypeAlias = Union[str, "Redis", "ConnectionPool", "RedisCluster"]
+Servers: TypeAlias = Server | Sequence[Server]
+"""What `url=` and `redis=` take."""
 
 _POLL_S: Final = 0.005  # The default `wait` ends this early, since it does not notice arrivals.
 
@@ -197,7 +204,7 @@ def with_defaults(transport: Any) -> Cluster:
     return _WithDefaults(transport)
 
 
-def transport_url(url: str | None, redis: str | None, cluster: Cluster | None) -> str | None:
+def transport_url(url: Servers | None, redis: Servers | None, cluster: Cluster | None) -> str | None:
     """Return the URL of the transport to open; None if the caller gave an open one.
 
     Args:
@@ -215,7 +222,11 @@ def transport_url(url: str | None, redis: str | None, cluster: Cluster | None) -
         raise InvalidArgument("give either url=, such as redis://localhost:6379, or cluster=, an open transport")
     if cluster is not None and not issubclass(type(cluster), Cluster):
         raise InvalidArgument(f"cluster must be a raftplug.Cluster: {type_name(cluster)} is not a subclass of it")
-    return url
+    if url is None or isinstance(url, str):
+        return url
+    from raftplug.transport.redis_objects import url_of  # Other transports do not need redis-py, 100 ms to import.
+
+    return url_of(url)
 
 
 def room_in_messages(cluster: Cluster, settings: Settings) -> int:

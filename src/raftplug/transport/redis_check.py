@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -10,17 +11,20 @@ import hiredis
 
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import server_version
-from raftplug.transport.redis_connection import PARTIAL, READ_BYTES, Route, pack
-from raftplug.transport.redis_errors import Lost, as_text, connect_text, may_pass, reply_text
+from raftplug.transport.redis_connection import Route
+from raftplug.transport.redis_errors import ANSWER_S, TOO_OLD, Lost, as_text, connect_text, may_pass, reply_text
+from raftplug.transport.redis_wire import PARTIAL, READ_BYTES, pack
 from raftplug.transport.stream_ids import START
 
 # Error replies that may end without an operator: they are problems, and the server is usable.
-_PASSING: Final = frozenset(("OOM", "READONLY", "LOADING", "MISCONF", "NOREPLICAS", "MASTERDOWN", "CLUSTERDOWN", "ASK"))
+_PASSING: Final = frozenset(
+    ("OOM", "READONLY", "LOADING", "MISCONF", "NOREPLICAS", "MASTERDOWN", "CLUSTERDOWN", "ASK", "BUSY", "TRYAGAIN")
+)
 _PINGS: Final = 5
 
 
 def examine(route: Route, streams: Sequence[bytes], unused: bytes, ttl_s: int) -> dict[str, Any]:
-    """Try every command of the transport.  Blocks, for up to a second or so at each step.
+    """Try every command of the transport.  Blocks, for up to three seconds at each step.
 
     Args:
         route: to the server.
@@ -34,19 +38,21 @@ def examine(route: Route, streams: Sequence[bytes], unused: bytes, ttl_s: int) -
         TransportError: the server is not usable; one line with the reason and the remedy.  Its `may_pass` says whether
             waiting may help.
     """
-    address = route.address(streams[0])
-    try:
-        connection = route.connect(address)
+    texts = []
+    for address in route.candidates():
         try:
-            return _Examination(route, address, connection._sock).run(streams, unused, ttl_s)
-        finally:
-            connection.disconnect()
-    except Lost as error:
-        text = str(error)
-    except (OSError, hiredis.HiredisError) as error:
-        text = connect_text(error, route.has_password)
-    refusal = TransportError(f"redis {address}: {text}")
-    refusal.may_pass = may_pass(text)
+            connection = route.connect(address)
+            try:
+                connection._sock.settimeout(ANSWER_S)
+                return _Examination(route, address, connection._sock).run(streams, unused, ttl_s)
+            finally:
+                connection.disconnect()
+        except Lost as error:
+            texts.append(f"redis {address}: {error}")
+        except (OSError, hiredis.HiredisError) as error:
+            texts.append(f"redis {address}: {connect_text(error, route.has_password)}")
+    refusal = TransportError("; ".join(texts[:3]))
+    refusal.may_pass = any(map(may_pass, texts))
     raise refusal
 
 
@@ -63,6 +69,10 @@ class _Examination:
             before = time.perf_counter()
             self._problem_of(streams[0], self._ask(b"PING"))
             times.append(time.perf_counter() - before)
+        info = self._ask(b"INFO", b"server")
+        server = server_version(info) if isinstance(info, bytes) else ""
+        if re.match(r"redis ([1-5]|6\.[01])\.", server):
+            raise Lost(f"{TOO_OLD}; this is {server}")
         for key in streams:
             self._problem_of(key, self._ask(b"XINFO", b"STREAM", key))
         for words in (
@@ -73,7 +83,6 @@ class _Examination:
             problem = self._problem_of(unused, self._ask(*words))
             if problem and problem not in problems:
                 problems.append(problem)
-        info = self._ask(b"INFO", b"server")
         config = self._ask(b"CONFIG", b"GET", b"maxmemory-policy")
         if isinstance(config, dict):
             config = [word for pair in config.items() for word in pair]
@@ -84,7 +93,7 @@ class _Examination:
         return {
             "reachable": True,
             "latency_ms": round(sorted(times)[len(times) // 2] * 1000, 3),
-            "server": (server_version(info) if isinstance(info, bytes) else "") or None,
+            "server": server or None,
             "maxmemory_policy": policy,
             "problems": problems,
         }
@@ -110,6 +119,8 @@ class _Examination:
         word = text.partition(" ")[0]
         if "no such key" in text or (self._route.clustered and word in ("MOVED", "ASK")):
             return None
+        if "max number of clients" in text:
+            raise Lost(reply_text(text))
         line = f"redis {self._address}: {reply_text(text, key)}"
         if word in _PASSING:
             return line

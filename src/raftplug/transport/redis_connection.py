@@ -1,141 +1,31 @@
-"""A connection to a Redis: which server a URL names, redis-py's handshake, a non-blocking socket and its parser."""
+"""Which server a URL names at present, and redis-py's handshake with it."""
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import socket
-import ssl
+from collections import Counter
 from typing import Any, Final
 
-import hiredis
 import redis
 
 from raftplug.transport import redis_url
 from raftplug.transport.redis_errors import (
-    NO_REDIS,
     OTHER_MACHINE,
     REFUSED,
     Lost,
     as_text,
     connect_text,
-    os_text,
+    may_pass,
+    sentinel_text,
 )
+from raftplug.transport.redis_fake import Bridge, is_fake
 
-READ_BYTES: Final = 1 << 16
-PARTIAL: Final = object()
-"""A parser returns it while the reply is not complete."""
 _KEYS_REMEMBERED: Final = 10_000
-_WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_SERVERS_REMEMBERED: Final = 100
 
-
-class Wire:
-    """An open connection: a non-blocking socket, the bytes to send, and an incremental parser.
-
-    Args:
-        connection: of redis-py, after the handshake.
-
-    Attributes:
-        fd: the socket's file descriptor.
-        is_plain: whether the socket has no TLS.
-        moved: whether bytes arrived, or blocked ones left, since the owner last cleared this: a sign of life.
-        out: the bytes to send.
-    """
-
-    __slots__ = ("_buffer", "_connection", "_ending", "_reader", "_socket", "fd", "is_plain", "moved", "out")
-
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-        self._socket: socket.socket = connection._sock  # redis-py has no public name for it.
-        self._socket.setblocking(False)
-        self.is_plain = not isinstance(self._socket, ssl.SSLSocket)
-        self._reader = hiredis.Reader(notEnoughData=PARTIAL)
-        self._buffer = bytearray(READ_BYTES)
-        self._ending = ""
-        self.fd = self._socket.fileno()
-        self.moved = False
-        self.out = bytearray()
-
-    def flush(self) -> None:
-        """Send as many bytes as the socket takes without blocking.
-
-        Raises:
-            Lost: the connection ended.
-        """
-        out = self.out
-        while out:
-            try:
-                count = self._socket.send(out)
-            except _WOULD_BLOCK:
-                return
-            except OSError as error:
-                raise Lost(os_text(error)) from None
-            if count == len(out):
-                out.clear()
-                return
-            del out[:count]
-            self.moved = True
-
-    def read(self) -> list[Any]:
-        """Return the complete replies that have arrived, also those before the end of the connection.
-
-        Raises:
-            Lost: the connection ended, and no reply is left.
-        """
-        while not self._ending:
-            try:
-                count = self._socket.recv_into(self._buffer)
-            except _WOULD_BLOCK:
-                break
-            except OSError as error:
-                self._ending = os_text(error)
-                break
-            if not count:
-                self._ending = "the server closed the connection"
-                break
-            self.moved = True
-            self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # Its stub lacks bytearray.
-            if count < READ_BYTES and self.is_plain:
-                break  # The socket is empty: this saves a system call.
-        try:
-            replies: list[Any] = list(iter(self._reader.gets, PARTIAL))
-        except hiredis.ProtocolError:
-            raise Lost(NO_REDIS) from None
-        if hiredis.PushNotification in map(type, replies):
-            replies = [reply for reply in replies if not isinstance(reply, hiredis.PushNotification)]
-        if self._ending and not replies:
-            raise Lost(self._ending)
-        return replies
-
-    def feed(self, data: bytes) -> None:
-        """Take bytes that another reader of the socket has received; `read` returns their replies."""
-        self._reader.feed(data)
-
-    def has_part(self) -> bool:
-        """Return whether the beginning of a reply is here that is not complete."""
-        return bool(self._reader.has_data())
-
-    def close(self) -> None:
-        """Close the connection."""
-        self._connection.disconnect()
-
-    def forked(self) -> None:
-        """In a child: close its copy of the socket, and send nothing to the server."""
-        self._socket.close()
-
-
-def pack(*words: bytes) -> bytes:
-    """Return a command as the server reads it."""
-    return b"*%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
-
-
-def pack_beginning(*words: bytes) -> bytes:
-    """Return a command without its last word, which `pack_last` packs."""
-    return b"*%d\r\n" % (len(words) + 1) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
-
-
-def pack_last(word: bytes) -> bytes:
-    """Return the last word of a command that `pack_beginning` began."""
-    return b"$%d\r\n%b\r\n" % (len(word), word)
+Place = tuple[str, int]
 
 
 class Route:
@@ -147,17 +37,27 @@ class Route:
             says; set where there is no cluster key.
         is_local: whether only processes of this machine can reach the server: by a unix socket or a loopback address.
         has_password: whether the URL has one.
+        survey_s: seconds between two calls of `survey`; 0 if the server cannot change.
+        asking: the keys whose slot is migrating in a Redis Cluster: ASKING precedes each command about them.
+        may_ask: False after a server has refused ASKING.
     """
 
     clustered = False
     only_local = False
+    may_ask = True
 
     def __init__(self, url: redis_url.RedisURL) -> None:
         self._class = url.connection
         self._options = options = url.arguments
-        self.has_password = bool(options.get("password"))
-        self._address = str(options.get("path") or _join(options.get("host", "localhost"), options.get("port", 6379)))
-        self.is_local = bool(options.get("path")) or _is_loopback(str(options.get("host", "localhost")))
+        self.has_password = _has_password(options)
+        host = str(options.get("host", "localhost"))
+        self._place = host, int(options.get("port", 6379))
+        self._address = str(options.get("path") or _join(*self._place))
+        self.is_local = bool(options.get("path")) or _is_loopback(host) or is_fake(self._class)
+        is_direct = self._class in (redis.Connection, redis.SSLConnection)  # Another class may go through a tunnel.
+        self.survey_s = 2.0 if is_direct and _is_name(host) and not self.is_local else 0.0
+        self.asking: set[bytes] = set()
+        self._named: list[set[Place]] = [set(), set()]
 
     def address(self, key: bytes) -> str:
         """Return host:port, or a socket's path, of the server that holds `key`."""
@@ -177,87 +77,135 @@ class Route:
     def failed(self, address: str) -> None:
         """Take in that the server at `address` is not usable."""
 
+    def candidates(self) -> list[str]:
+        """Return the addresses of which any one is enough to start."""
+        return [self.address(b"")]
+
+    def survey(self) -> set[Place]:
+        """Ask DNS, the sentinels or the Redis Cluster which servers there are now.  Blocks; any thread."""
+        return _resolve(self._place)
+
+    def learn(self, places: set[Place]) -> None:
+        """Take in the result of `survey`."""
+        # DNS may name only some of several equal servers at a time.
+        self._named = [self._named[1], places]
+
+    def is_outdated(self, peer: Place) -> bool:
+        """Return whether the last surveys name other servers than the one at this IP address and port."""
+        return all(places and peer not in places for places in self._named)
+
+    def close(self) -> None:
+        """Close the connections that surveys use."""
+
     def connect(self, address: str) -> Any:
         """Return a connection of redis-py, authenticated.  Blocks.
 
         Raises:
             Lost: connecting failed.
         """
-        return self._open({})
+        return _open(self._class, self._options)
 
-    def _open(self, place: dict[str, Any]) -> Any:
-        connection = self._class(**{**self._options, **place})
-        try:
-            connection.connect()
-        except (redis.RedisError, OSError, hiredis.HiredisError) as error:
-            connection.disconnect()
-            raise Lost(connect_text(error, self.has_password)) from None
-        made = connection._sock
-        if made.family != socket.AF_UNIX and made.getsockname() == made.getpeername():
-            # No server listens: the kernel chose the wanted port for this end, and connected the socket to itself.
-            connection.disconnect()
-            raise Lost(REFUSED)
-        return connection
+    def _open_at(self, place: Place, named_by: str) -> Any:
+        if self.only_local and not _is_loopback(place[0]):
+            raise Lost(f"{named_by} {OTHER_MACHINE.format(host=place[0])}")
+        return _open(self._class, {**self._options, "host": place[0], "port": place[1]})
 
 
 class _SentinelRoute(Route):
-    """redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB: each `connect` asks a sentinel for the primary."""
+    """redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB: the primary is the one that most sentinels name."""
 
     def __init__(self, url: redis_url.RedisURL) -> None:
         super().__init__(url)
-        self._sentinels, self._service = url.hosts, url.service
-        self.is_local = all(_is_loopback(host) for host, _ in self._sentinels)  # `only_local` covers the primary.
-        self._sentinel_options = url.sentinel_arguments
+        self._url, self._address = url, url.service
+        self.is_local = all(_is_loopback(host) for host, _ in url.hosts)  # `only_local` covers the primary.
+        self.survey_s = 1.0
+        self._silent: set[Place] = set()  # These are asked last.
+        self._idle: dict[Place, Any] = {}  # A thread takes a connection out while it uses it.
+        self._closed = False
 
-    def address(self, key: bytes) -> str:
-        return self._service
+    def survey(self) -> set[Place]:
+        return _resolve(self._primary())
+
+    def learn(self, places: set[Place]) -> None:
+        self._named = [places]
+
+    def close(self) -> None:
+        self._closed = True
+        with contextlib.suppress(KeyError):
+            while True:
+                self._idle.popitem()[1].disconnect()
 
     def connect(self, address: str) -> Any:
-        text = "no sentinel"
-        for host, port in list(self._sentinels):
+        return self._open_at(self._primary(), "the sentinel")
+
+    def _primary(self) -> Place:
+        """A sentinel that is cut off from the others goes on naming the old primary, so one answer is not enough."""
+        sentinels = self._url.hosts
+        answers: dict[Place, Place] = {}
+        errors = []
+        for sentinel in sorted(sentinels, key=self._silent.__contains__):
             try:
-                sentinel = self._open({"host": host, "port": port, **self._sentinel_options})
+                answers[sentinel] = named = self._ask(sentinel)
             except Lost as error:
-                text = f"sentinel {_join(host, port)}: {error}"
+                self._silent.add(sentinel)
+                errors.append(f"sentinel {_join(*sentinel)}: {sentinel_text(str(error))}")
                 continue
-            try:
-                sentinel.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service)
-                found = sentinel.read_response()
-            except redis.RedisError as error:
-                text = f"sentinel {_join(host, port)}: {connect_text(error, self.has_password)}"
-                continue
-            finally:
-                sentinel.disconnect()
-            if not found:
-                text = f"sentinel {_join(host, port)} knows no service {self._service}"
-                continue
-            if self.only_local and not _is_loopback(as_text(found[0])):
-                raise Lost(f"the sentinel {OTHER_MACHINE.format(host=as_text(found[0]))}")
-            return self._open({"host": as_text(found[0]), "port": int(found[1])})
-        raise Lost(text)
+            self._silent.discard(sentinel)
+            if 2 * list(answers.values()).count(named) > len(sentinels):
+                break
+        if not answers:
+            raise Lost(max(errors, key=may_pass))
+        # The order of the URL breaks a tie, so that all processes choose alike.
+        return Counter(answers[each] for each in sentinels if each in answers).most_common(1)[0][0]
+
+    def _ask(self, sentinel: Place) -> Place:
+        url, kept = self._url, self._idle.pop(sentinel, None)
+        options = {**url.sentinel_arguments, "host": sentinel[0], "port": sentinel[1]}
+        connection = kept or _open(url.sentinel_connection, options)
+        try:
+            found = _call(connection, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", url.service)
+        except Lost:
+            if kept is None:
+                raise
+            return self._ask(sentinel)
+        if self._idle.setdefault(sentinel, connection) is not connection:
+            connection.disconnect()
+        if self._closed:
+            self.close()
+        if not (isinstance(found, list) and len(found) == 2 and as_text(found[1]).isdecimal()):
+            raise Lost(f"it knows no service {url.service}")
+        return as_text(found[0]), int(found[1])
 
 
 class _ClusterRoute(Route):
-    """redis+cluster://HOST:PORT,HOST:PORT: MOVED replies name the server of a key; the map of slots is never read."""
+    """redis+cluster://HOST:PORT,HOST:PORT: any known server names that of a key, by a MOVED or ASK reply."""
 
     clustered = True
 
     def __init__(self, url: redis_url.RedisURL) -> None:
         super().__init__(url)
-        self._seeds = url.hosts
-        self.is_local = all(_is_loopback(host) for host, _ in self._seeds)  # `only_local` covers the other servers.
+        self._seeds = [_join(*each) for each in url.hosts]
+        self._known = list(self._seeds)  # The first is asked about new keys.  Replaced, not changed: threads read it.
+        self.is_local = all(_is_loopback(host) for host, _ in url.hosts)  # `only_local` covers the other servers.
+        self.survey_s = 10.0
         self._places: dict[bytes, str] = {}
 
     def address(self, key: bytes) -> str:
-        return self._places.get(key) or _join(*self._seeds[0])
+        return self._places.get(key) or self._known[0]
 
     def moved(self, key: bytes, text: str) -> bool:
-        word, _, place = text.split(" ")[:3]
-        if word != "MOVED" or ":" not in place:
+        is_ask, place = text.startswith("ASK"), _split(text.rpartition(" ")[2])
+        if place is None or (is_ask and not self.may_ask):
             return False
-        if place.startswith(":"):  # An old server that does not know its own host: the first seed.
-            place = self._seeds[0][0] + place
-        self.settle(key, place)
+        # Without a host it is that of the server which answered.
+        address = _join(place[0] or self.address(key).rpartition(":")[0].strip("[]"), place[1])
+        self.settle(key, address)
+        if is_ask:
+            self.asking.add(key)
+        else:
+            self.asking.discard(key)
+        if address not in self._known and len(self._known) < _SERVERS_REMEMBERED:
+            self._known = [*self._known, address]
         return True
 
     def knows(self, key: bytes) -> bool:
@@ -270,14 +218,37 @@ class _ClusterRoute(Route):
 
     def failed(self, address: str) -> None:
         self._places = {key: place for key, place in self._places.items() if place != address}
-        if address == _join(*self._seeds[0]):
-            self._seeds.append(self._seeds.pop(0))
+        self._known = sorted(self._known, key=address.__eq__)
+
+    def candidates(self) -> list[str]:
+        return self._known
+
+    def survey(self) -> set[Place]:
+        for address in self._known:
+            try:
+                connection = self.connect(address)
+            except Lost:
+                continue
+            lines = as_text(_call(connection, "CLUSTER", "NODES")).splitlines()
+            connection.disconnect()
+            found = set()
+            for line in lines:  # ID IP:PORT@BUS[,HOSTNAME] …
+                endpoint, hostname, *_ = f"{line.split()[1]},".split(",")
+                if place := _split(endpoint.partition("@")[0]):
+                    found |= {(host, place[1]) for host in (hostname, place[0]) if host}
+            return found
+        return set()
+
+    def learn(self, places: set[Place]) -> None:
+        self.asking.clear()  # A migration that still lasts is found again.
+        self.may_ask = True
+        if places:
+            present = [*self._seeds, *sorted(_join(*each) for each in places)[:_SERVERS_REMEMBERED]]
+            self._known = list(dict.fromkeys([*(each for each in self._known if each in present), *present]))
 
     def connect(self, address: str) -> Any:
         host, _, port = address.rpartition(":")
-        if self.only_local and not _is_loopback(host.strip("[]")):
-            raise Lost(f"the Redis Cluster {OTHER_MACHINE.format(host=host)}")
-        return self._open({"host": host.strip("[]"), "port": int(port)})
+        return self._open_at((host.strip("[]"), int(port)), "the Redis Cluster")
 
 
 def route(url: str) -> Route:
@@ -300,3 +271,52 @@ def _is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"  # Another name may change its address.
+
+
+def _is_name(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return True
+    return False
+
+
+def _split(address: str) -> Place | None:
+    host, colon, port = address.rpartition(":")
+    return (host.strip("[]"), int(port)) if colon and port.isdecimal() and host != "?" else None
+
+
+def _resolve(place: Place) -> set[Place]:
+    return {(str(each[4][0]), int(each[4][1])) for each in socket.getaddrinfo(*place, 0, socket.SOCK_STREAM)}
+
+
+def _has_password(options: dict[str, Any]) -> bool:
+    return bool(options.get("password") or options.get("credential_provider"))
+
+
+def _open(kind: Any, options: dict[str, Any]) -> Any:
+    connection = kind(**options)
+    try:
+        connection.connect()
+        if is_fake(kind):
+            return Bridge(connection)
+        made = connection._sock
+        is_itself = made.family != socket.AF_UNIX and made.getsockname() == made.getpeername()
+    except Exception as error:  # A credential provider may raise anything.
+        connection.disconnect()
+        raise Lost(connect_text(error, _has_password(options))) from None
+    if is_itself:
+        # No server listens: the kernel chose the wanted port for this end, and connected the socket to itself.
+        connection.disconnect()
+        raise Lost(REFUSED)
+    return connection
+
+
+def _call(connection: Any, *words: str) -> Any:
+    """Return the reply to a command, or close the connection and raise `Lost`."""
+    try:
+        connection.send_command(*words)
+        return connection.read_response()
+    except Exception as error:
+        connection.disconnect()
+        raise Lost(connect_text(error, has_password=False)) from None

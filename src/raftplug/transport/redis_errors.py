@@ -15,13 +15,22 @@ import redis
 
 CONNECT_S: Final = 1.0
 """Seconds until an attempt to connect ends without an answer."""
+ANSWER_S: Final = 3.0
+"""A connection that owes a reply for longer is closed."""
 
+TOO_OLD: Final = "the server is too old: raftplug needs Redis 6.2 or later, or Valkey"
 NO_REDIS: Final = "the server does not speak the Redis protocol: check host and port"
 REFUSED: Final = "connection refused: is the server running, and are host and port right?"
 OTHER_MACHINE: Final = (
     "names {host}, which other machines can reach: that needs a cluster key, in RAFTPLUG_CLUSTER_KEY or key="
 )
 _TLS: Final = "TLS failed: does the server speak TLS on that port? (rediss:// does, redis:// does not)"
+_CLOSED: Final = "the connection was closed: is it a Redis, and is redis:// or rediss:// (TLS) right?"
+_NO_DATABASE: Final = "the server has no database of that number: correct the URL"
+_SENTINEL_AUTH: Final = "its password is missing or wrong: give the URL options sentinel_password and sentinel_username"
+_CLIENT_CERTIFICATE: Final = (
+    "the server requires a TLS client certificate that it trusts: give ssl_certfile, ssl_keyfile"
+)
 _NOT_TRUSTED: Final = "its TLS certificate is not trusted: "
 
 # Error replies by their first word.
@@ -32,6 +41,7 @@ _REPLIES: Final = {
     "MOVED": "the server is part of a Redis Cluster: use redis+cluster:// instead of redis://",
     "ASK": "the server is moving {key} to another node of its Redis Cluster: messages flow again when that is done",
     "LOADING": "the server is still loading its data: wait until it has",
+    "BUSY": "the server is busy with a script: wait, or end it with SCRIPT KILL",
     "MISCONF": "the server refuses writes since it cannot save its data: see its log, and make room on its disk",
     "NOREPLICAS": "the server refuses writes since it has too few replicas: start them, or lower min-replicas-to-write",
     "MASTERDOWN": "the server is a replica that has lost its primary: give the address of the new primary",
@@ -39,17 +49,25 @@ _REPLIES: Final = {
     "UNBLOCKED": "the server became a replica: give the address of the new primary",
     "NOAUTH": "the server requires a password: put it into the URL, as in redis://USER:PASSWORD@HOST",
     "WRONGPASS": "the server refuses the user name or password of the URL: correct it, or the user on the server",
-    "NOPERM": "permission denied (docs/security.md has the ACL that raftplug needs): {text}",
+    "NOPERM": "permission denied (docs/redis.md has the ACL that raftplug needs): {text}",
 }
 # Error replies whose first word is a general one, by a part of their text.
 _REPLIES_BY_PART: Final = {
+    "Invalid stream ID specified": TOO_OLD,  # It takes NOMKSTREAM for an id.
+    "unknown command `HELLO`": TOO_OLD,
+    "DB index is out of range": _NO_DATABASE,
     "max number of clients": "the server has reached its connection limit: close some clients, or raise its maxclients",
     "exhausted the last possible ID": "{key} has an entry ID in the far future and accepts no more entries: "
     "its owner recreates it when running",
 }
-# Errors that last until an operator acts, by the beginning of their text.
+# Errors that last until an operator acts, by a part of their text.
 _LASTING: Final = (
     NO_REDIS,
+    TOO_OLD,
+    _NO_DATABASE,
+    _SENTINEL_AUTH,
+    _CLIENT_CERTIFICATE,
+    OTHER_MACHINE.partition("{host}")[2],
     _TLS,
     _NOT_TRUSTED,
     *(_REPLIES[word].partition("{")[0] for word in ("NOAUTH", "WRONGPASS", "NOPERM")),
@@ -80,8 +98,10 @@ def os_text(error: OSError) -> str:
         return REFUSED
     if isinstance(error, ssl.SSLCertVerificationError):
         return _NOT_TRUSTED + error.verify_message
+    if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return _CLOSED  # Also from a proxy whose server is not up yet.
     if isinstance(error, ssl.SSLError):
-        return _TLS
+        return _CLIENT_CERTIFICATE if "CERTIFICATE_REQUIRED" in str(error) or "UNKNOWN_CA" in str(error) else _TLS
     if isinstance(error, socket.gaierror):
         return "cannot resolve the host name"
     if isinstance(error, ConnectionResetError | BrokenPipeError):
@@ -124,12 +144,17 @@ def connect_text(error: BaseException, has_password: bool) -> str:
         return os_text(TimeoutError())
     if isinstance(error, redis.ResponseError):
         return f"the server says: {text}"
-    return "the connection was closed: is it a Redis, and is redis:// or rediss:// (TLS) right?"
+    return _CLOSED if isinstance(error, redis.RedisError) else f"cannot connect ({type(error).__name__})"
+
+
+def sentinel_text(text: str) -> str:
+    """Return the text of an error for a sentinel, whose credentials are not those of the server."""
+    return _SENTINEL_AUTH if text in (_REPLIES["NOAUTH"], _REPLIES["WRONGPASS"]) else text
 
 
 def may_pass(text: str) -> bool:
     """Return whether the error with this text may end without an operator."""
-    return not text.startswith(_LASTING) and OTHER_MACHINE.partition("{host}")[2] not in text
+    return not any(part in text for part in _LASTING)
 
 
 def as_text(value: Any) -> str:

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, Final, NamedTuple
 
 from raftplug.constants import COMMAND_BYTES, SMALL_BYTES
 from raftplug.problems import LASTS_S, Problem
-from raftplug.transport.redis_connection import Wire, pack, pack_beginning
+from raftplug.transport.redis_wire import Wire, pack, pack_beginning
 
 FIRST_BACKOFF_S: Final = 0.05
 TTL_S: Final = 600
@@ -35,8 +35,10 @@ _CODES: Final[dict[str | int, str]] = {
 
 
 class Reply(enum.IntEnum):
-    """The command that a reply answers.  `wait` does not return for replies to the first four kinds."""
+    """The command that a reply answers.  `wait` does not return for replies to the first five kinds."""
 
+    ASKING = -3
+    """ASKING, before a command about a key whose slot is migrating."""
     PADDED = -2
     """XADD of an empty entry behind a large frame."""
     TRIMMED = -1
@@ -116,8 +118,9 @@ class Link:
         watched: `controls` when the mask was made; -1 makes it again.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, asking: Container[bytes] = ()) -> None:
         self.address = address
+        self._asking = asking
         self.wire: Wire | None = None
         self.connecting = False
         self.is_starved = False
@@ -143,6 +146,8 @@ class Link:
         """Queue a command that is packed already."""
         if self.wire is None:
             return
+        if kind != Reply.ASKING:
+            self.introduce(key, now)
         if not self.expected:
             self.since = now
         self.wire.out += command
@@ -150,6 +155,11 @@ class Link:
         self.unanswered += COMMAND_BYTES
         if kind > _SENT:
             self.controls += 1
+
+    def introduce(self, key: bytes, now: float) -> None:
+        """Queue ASKING if the next command, which is about `key`, needs it."""
+        if key in self._asking:
+            self.command(Reply.ASKING, key, now, b"ASKING")
 
     def pad(self, key: bytes, size: int) -> None:
         """Queue the empty entries that make the frame just queued count by its `size`."""

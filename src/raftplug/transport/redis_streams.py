@@ -18,10 +18,9 @@ Only an owner creates its inbox; the others append with NOMKSTREAM, so that the 
 The least that a user of the server must be allowed, here for the prefix "raftplug"::
 
     ACL SETUSER raftplug on >PASSWORD resetkeys ~raftplug:* resetchannels -@all
-        +xadd +xread +xinfo|stream +xtrim +expire +ping
+        +xadd +xread +xinfo|stream +xtrim +expire +ping +select +asking +cluster|nodes
 
-URLs: redis://, rediss:// (TLS) and unix:// as redis-py reads them; redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB and
-redis+cluster://HOST:PORT,HOST:PORT.  No command searches for keys, and no script runs on the server.
+docs/redis.md lists the URLs.  No command searches for keys, and no script runs on the server.
 """
 
 from __future__ import annotations
@@ -49,9 +48,9 @@ from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.redis_answers import Answers
 from raftplug.transport.redis_check import examine
-from raftplug.transport.redis_connection import Wire, pack_beginning, pack_last, route
+from raftplug.transport.redis_connection import route
 from raftplug.transport.redis_directory import Directory
-from raftplug.transport.redis_errors import NO_REDIS, Lost, reply_text
+from raftplug.transport.redis_errors import ANSWER_S, NO_REDIS, Lost, reply_text
 from raftplug.transport.redis_inbox import Inbox, State
 from raftplug.transport.redis_link import (
     FIRST_BACKOFF_S,
@@ -62,6 +61,8 @@ from raftplug.transport.redis_link import (
     Reply,
     Target,
 )
+from raftplug.transport.redis_survey import Survey
+from raftplug.transport.redis_wire import Wire, pack_beginning, pack_last
 from raftplug.transport.stream_ids import START, FarFuture, after, entries_of
 
 if TYPE_CHECKING or core.redis_fast_path is None:
@@ -71,7 +72,6 @@ else:
 
 _logger = logging.getLogger("raftplug")
 
-_ANSWER_S: Final = 3.0  # A connection that owes a reply for longer is closed.
 _SLOWEST_RATE: Final = 32 << 10  # Bytes per second at which a frame may drain from the buffers of the network.
 _SLOW_S: Final = 0.25  # A first connection that takes longer is reported as a problem.
 _LONGEST_BACKOFF_S: Final = 0.2  # Below an election timeout, so that a restart of the server costs no election.
@@ -88,7 +88,8 @@ _HOPS: Final = 5  # A frame is sent again so often, at most, to find its key's s
 
 _PREFIX: Final = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 _ENTRY_ID: Final = re.compile(rb"\d{1,20}-\d{1,20}")
-_RECONNECT: Final = frozenset(("READONLY", "UNBLOCKED"))
+_RECONNECT: Final = ("READONLY", "UNBLOCKED", "MASTERDOWN", "NOAUTH", "CLUSTERDOWN The cluster")
+_REDIRECTED: Final = ("MOVED ", "ASK ")
 _EXHAUSTED: Final = "exhausted the last possible ID"
 
 # Bound once: on Python 3.11 each lookup of a member in its enum takes 0.3 µs, and some are made for every frame.
@@ -166,7 +167,8 @@ class RedisStreams(RedisFastPath, Cluster):
         self._waker = core.Waker(self._nudge)
         self.waited = False  # Since messages were received last.
         self._by_fd: dict[int, Link] = {}
-        self._reader = Link(self._route.address(self._inbox.key))
+        self._reader = Link(self._route.address(self._inbox.key), self._route.asking)
+        self._survey = Survey(self._route)
         self._writers: dict[str, Link] = {}
         self._only: tuple[Link, Wire] | None = None  # The writer while it is open, unless there is a Redis Cluster.
         self.channel: Any = None  # Has the connections' traffic while there is nothing unusual; see `_begin_usual`.
@@ -317,6 +319,7 @@ class RedisStreams(RedisFastPath, Cluster):
         self._closed, self.channel = True, None
         for link in [self._reader, *self._writers.values()]:
             link.close()
+        self._route.close()
         self._wake_in.close()
         self._wake_out.close()
 
@@ -333,14 +336,17 @@ class RedisStreams(RedisFastPath, Cluster):
         address = self._route.address(key)
         link = self._writers.get(address)
         if link is None:
-            link = self._writers[address] = Link(address)
+            link = self._writers[address] = Link(address, self._route.asking)
             self._tend_at = self._look_at = 0.0
         return link
 
     def _tend(self, now: float) -> None:
         """Take over connections that their threads have opened, open missing ones, and close silent ones."""
         self._tend_at = now + TEND_S
-        for link in [self._reader, *self._writers.values()]:
+        links = [self._reader, *self._writers.values()]
+        for link in self._survey.outdated(links, now):
+            self._lose(link, "another server is the primary now", now)
+        for link in links:
             if link.wire is None:
                 if link.results:
                     self._adopt(link, link.results.popleft(), now)
@@ -359,11 +365,11 @@ class RedisStreams(RedisFastPath, Cluster):
         """Return for how many seconds a connection that owes a reply may be silent."""
         reader = self._reader
         if link is reader:
-            return _ANSWER_S + self._block_ms / 1000
+            return ANSWER_S + self._block_ms / 1000
         if link.large and reader.wire is not None and reader.opened_at <= link.since:
             # A frame moves unseen once the socket has taken it.  Meanwhile the reader notices a dead server.
-            return _ANSWER_S + link.expected[0][2] / _SLOWEST_RATE
-        return _ANSWER_S
+            return ANSWER_S + link.expected[0][2] / _SLOWEST_RATE
+        return ANSWER_S
 
     def _begin_to_connect(self, link: Link, now: float) -> None:
         link.connecting, link.since = True, now
@@ -448,7 +454,7 @@ class RedisStreams(RedisFastPath, Cluster):
                 self._lose(old, "", now)
                 self._problems.solved("connection", old.address)
                 old.close()
-                self._reader = Link(address)
+                self._reader = Link(address, self._route.asking)
                 self._tend_at = self._look_at = 0.0
         elif key == self._directory.key:
             self._directory.moved()
@@ -491,6 +497,7 @@ class RedisStreams(RedisFastPath, Cluster):
             if link.unanswered + size > _UNANSWERED_BYTES:
                 self._report_full()
                 continue
+            link.introduce(target.key, self._clock())
             position = len(link.expected)
             self._pack(link, wire, target, message, size)
             if not clustered:
@@ -569,7 +576,7 @@ class RedisStreams(RedisFastPath, Cluster):
             if link.sent and kind in _FRAMES:
                 frame = link.sent.popleft()
                 frame.target.owed -= 1
-                if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("MOVED"):
+                if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(_REDIRECTED):
                     returned.append(frame)
             if isinstance(reply, hiredis.ReplyError):
                 self._refused(link, kind, key, str(reply), now)
@@ -619,7 +626,8 @@ class RedisStreams(RedisFastPath, Cluster):
         self._look_by(0.0)
         if kind == Reply.PADDED:
             return  # The reply to a frame reports the cause.
-        word = text.partition(" ")[0]
+        if kind == Reply.ASKING:
+            self._route.may_ask = False
         if kind == Reply.INBOX_INFO and "no such key" in text:
             self._inbox.gone(link, now)
             self._directory.announce_again()
@@ -627,7 +635,7 @@ class RedisStreams(RedisFastPath, Cluster):
         if kind == Reply.DIRECTORY_INFO and "no such key" in text:
             self._directory.gone()
             return
-        if word in ("MOVED", "ASK") and self._route.moved(key, text):
+        if text.startswith(_REDIRECTED) and self._route.moved(key, text):
             self._follow(key, now)
             return
         if _EXHAUSTED in text:
@@ -638,7 +646,7 @@ class RedisStreams(RedisFastPath, Cluster):
                 return
         line = self._at(link.address, reply_text(text, key))
         self._problems.add(kind, key, line)
-        if word in _RECONNECT:
+        if text.startswith(_RECONNECT):
             self._route.failed(link.address)
             self._lose(link, line.partition(": ")[2], now)
             self._lose(self._reader, line.partition(": ")[2], now)

@@ -29,12 +29,12 @@ class RedisURL(NamedTuple):
     """A valid Redis URL.
 
     Args:
-        scheme: the canonical one.
+        scheme: the canonical one, without the s of TLS.
         hosts: the server, the sentinels, or the seed nodes of a Redis Cluster.
         service: the name under which sentinels know the primary.
         connection: redis-py's connection class.
         arguments: of that class.
-        sentinel_arguments: those that differ for a connection to a sentinel.
+        sentinel_connection, sentinel_arguments: the same for a sentinel.
     """
 
     scheme: str
@@ -42,7 +42,25 @@ class RedisURL(NamedTuple):
     service: str
     connection: Callable[..., Any]
     arguments: dict[str, Any]
+    sentinel_connection: Callable[..., Any]
     sentinel_arguments: dict[str, Any]
+
+
+class ParsedURL(str):
+    """A URL that carries its meaning along, since text cannot express a credential provider or a connection class."""
+
+    parsed: RedisURL
+
+    def strip(self, chars: str | None = None, /) -> str:
+        """Return the URL itself: a copy would be mere text."""
+        return self
+
+
+def own_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a connection with raftplug's timeouts, and without retries or CLIENT SETINFO."""
+    unnamed = ("driver_info",) if "driver_info" in _parameters(Connection) else ("lib_name", "lib_version")
+    kept = {name: value for name, value in arguments.items() if name not in _IGNORED}
+    return {**kept, **_OVERRIDDEN, **dict.fromkeys(unnamed)}
 
 
 def parse(text: str) -> RedisURL:
@@ -51,9 +69,12 @@ def parse(text: str) -> RedisURL:
     Raises:
         InvalidArgument: the URL is invalid; the message quotes no credentials and no option values.
     """
+    if isinstance(text, ParsedURL):
+        return text.parsed
     scheme = urls.REDIS_SCHEMES.get(urls.scheme_of(text))
     if scheme is None:
         raise _invalid(_FORMS)
+    needs_tls, scheme = scheme.startswith("rediss"), scheme.replace("rediss", "redis")
     is_unix, has_sentinels = scheme == "unix", scheme == "redis+sentinel"
     known = _parameters(UnixDomainSocketConnection) if is_unix else {*_parameters(SSLConnection), "ssl"}
     names = sorted({*known, *_IGNORED, *(_OF_SENTINELS if has_sentinels else ())})
@@ -61,7 +82,7 @@ def parse(text: str) -> RedisURL:
     # As in redis-py, an empty option is unset, and the first of two wins.
     options = {name: value for name, value in reversed(url.pairs) if value and name not in _IGNORED}
     of_sentinels = {name.removeprefix("sentinel_"): options.pop(name, None) for name in _OF_SENTINELS}
-    connection: Any = UnixDomainSocketConnection if is_unix else _tcp(scheme, options.pop("ssl", None))
+    connection: Any = UnixDomainSocketConnection if is_unix else _tcp(needs_tls, options.pop("ssl", None))
     arguments = {name: _argument(connection, name, value) for name, value in options.items()}
 
     service, database = "", "" if is_unix else url.path.strip("/")
@@ -79,7 +100,10 @@ def parse(text: str) -> RedisURL:
     parts: dict[str, Any] = {"username": url.username, "password": url.password}
     parts |= {"path": url.path} if is_unix else {"host": url.host, "port": url.port}
     arguments |= {name: value for name, value in parts.items() if value not in ("", None)}
-    arguments |= {**_OVERRIDDEN, "driver_info": None}  # The minimal ACL does not allow CLIENT SETINFO.
+    # A URL means the same with every release of redis-py, whose defaults for these two have changed.
+    arguments = own_arguments({"protocol": 3, **arguments})
+    if connection is SSLConnection:
+        arguments.setdefault("ssl_check_hostname", arguments.get("ssl_cert_reqs") != "none")
     try:
         f"{url.username}{url.password}".encode()
         connection(**arguments)
@@ -89,15 +113,23 @@ def parse(text: str) -> RedisURL:
         raise _invalid(f"conflicting options: {', '.join(options)}") from None
     usual = 26379 if has_sentinels else 6379
     hosts = [(host, usual if port is None else port) for host, port in url.hosts]
-    return RedisURL(scheme, hosts, service, connection, arguments, {"db": 0, **of_sentinels})
+    return RedisURL(
+        scheme,
+        hosts,
+        service,
+        connection,
+        arguments,
+        connection,
+        {**arguments, "db": 0, "client_name": None, **of_sentinels},
+    )
 
 
-def _tcp(scheme: str, ssl: str | None) -> type:
+def _tcp(needs_tls: bool, ssl: str | None) -> type:
     try:
-        has_tls = scheme == "rediss" if ssl is None else reading.boolean(ssl)
+        has_tls = needs_tls if ssl is None else reading.boolean(ssl)
     except InvalidArgument:
         raise _invalid("option 'ssl' must be true or false") from None
-    if scheme == "rediss" and not has_tls:
+    if needs_tls and not has_tls:
         raise _invalid("option 'ssl' is false, but the scheme requires TLS")
     return SSLConnection if has_tls else Connection
 
@@ -111,7 +143,9 @@ def _argument(connection: Any, name: str, text: str) -> Any:
         if isinstance(value, bool):
             with contextlib.suppress(InvalidArgument):
                 value = reading.boolean(text)  # redis-py reads "off" as true.
-        connection(**{name: value, "driver_info": None})
+        if name == "ssl_min_version":
+            value = int(value)  # Older releases of redis-py leave it as text.
+        connection(**own_arguments({name: value}))
     except Exception:  # redis-py raises many kinds, whose messages may quote the value.
         hint = ": the database must be a number" if name == "db" else ""
         raise _invalid(f"invalid value of option {name!r}{hint}") from None
