@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import signal
 import socket
 from types import SimpleNamespace
@@ -19,11 +18,6 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 # By default an example fails after 200 ms, for which a busy machine may run no process at all.
 hypothesis.settings.register_profile("raftplug", hypothesis.settings.default, deadline=None)
 hypothesis.settings.load_profile("raftplug")
-
-
-def pytest_collection_finish() -> None:
-    """Keep the collected tests out of later garbage collections, which would pause the nodes of this process."""
-    gc.freeze()
 
 
 @pytest.fixture(params=["python", "cython"])

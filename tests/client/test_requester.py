@@ -931,6 +931,7 @@ class TruthUnderFaults(RuleBasedStateMachine):
         assert requester.deadline() == NEVER
 
 
+@pytest.mark.slow
 def test_every_call_ends_once_and_truthfully_whatever_the_network_does() -> None:
     limits = hypothesis_settings(max_examples=200, stateful_step_count=60, deadline=None)
     run_state_machine_as_test(TruthUnderFaults, settings=limits)

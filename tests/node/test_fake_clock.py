@@ -11,7 +11,7 @@ import pytest
 from raftplug import codec
 from raftplug.constants import LEADER, LEASE, LINEARIZABLE, REQUEST, STALE, UNKNOWN
 from raftplug.core import Future
-from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Overloaded, Unavailable
+from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Overloaded, StorageFailed, Unavailable
 from raftplug.operations import ChangeMembers
 from raftplug.settings import Settings
 from raftplug.state_machine import Snapshot
@@ -553,3 +553,17 @@ def test_a_quiesced_group_finds_a_node_that_waits_to_join(core: Any) -> None:
     world.until(lambda: world.raft(leader).quiesced and "n4" in world.raft(leader).configuration.members())
     world.boot("n4")
     world.until(lambda: world.raft("n4").commit == world.raft(leader).commit, 2_000)
+
+
+@pytest.mark.parametrize("idle_ms", [0, 1_250])
+def test_an_idle_node_finds_damaged_files_within_a_second(world, idle_ms, monkeypatch):
+    def damaged():
+        raise StorageFailed("changed by another process")
+
+    monkeypatch.setattr(type(world.storages["n1"]), "watched", True)
+    world.boot("n1")
+    world.elect()
+    world.run(idle_ms)
+    monkeypatch.setattr(world.storages["n1"], "verify", damaged)
+    with pytest.raises(StorageFailed, match="another process"):
+        world.run(1_000)

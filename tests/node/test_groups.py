@@ -308,6 +308,7 @@ def test_quiet_status_tells_when_the_leaders_node_was_heard(quiet: World) -> Non
     assert quiet.driver(follower, "g0").status()["contact_ms"] <= 2 * quiet.settings.heartbeat_ms
 
 
+@pytest.mark.slow
 def test_nodes_that_cannot_keep_up_elect_one_group_after_another_and_not_all_again_and_again(core: Any) -> None:
     """More would answer each other too late, never go quiet, and leave ever less time for the rest."""
     world = SlowWorld(core, groups=300)
@@ -487,6 +488,7 @@ def two(server: EmbeddedServer, tmp_path: Path) -> Iterator[TwoGroups]:
 
 
 @pytest.mark.parametrize("core_name", ["python", "cython"])
+@pytest.mark.slow
 def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGroups, core_name: str) -> None:
     two.start(*PEERS, bootstrap=True, core=core_name)
     with two.client("a") as a, two.client("b") as b:
@@ -558,6 +560,7 @@ def test_over_a_real_server_groups_go_quiet_and_each_wakes_on_its_own(two: TwoGr
 
 
 @CORES
+@pytest.mark.slow
 def test_over_a_real_server_quiet_groups_outlive_the_kill_of_their_leaders_node(two: TwoGroups, core_name: str) -> None:
     with two_in_sight(two, core_name) as (n1, n2):
         two.kill("n3")

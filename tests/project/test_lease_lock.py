@@ -95,6 +95,7 @@ def test_the_test_of_the_page_passes() -> None:
     page.test_the_lock_survives_its_leader()
 
 
+@pytest.mark.slow
 def test_a_cancelled_acquire_leaves_the_queue_and_a_dead_holder_loses_the_lock() -> None:
     async def use(url: str) -> None:
         async with raftplug.Client(url) as client:

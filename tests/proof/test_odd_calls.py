@@ -59,6 +59,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", odd_calls.SUBJECTS)
+@pytest.mark.slow
 def test_an_odd_call_raises_or_answers(core: Any, name: str, watched: Path) -> None:
     found = outcomes(core.name, name, watched)
     assert len(found) > 500

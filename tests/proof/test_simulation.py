@@ -115,6 +115,7 @@ def _holds_until(fault: str, times: int, **options: Any) -> None:
 
 
 @pytest.mark.parametrize("nodes", [5, 3])
+@pytest.mark.slow
 def test_a_rotten_follower_and_empty_nodes_elect_nobody_without_what_was_acknowledged(nodes: int) -> None:
     """A leader that lacked it would violate leader completeness."""
     _holds_until("rotten_follower", 1, nodes=nodes, faults=("rotten_follower", "crash"))

@@ -74,6 +74,7 @@ def test_a_transition_over_the_limit_is_refused_at_once_by_nodes_and_clients(clu
     [Settings(window_bytes=64 << 10), Settings(window_appends=8, max_append_bytes=8 << 10)],
     ids=["bytes", "messages"],
 )
+@pytest.mark.slow
 def test_a_follower_that_takes_nothing_is_sent_a_window_and_then_only_heartbeats(
     cluster: Cluster, settings: Settings
 ) -> None:

@@ -596,6 +596,7 @@ def read_all(opened: Storage) -> StoredGroup:
 
 
 @pytest.mark.parametrize("table", ["node", "configuration", "state", "snapshot", "piece", "log"])
+@pytest.mark.slow
 def test_each_flipped_bit_is_found(disk: Disk, table: str) -> None:
     filled(disk)
     generator = random.Random(table)

@@ -1,6 +1,10 @@
 """The pytest plugin for the tests of all packages: import paths, bytecode, and tests that need a real server."""
 
+import contextlib
+import fcntl
+import gc
 import os
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -13,7 +17,7 @@ SERVERS = {"server", "redis_server", "valkey_server", "start_server", "start_red
 
 
 def pytest_addoption(parser):
-    parser.addoption("--require-servers", action="store_true", help="fail tests that lack a real Redis or Valkey")
+    parser.addoption("--require-programs", action="store_true", help="fail tests that lack a real server or a tool")
 
 
 def pytest_configure(config):
@@ -23,6 +27,29 @@ def pytest_configure(config):
         cache = tempfile.TemporaryDirectory(prefix="bytecode-", ignore_cleanup_errors=True)
         config.add_cleanup(cache.cleanup)
         os.environ["PYTHONPYCACHEPREFIX"] = cache.name
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the collected tests out of garbage collections, which would also pause the nodes of this process later."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one worker at a time import a test module, so that the others find its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        with contextlib.suppress(OSError):  # A file system without locks only costs time.
+            fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_itemcollected(item):
@@ -35,7 +62,10 @@ def pytest_runtest_makereport(item, call):
     from raftplug.transport.embedded_server import NoRealServer  # Only after pytest has loaded raftplug's fixtures.
 
     report = yield
-    if call.excinfo and call.excinfo.errisinstance(NoRealServer) and not item.config.getoption("require_servers"):
+    if item.config.getoption("require_programs"):
+        if report.skipped and re.search("is not installed|on PATH", str(report.longrepr)):
+            report.outcome, report.longrepr = "failed", f"--require-programs: {report.longrepr[2]}"
+    elif call.excinfo and call.excinfo.errisinstance(NoRealServer):
         report.outcome = "skipped"
         report.longrepr = (str(item.path), item.location[1] + 1, f"Skipped: {NEEDS_SERVER}")
     return report

@@ -36,6 +36,7 @@ MACHINE = {"cpu", "cores", "memory_mib", "system", "python", "sqlite", "raftplug
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]:
     """The file of one very short run, and what was printed."""
+    EmbeddedServer(real=True)  # Without one, the tests are skipped.
     file = tmp_path_factory.mktemp("bench") / "b.json"
     done = raftplug("bench", "--quick", "--seconds", "0.02", "--json", str(file))
     assert not done.stderr, done.stderr
@@ -53,6 +54,7 @@ def compiled() -> None:
         pytest.skip(str(error))
 
 
+@pytest.mark.slow
 def test_every_record_has_its_fields_and_its_spread(made: tuple[dict[str, Any], str]) -> None:
     records = made[0]["records"]
     assert {record["suite"] for record in records} == {"core", "parts", "e2e"}  # Peers take longer than a minute.
@@ -66,12 +68,14 @@ def test_every_record_has_its_fields_and_its_spread(made: tuple[dict[str, Any], 
     assert len(set(keys)) == len(keys)
 
 
+@pytest.mark.slow
 def test_the_file_says_what_machine_and_versions_it_holds_for(made: tuple[dict[str, Any], str]) -> None:
     machine = made[0]["machine"]
     assert machine.keys() >= MACHINE | {"server"}
     assert os.uname().nodename not in json.dumps(machine).split('"')
 
 
+@pytest.mark.slow
 def test_the_ratios_are_there_each_with_its_pairs(made: tuple[dict[str, Any], str], compiled: None) -> None:
     data = made[0]
     assert data["ratios"].keys() >= {f"core.w{window}.cython_over_python" for window in (1, 64, 1024)}
@@ -82,6 +86,7 @@ def test_the_ratios_are_there_each_with_its_pairs(made: tuple[dict[str, Any], st
         assert value == statistics.median(data["ratio_runs"][name])
 
 
+@pytest.mark.slow
 def test_each_level_measures_what_it_should(made: tuple[dict[str, Any], str]) -> None:
     names = {(record["suite"], record["name"], record["window"]) for record in made[0]["records"]}
     assert {("core", "commit", window) for window in (1, 64, 1024)} <= names
@@ -108,6 +113,7 @@ RATIOS = {1: 10, 64: 15, 1024: 16}
 """By how much the compiled core must be ahead, at least, for each window: less than half of what was measured."""
 
 
+@pytest.mark.slow
 def test_the_compiled_core_is_ahead(compiled: None) -> None:
     """The gate in CI: the ratio of interleaved runs in CPU time, for others run beside us; no absolute time decides."""
     from raftplug import core
@@ -131,6 +137,7 @@ def test_the_compiled_core_is_ahead(compiled: None) -> None:
         assert statistics.median(ratios[1:]) >= least, (window, ratios)
 
 
+@pytest.mark.slow
 def test_the_table_shows_the_range(made: tuple[dict[str, Any], str]) -> None:
     _, printed = made
     header = printed.splitlines()[0].split()
@@ -289,6 +296,7 @@ def test_only_measures_only_that_level_and_the_plot_shows_it(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("name", ["bench", "growth"])
+@pytest.mark.slow
 def test_the_pictures_of_the_docs_show_the_recorded_figures(name: str, scripts: Path, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     plot.main(str(scripts / f"{name}.json"), str(tmp_path / "again.svg"))

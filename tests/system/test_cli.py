@@ -25,7 +25,7 @@ from raftplug.constants import SESSION_CLOSE, TICK
 from raftplug.protocol import Protocol
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.ports import REFUSED, REFUSED_URL
-from support.processes import LOG_LINE, PEERS, Cluster, Running, raftplug, refused, succeeded
+from support.processes import LOG_LINE, PEERS, Cluster, Running, invoke, raftplug, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
 from support.waiting import wait_until
@@ -66,7 +66,7 @@ def get(key: str) -> str:
 
 
 def read(options: tuple[str, ...], key: str) -> Any:
-    return json.loads(succeeded(raftplug("read", *options, get(key))).stdout)
+    return json.loads(succeeded(invoke("read", *options, get(key))).stdout)
 
 
 # -- the whole story -----------------------------------------------------------------------------------------------
@@ -288,6 +288,7 @@ def numbers(client: Client, keys: int) -> list[int]:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_a_load_whose_leader_is_killed_executes_each_line_once_however_often_it_is_run(cluster: Cluster) -> None:
     for name, core in zip(PEERS, ("auto", "python", "auto"), strict=True):  # A cluster may mix cores.
         cluster.start(name, bootstrap=True, core=core)
@@ -312,6 +313,7 @@ def test_a_load_whose_leader_is_killed_executes_each_line_once_however_often_it_
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_a_load_that_lost_its_quorum_says_which_line_and_is_completed_by_a_second_run(three: Cluster) -> None:
     count, keys = 500, 5
     lines = [append(f"k{number % keys}", f"{number},") for number in range(count)]

@@ -509,6 +509,7 @@ def test_a_signal_during_a_destructor_ends_the_demo() -> None:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.slow
 def test_the_demo_serves_a_page_of_its_cluster(demo: Demo) -> None:
     demo.start("--seconds", "12", "--web")
     demo.wait_for("YCSB-A")

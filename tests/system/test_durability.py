@@ -31,6 +31,7 @@ _ENTRY = Struct("<QQBII")
 
 
 @pytest.mark.parametrize("core_name", CORES)
+@pytest.mark.slow
 def test_what_was_acknowledged_survives_kill_9_of_all_nodes_under_load(
     cluster: Cluster,  # noqa: F811
     core_name: str,

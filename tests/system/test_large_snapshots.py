@@ -219,6 +219,7 @@ def test_a_large_snapshot_is_made_and_installed_while_writes_go_on_in_little_mem
     assert large.client.read(None)[:2] == [7, MEGABYTES]
 
 
+@pytest.mark.slow
 def test_a_fetch_that_was_killed_in_the_middle_goes_on_where_it_stopped(large: Large) -> None:
     leader, behind = one_behind(large)
     large.client.snapshot(leader, timeout=PATIENCE_S)

@@ -87,6 +87,7 @@ def client(odd: Odd) -> Iterator[raftplug.Client]:
         yield client
 
 
+@pytest.mark.slow
 def test_an_apply_of_two_seconds_on_every_replica_costs_no_election(odd: Odd, client: raftplug.Client) -> None:
     odd.start()
     client.propose({"add": 1})
@@ -130,6 +131,7 @@ def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_noth
     assert json.dumps(odd.status())
 
 
+@pytest.mark.slow
 def test_a_node_stops_in_bounded_time_while_its_machine_is_at_work(odd: Odd, client: raftplug.Client) -> None:
     odd.start()
     client.propose({"add": 1})

@@ -399,6 +399,7 @@ def test_a_stale_read_late_in_a_long_history_is_found_and_named() -> None:
 
 
 @pytest.mark.parametrize("keys", [20, 1000])
+@pytest.mark.slow
 def test_a_hundred_thousand_operations_are_checked(keys: int) -> None:
     history = simulate(keys, 100_000, keys)
     assert len(history) > 99_000

@@ -71,6 +71,7 @@ def test_a_right_state_machine_passes_every_check(make: Any) -> None:
         (StopsTheReplica, "every transition has a result"),
     ],
 )
+@pytest.mark.slow
 def test_a_wrong_state_machine_fails_the_check_that_is_meant_for_it(make: Any, check: str) -> None:
     assert list(failed(make)) == [check], failed(make)
 

@@ -78,6 +78,7 @@ def test_a_right_service_passes(check: Check) -> None:
         (ends_without_its_leader, 2, "it ends by itself"),
     ],
 )
+@pytest.mark.slow
 def test_a_wrong_service_fails(serve: Any, number: int, why: str) -> None:
     (found,) = run([service.checks(serve, Sum, URL)[number]])
     assert found.result == FAILED

@@ -145,6 +145,7 @@ class ClosesSlowly(MemoryCluster):
         (ClosesSlowly, "closing takes half a second at most"),
     ],
 )
+@pytest.mark.slow
 def test_a_wrong_transport_fails_the_check_that_is_meant_for_it(
     kind: Any, check: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

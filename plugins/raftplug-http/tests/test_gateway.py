@@ -145,6 +145,7 @@ def test_etcd3gw_passes_its_own_tests(url: str) -> None:
 
 @pytest.mark.process
 @pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd is not installed")
+@pytest.mark.slow
 def test_the_answers_are_etcds() -> None:
     with etcd_oracle.etcd() as address:
         assert etcd_oracle.compare(address, 99, 2_000)["txn"] > 100

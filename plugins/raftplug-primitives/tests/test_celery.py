@@ -67,6 +67,7 @@ def start_beat(url: str, tmp_path: Path) -> Iterator[Start]:
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_no_task_is_sent_by_two_and_none_is_missed(url: str, start_beat: Start) -> None:
     with Client(url, "locks") as client, redis.Redis.from_url(url) as broker:
         election, runs = Election(client, "celery beat shop"), Map(client, "celery beat shop")

@@ -80,6 +80,7 @@ def test_a_paused_process_knows_that_it_lost_its_lock(url: str) -> None:
             assert lock.token > int(first)
 
 
+@pytest.mark.slow
 def test_commands_show_break_and_use_locks(url: str) -> None:
     def raftplug(*words: str) -> subprocess.CompletedProcess[str]:
         command = [
@@ -109,6 +110,7 @@ def test_commands_show_break_and_use_locks(url: str) -> None:
             assert json.loads(raftplug("election", "ls", "--json").stdout)["result"][0]["value"] == "address 1"
 
 
+@pytest.mark.slow
 def test_the_demo_loses_an_update_with_redis_only() -> None:
     command = [sys.executable, "-m", "raftplug", "primitives", "demo", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)

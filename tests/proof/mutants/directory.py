@@ -55,7 +55,7 @@ MUTANTS = (
         "NodeLoop._verified",
         "self._clock() + _VERIFY_US",
         "NEVER",
-        tests=(_TESTS + "a_node_that_writes_nothing_finds_within_a_second_what_was_done_to_its_files",),
+        tests=(_TESTS + "a_node_that_writes_nothing_finds_what_was_done_to_its_files",),
     ),
     Mutant(
         "a start writes before it can be refused",
