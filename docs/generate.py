@@ -247,10 +247,7 @@ def metrics() -> Iterator[str]:
     yield paragraph("""[raftplug-http](../http.md) serves these at `/metrics`, with the labels `group` and `node`,
         beside Prometheus's standard `process_*` metrics. `raftplug status --json` and `Node.status` have the durations
         and the traffic under `metrics`.""")
-    rows = [(name, "gauge", text) for name, text in exported._GAUGES.items()]
-    rows += [(f"{name}_seconds", "histogram", text) for name, text in exported._DURATIONS.items()]
-    for name, label in {**dict.fromkeys(exported._TRAFFIC, "peer"), "refused_frames": "reason"}.items():
-        rows.append((f"{name}_total", "counter", f"{name.replace('_', ' ').capitalize()}, by `{label}`."))
+    rows = [(name, exported.type_of(name), text) for name, text in exported.METRICS.items()]
     yield table(("metric", "type", "meaning"), ((f"`raftplug_{name}`", *rest) for name, *rest in rows))
 
 

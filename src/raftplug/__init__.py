@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftplug.apply_context import ApplyContext as ApplyContext
     from raftplug.client.client import Client as Client
     from raftplug.core import Future as Future
+    from raftplug.gauges import Gauge as Gauge
     from raftplug.hooks import hookimpl as hookimpl
     from raftplug.node.events import Event as Event
     from raftplug.node.node import Node as Node
@@ -36,6 +37,7 @@ _HOMES = {
     "Cluster": "transport.cluster",
     "Event": "node.events",
     "Future": "core",
+    "Gauge": "gauges",
     "Node": "node.node",
     "Replica": "replica.little_raft",
     "Settings": "settings",

@@ -56,6 +56,8 @@ def raftplug_services() -> Mapping[str, Callable[[Any, str, str], Awaitable[obje
         An async function for each scheme, called as `serve(node, group, url)`: the running `raftplug.Node`, the name of
         the group to serve, and the URL as given.  It serves until it is cancelled; see `raftplug.node.services`.
         If it has an attribute `check`, `Node` first calls `check(url)`, which raises InvalidArgument for a bad URL.
+        An attribute `machines` lists the names and classes of the state machines that it serves, to choose its group.
+        An async `standby(node, group, url, reason)` answers health checks during `Node.standby`.
     """
 
 
@@ -178,6 +180,17 @@ def raftplug_peer(node: int | str, peer: int | str, reachable: bool) -> None:
         node: id of the node that noticed.
         peer: id of the other node.
         reachable: whether frames of the other node arrive now.
+    """
+
+
+@hookspec
+def raftplug_peer_state(node: int | str, peer: int | str, state: str) -> None:
+    """Observe that the failure detector has changed its verdict on another node.  The verdict may be wrong.
+
+    Args:
+        node: id of the node that noticed.
+        peer: id of the other node.
+        state: "suspect": this node misses it; "dead": the others miss it too; "alive": some node hears it again.
     """
 
 

@@ -29,6 +29,22 @@ CODES: Final = {
     "node_unreachable": _Code(
         "The node runs, but this client or the other nodes do not hear it.", "Check its connection to Redis."
     ),
+    "voter_dead": _Code(
+        "Neither this node nor the others hear a voter, so the group tolerates fewer failures.",
+        "Restart that node, or restore its connection. If its data directory is lost, use `raftplug members replace`.",
+    ),
+    "voter_unreachable": _Code(
+        "This node does not hear a voter; the others do, or have not confirmed its loss.",
+        "Check that the voter runs, and the connections of both nodes.",
+    ),
+    "no_leader": _Code(
+        "The node hears no leader, so it can serve neither writes nor linearizable reads.",
+        "If this outlasts an election, check that a majority of the voters run and reach each other.",
+    ),
+    "slow_round_trip": _Code(
+        "A round trip to a voter takes more than half the election timeout, so elections may fail.",
+        "Raise election_timeout_ms on every node to ten round trips, or shorten the network path.",
+    ),
     "redis_unreachable": _Code(
         "There is no working connection to Redis.", "Check the Redis server; the nodes resume once they reach it."
     ),

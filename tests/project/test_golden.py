@@ -148,7 +148,14 @@ def items(core: Any) -> Named:
     follower = SimpleNamespace(match=9, contact=10_000_000)
     raft = SimpleNamespace(role=LEADER, quiesced=False, is_idle=lambda: True, log=SimpleNamespace(last_index=9), term=2)
     raft.progress = {"n2": follower}
-    idle = Quiescence(raft=raft, settings=Settings(), send=send, heard_at=lambda id: 0, is_lost=lambda id: False)
+    idle = Quiescence(
+        raft=raft,
+        settings=Settings(),
+        send=send,
+        heard_at=lambda id: 0,
+        is_lost=lambda id: False,
+        is_distant=lambda id: False,
+    )
     idle.turn(10_000_000)
     yield "QUIESCE", sent[constants.QUIESCE]
     yield "DIGESTS", encode_digests([(100, b"digest"), (200, b"other")], True)

@@ -20,6 +20,7 @@ import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError
+from raftplug.syncs import sync_data
 from raftplug.transport.cluster import with_defaults
 from raftplug.transport.cluster_key import VARIABLE
 
@@ -195,14 +196,13 @@ def _disk(data_dir: Path | None) -> Iterator[_Check]:
 def _sync_times(place: Path) -> list[float]:
     """The durations of fifty small writes with fdatasync, ms."""
     path = place / f".raftplug-doctor-{secrets.token_hex(8)}"
-    sync = getattr(os, "fdatasync", os.fsync)
     times = []
     file = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     try:
         for _ in range(_SYNCS):
             before = time.perf_counter()
             os.write(file, bytes(_SYNC_BYTES))
-            sync(file)
+            sync_data(file)
             times.append((time.perf_counter() - before) * 1000)
     finally:
         os.close(file)

@@ -35,6 +35,7 @@ from raftplug.core import Future, Requester, decode
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
 from raftplug.foreign import described
 from raftplug.ids import NO_CLUSTER, Id, as_known, group_number
+from raftplug.node.leader_news import Subscriber
 from raftplug.node.releases import Releases
 from raftplug.operations import Ask, Operation, ShowStatus
 from raftplug.replica.bulk import Request
@@ -149,6 +150,8 @@ class ClientLoop:
         self.requester = Requester(
             settings=settings, generator=generator, send=self._queue, name=session, explain=self._explain
         )
+        self._subscriber = Subscriber(group, self._releases.send_note, self.requester.set_leader)
+        self._releases.on_note = self._subscriber.receive
 
     # -- requests --------------------------------------------------------------------------------------------------
 
@@ -248,6 +251,8 @@ class ClientLoop:
             function(*arguments)
         if now >= self._look_at or self._searches():
             self._look(now)
+            if self._greeted or self.waiting:  # Not for idle clients, nor for commands that end within a second.
+                self._subscribe()
             self._greeted.clear()
             self.lanes.tick()
         if self._status_requests or self._downloads or self._sleeps:
@@ -370,6 +375,18 @@ class ClientLoop:
         # Only on a change: an old hint must not replace the leader that an answer named.
         if hint is None or hint == self._hint or self.requester.suggest_leader(hint, now):
             self._hint = hint
+
+    def _subscribe(self, at_once: bool = False) -> None:
+        if self._discovery.cluster_id:
+            nonces = {
+                id: self._nonces[id] for id in self._nodes if id in self._nonces and self._discovery.negotiates(id)
+            }
+            self._subscriber.renew(nonces, self.now, at_once=at_once)
+
+    def report_gone(self, id: Id) -> None:
+        """The transport believes that the process of a node has ended: have its successor report here.  Any thread."""
+        if id == self.requester.leader:
+            self.call(self._subscribe, True)
 
     def _ages_ms(self) -> dict[Id, float]:
         """How long ago each node wrote its record, by its own clock; without the nodes that do not say."""

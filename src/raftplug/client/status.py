@@ -14,13 +14,14 @@ from raftplug.ids import Id
 from raftplug.problems import Problem, coded, columns, problems_in
 
 COLUMNS: Final = ("id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version")
-"""The columns of a node's row, besides "problems", "problem_details", and any "notes", "services" and "metrics"."""
+"""The columns of a node's row, besides "state", "problems", "problem_details", and optional ones such as "notes"."""
 INFO: Final = ("machine", "machine_version", "protocol", "epoch")
 """The fields of a node's answer that describe the group; a node of release 892cfac reports none of them."""
 _FRESH_MS: Final = 5_000.0
 """The age of a directory record up to which its node probably runs; a node renews it every 3 s."""
 _SINCE_MS: Final = 1_000.0
 """A record that is newer than the last contact by more than this was written after it: the clocks may differ."""
+_OF_VOTERS: Final = ("voter_dead", "voter_unreachable")
 _NAMED: Final = 3
 _OURS: Final = "this client: "
 
@@ -65,14 +66,16 @@ def merge_status(
         shown = {column: row.get(column) for column in COLUMNS}
         if shown["role"] == "follower":  # Show whether it votes, and whether it holds a state.
             shown["role"] = "witness" if row.get("witness") else "learner" if id in learners else "follower"
-        if (
-            shown["lag"] is None
-            and leader is not None
-            and _measured(leader, "commit") >= 0 <= _measured(row, "applied")
-        ):
+        shown["lag"] = None  # The node's own figure is as old as the last append that it received.
+        if leader is not None and _measured(leader, "commit") >= 0 <= _measured(row, "applied"):
             # The entries that the leader has committed and this node has not applied.
             shown["lag"] = max(0, _measured(leader, "commit") - _measured(row, "applied"))
-        shown.update(columns(problems_in(row)))
+        peers = _peer_states(row)
+        if peers:
+            shown["peer_states"] = peers
+        # A silent voter has a row with its own problem, which the other rows need not repeat.
+        is_news = any(not peer.get("reachable") and peer["id"] in rows for peer in peers)
+        shown.update(columns(each for each in problems_in(row) if is_news or each.code not in _OF_VOTERS))
         if notes := _texts(row, "notes"):
             shown["notes"] = notes
         match row.get("services"):
@@ -83,6 +86,8 @@ def merge_status(
         if isinstance(row.get("sizes"), dict):
             shown["sizes"] = {name: size for name, size in row["sizes"].items() if type(size) is int}
         nodes.append(shown)
+    for node in nodes:
+        node["state"] = _state(rows, node["id"])
     # A node that at least one other node hears counts as reachable.
     reachable = sum(id in rows or is_heard(rows, id) for id in voters) if voters or not rows else None
     return {
@@ -135,6 +140,21 @@ def _silent_row(
         code, text = "node_down", f"down: no answer, and {_named(miss, False)}, either"
     about_us = [Problem(each.code, f"{_OURS}{each}", each.remedy) for each in coded("transport", problems)]
     return {**dict.fromkeys(COLUMNS), "id": id, "contact_ms": contact_ms, **columns([Problem(code, text), *about_us])}
+
+
+def _peer_states(row: Mapping[str, Any]) -> list[dict[str, Any]]:
+    peers = row.get("peer_states")
+    if not isinstance(peers, list):
+        return []
+    return [peer for peer in peers if isinstance(peer, dict) and isinstance(peer.get("id"), int | str)]
+
+
+def _state(rows: Mapping[Id, dict[str, Any]], id: Id) -> str:
+    """Alive if it answers or some node hears it; dead if some node has the others' confirmation; else suspect."""
+    states = [peer.get("state") for row in rows.values() for peer in _peer_states(row) if peer["id"] == id]
+    if id in rows or "alive" in states or (not states and is_heard(rows, id)):
+        return "alive"
+    return "dead" if "dead" in states else "suspect"
 
 
 def _named(ids: list[Id], hear: bool) -> str:

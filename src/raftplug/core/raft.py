@@ -100,6 +100,7 @@ class Raft:
     role: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
     leader: Any = cython.declare(object, visibility="readonly")
     commit: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
+    leader_commit: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
     stable: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
     now: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
     progress: dict[Any, Any] = cython.declare(dict, visibility="readonly")
@@ -181,32 +182,25 @@ class Raft:
         self._mark = int.from_bytes(directory_id[:7], "big") if directory_id else 0
         self.log = log
         self.set_configuration(configuration)
-        self.term = term
-        self.vote = vote
         self.role = FOLLOWER
-        self.leader = None
-        self.commit = log.base_index
-        self.stable = log.last_index
+        self.commit = self.leader_commit = self.snapshot_index = log.base_index
         self.now = min(now, HIGHEST // 2)  # No sum of the time and a timeout is out of range.
         self.progress = {}
-        self.snapshot_index = log.base_index
         self.snapshot_term = log.base_term
-        self.writing = False
         self._draw = draw
-        self._election_timeout = min(election_timeout, HIGHEST // 8)
+        self._election_delay = self._election_timeout = min(election_timeout, HIGHEST // 8)
         self._heartbeat = min(heartbeat, HIGHEST // 8)
         self._max_append_bytes = limits.max_append_bytes
         self._window_bytes = limits.window_bytes
         self._window_appends = limits.window_appends
-        self._election_delay = self._election_timeout
         self.contact = self._election_deadline = self._heartbeat_deadline = self._quorum_deadline = now
         self._votes = set()
         self._out = []
         self._held = []
         self._hard_durable = True
-        self._durable_term = self._writing_term = term
-        self._durable_vote = self._writing_vote = vote
-        self._writing_last = self._submitted = log.last_index
+        self.term = self._durable_term = self._writing_term = term
+        self.vote = self._durable_vote = self._writing_vote = vote
+        self.stable = self._writing_last = self._submitted = log.last_index
         self._verified = self._context = self._term_start = self._round = self._lease_until = 0
         self._ack_due = self._unsettled = self._handed_over = self._transferred = False
         self._new_reads = []
@@ -216,8 +210,8 @@ class Raft:
         self._truncated = []
         self._nothing = new_ready()
         self._told = ()
-        self.installing = self.transferee = None
-        self.removed = self.quiesced = False
+        self.leader = self.installing = self.transferee = None
+        self.writing = self.removed = self.quiesced = False
         self.repairing = self.repair_term = self._transfer_deadline = 0
         self._adopt(log.base_index + 1)
         # A sole voter campaigns at once.
@@ -516,6 +510,15 @@ class Raft:
         drawn: cython.longlong = self._draw(self._election_timeout)
         self._election_delay = self._election_timeout + drawn
         self._election_deadline = self.now + self._election_delay
+
+    def set_timeout(self, at: cython.longlong) -> None:
+        """Move the next election, or a leader's next check of its quorum, to the time `at`.  Any time is safe."""
+        self._election_deadline = self._quorum_deadline = at
+
+    def doubt_leader(self) -> None:
+        """Stop refusing votes for the leader's sake until it is heard again, unless leases rely on that refusal."""
+        if not self._lease:
+            self.contact = min(self.contact, self.now - self._election_timeout)
 
     def snapshot_stored(self, index: cython.longlong, keep: cython.longlong) -> None:
         """Compact the log up to `index`, where a durable snapshot of this replica's state ends.
@@ -865,6 +868,7 @@ class Raft:
     @cython.cfunc
     def _on_append(self, message: Message, block: bytes) -> None:
         self._follow(message.peer)
+        self.leader_commit = message.commit  # Only for status.
         previous: cython.longlong = message.index
         if previous < self.commit:
             # The leader has all committed entries (Leader Completeness, §3.6.3): answer with the commit index.

@@ -238,11 +238,13 @@ class Requester:
         now: the time of this turn, µs.
         nodes: to try while the leader is unknown.
         leader: as far as the owner and the answers have named it.
+        failed: how many proposals ended without a result.
     """
 
     now: int = cython.declare(cython.longlong, visibility="public")
     nodes: list[Id] = cython.declare(list, visibility="readonly")
     leader: Id | None = cython.declare(object, visibility="readonly")
+    failed: int = cython.declare(cython.longlong, visibility="readonly")
     _settings: Any
     _random: Any
     _send: Any
@@ -292,7 +294,7 @@ class Requester:
         self._send = send
         self._name = name or None
         self._explain = explain or (lambda: "")
-        self.now = 0
+        self.now = self.failed = 0
         self._patience_us = 1000 * settings.election_timeout_ms  # A dead leader's successor is there soon after.
         self._pause_us = 1000 * max(1, settings.election_timeout_ms // 20)
         self.leader = None
@@ -601,6 +603,7 @@ class Requester:
         elif self._bytes and self._bytes + size > self._settings.max_uncommitted_bytes:
             error = Overloaded(f"{self._bytes} bytes wait for an answer already: try again later")
         if error is not None:
+            self.failed += kind == _PROPOSE
             future.set_exception(error)
             return None
         return self._add(kind, op, body, size, future, min(deadline, NEVER))
@@ -648,6 +651,7 @@ class Requester:
             if error is None:
                 future.set_result(value)
             else:
+                self.failed += call.kind == _PROPOSE and not executed
                 future.set_exception(error)
 
     def _give_up(self, call: _Call, why: str) -> None:

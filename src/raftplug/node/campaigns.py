@@ -2,17 +2,21 @@
 
 Thousands of groups that campaign at the same instant answer each other after their election timeouts, and begin again.
 A node that does not keep up has one campaign at a time: the groups that it leads then quiesce, which makes room.
+
+Repeated failed elections back off, so that a group finds a leader even if a round trip exceeds the election timeout.
 """
 
 from __future__ import annotations
 
+import random
 from typing import Final
 
 from raftplug.constants import CANDIDATE, PRE_CANDIDATE
 from raftplug.replica.driver import Driver
 
 _MOST: Final = 32  # At once, while the node keeps up.
-_ELECTION_US: Final = 3_000  # An upper estimate of what one costs where three nodes share two cores.
+_DOUBLINGS: Final = 2
+ELECTION_US: Final = 3_000  # An upper estimate of what one costs where three nodes share two cores.
 
 
 class Campaigns:
@@ -21,14 +25,43 @@ class Campaigns:
     Args:
         timeout_us: the election timeout, µs.
         leaderless: how many groups have no known leader.  The owner keeps this attribute up to date.
+        generator: the source of randomness.
     """
 
-    def __init__(self, timeout_us: int, leaderless: int) -> None:
+    def __init__(self, timeout_us: int, leaderless: int, generator: random.Random) -> None:
+        self._random = generator
+        self._first_terms: dict[str, int] = {}
+        self._extended: dict[str, int] = {}  # The last term in which each group backed off.
         self.leaderless = leaderless
         self._timeout_us = timeout_us
         self._began: dict[Driver, int] = {}  # Of campaigns that may be under way.
         self._counted_at = 0
         self._most = _MOST
+
+    def add(self, driver: Driver) -> None:
+        """Count the failed elections of a replica from its present term on."""
+        self._first_terms[driver.group] = driver.raft.term
+
+    def back_off(self, driver: Driver, now: int) -> bool:
+        """An election timer has expired: extend it, once a term, if earlier terms failed.  Returns whether it did."""
+        raft = driver.raft
+        extra_us = self._backoff_us(driver)
+        if not extra_us or raft.leader is not None or self._extended.get(driver.group) == raft.term:
+            return False
+        self._extended[driver.group] = raft.term
+        raft.set_timeout(now + self._random.randint(extra_us // 2, extra_us))
+        return True
+
+    def won(self, driver: Driver, now: int) -> None:
+        """After failed terms, a new leader also waits longer for the first answers of its followers."""
+        if extra_us := self._backoff_us(driver):
+            driver.raft.set_timeout(now + self._timeout_us + extra_us)
+
+    def _backoff_us(self, driver: Driver) -> int:
+        """Doubles with each earlier term that committed nothing.  Pre-votes raise no term, so outages do not count."""
+        raft = driver.raft
+        failed = raft.term - max(self._first_terms[driver.group], raft.log.term_at(raft.commit)) - 1
+        return self._timeout_us << min(failed - 1, _DOUBLINGS) if failed > 0 else 0
 
     def adjust(self, keeps_up: bool) -> None:
         """Allow one more, or half as many; called once a heartbeat."""
@@ -54,4 +87,4 @@ class Campaigns:
 
         For a group without a leader it is as long as the elections of all such groups take.
         """
-        return max(self._timeout_us, _ELECTION_US * self.leaderless) if has_no_leader else self._timeout_us
+        return max(self._timeout_us, ELECTION_US * self.leaderless) if has_no_leader else self._timeout_us

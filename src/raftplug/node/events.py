@@ -44,6 +44,7 @@ KINDS: Final = (
     "lost_entries",
     "repair",
     "peer",
+    "peer_state",
     "stopped",
 )
 LOST: Final = "lost"

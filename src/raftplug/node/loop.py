@@ -40,10 +40,13 @@ from raftplug.node.deadlines import Agenda
 from raftplug.node.group_commit import WAITING_FOR_SPACE, GroupCommit
 from raftplug.node.handshake import Handshake
 from raftplug.node.incarnations import Incarnations, incarnations_item
+from raftplug.node.leader_news import Subscribers
 from raftplug.node.measurements import Measurements
 from raftplug.node.peers import Peers
+from raftplug.node.probes import Probes
 from raftplug.node.refusals import Refusals
 from raftplug.node.releases import Releases
+from raftplug.node.succession import Succession
 from raftplug.node.turn import Turn
 from raftplug.problems import Problem
 from raftplug.replica.cluster_identity import ClusterIdentity, greeting
@@ -160,7 +163,7 @@ class NodeLoop:
         """For `status`; the owner may put in the names of plugins."""
         self._leaders: dict[str, Id | None] = dict.fromkeys(machines)
         self._storage, self._executors = storage, executors
-        self._clock = clock
+        self._clock, self._wall_ms = clock, wall_ms
         self._on_event = on_event or ignore
         self._room = room_in_messages(cluster, settings)  # For one item.
         self._members_changed = True
@@ -181,7 +184,7 @@ class NodeLoop:
         self._peers = Peers(1000 * settings.heartbeat_ms, timeout_us, self._report_peer, self._wake)
         self.releases = Releases(self.id, self._nonce_of, self._send_release)
         self._admission = self._make_admission(keys)
-        self._campaigns = Campaigns(timeout_us, len(machines))
+        self._campaigns = Campaigns(timeout_us, len(machines), generator)
         self._agenda = on_core(self.core, Agenda)()
         self._commit = on_core(self.core, GroupCommit)(
             storage,
@@ -204,6 +207,7 @@ class NodeLoop:
         self._turn: Turn = self._make_turn()
         self.lanes = self._make_lanes(timeout_us)
         self.calls, self.drivers = self._turn.calls, self._turn.drivers
+        self._prepare_failover(settings, timeout_us)
         self._open_groups(machines, settings, generator, is_watched, wall_ms)
 
     def _make_turn(self) -> Turn:
@@ -219,6 +223,13 @@ class NodeLoop:
             agenda=self._agenda,
             measurements=self._measurements,
         )
+
+    def _prepare_failover(self, settings: Settings, timeout_us: int) -> None:
+        send = self.releases.send_note
+        self._probes = Probes(self._peers, timeout_us, self._sender.nonce, send, self._report_state)
+        self._succession = Succession(settings, self._probes, self.drivers, self.mark_ready)
+        self._subscribers = Subscribers(self.id, self._leaders, send)
+        self.releases.on_note = self._take_note
 
     def _make_lanes(self, timeout_us: int) -> Lanes:
         nonce, turn = self._sender.nonce, self._turn
@@ -256,6 +267,7 @@ class NodeLoop:
             nonce_of=self._nonce_of,
             heard_at=self._peers.heard_at,
             is_lost=self._peers.lost.__contains__,
+            is_distant=self._probes.is_distant,
             election_spread_us=self._campaigns.spread_us,
             protocol_of=self.releases.protocol_of,
             more_status=self._more_status,
@@ -279,7 +291,7 @@ class NodeLoop:
                     generator=generator,
                     send=self._turn.queue_for(group_number(group), self._room),
                     nonce=self._identity.nonce,
-                    on_event=self._on_event,
+                    on_event=self._on_group_event,
                     executor=self._turn.marking(group, executors.apply),
                     own_thread=None if executors.own_thread is None else self._start_own_thread,
                     snapshot_thread=executors.own_thread and functools.partial(self._start_own_thread, of=" snapshot"),
@@ -294,6 +306,7 @@ class NodeLoop:
             if driver.initial_write is not None:
                 initial.append(driver.initial_write)
             self._turn.add(driver)
+            self._campaigns.add(driver)
         if initial:
             storage.commit(initial)
 
@@ -379,6 +392,15 @@ class NodeLoop:
             self._leaders[driver.group] = driver.leader
             self._announcements.has_news = True
             self._turn.arm_timers(0)
+            self._measurements.leader_changes[driver.group] += driver.leader is not None
+            if driver.leader == self.id:
+                self._campaigns.won(driver, self.now)
+                self._subscribers.tell(driver.group, self.now)
+
+    def _on_group_event(self, name: str, **arguments: Any) -> None:
+        if name == "raftplug_snapshot" and arguments["kind"] != "refused":
+            self._measurements.snapshot_ms[arguments["group"]] = self._wall_ms()
+        self._on_event(name, **arguments)
 
     def run_timers(self, now: int) -> int:
         """Announce this node, and check its files, if that is due.  Returns when a timer is due next, µs."""
@@ -387,7 +409,8 @@ class NodeLoop:
         if now >= self._verify_at:
             self._verify_at = NEVER
             self._executors.commit(self._storage.verify, lambda error: self.call(None, self._verified, error))
-        return min(self._peers.check_at, self._announcements.due(len(self.drivers)), self._verify_at)
+        peers_due = min(self._peers.check_at, self._peers.expires_at, self._succession.due())
+        return min(peers_due, self._announcements.due(len(self.drivers)), self._verify_at)
 
     def sleep(self) -> None:
         """Wait until there is something to do.  Only the thread that has the loop."""
@@ -424,13 +447,17 @@ class NodeLoop:
         """
         if driver.raft.role == LEADER or driver.raft.deadline() > now:
             return True
-        if self._commit.state != WAITING_FOR_SPACE and self._campaigns.may_begin(driver, now):
-            return True
-        driver.set_time(now)
-        driver.raft.draw_election_timer()
+        if not self._campaigns.back_off(driver, now):
+            if self._may_campaign(driver, now):
+                return True
+            driver.set_time(now)
+            driver.raft.draw_election_timer()
         deadline = driver.deadline()
         self._agenda.arm(driver.group, deadline)
         return deadline <= now  # It may have something else to do, such as to answer what has waited too long.
+
+    def _may_campaign(self, driver: Driver, now: int) -> bool:
+        return self._commit.state != WAITING_FOR_SPACE and self._campaigns.may_begin(driver, now)
 
     def remove_group(self, driver: Driver) -> None:
         """This node was removed from the group.  Its stored state stays where it is."""
@@ -448,17 +475,41 @@ class NodeLoop:
     # ----------------------------------------------------------------- peers
 
     def check_peers(self, now: int) -> bool:
-        """Once a heartbeat: find the nodes that are lost.  Returns whether that was due."""
+        """Find the nodes that are lost, and replace them as leaders.  Returns whether a heartbeat is due."""
         if now < self._peers.check_at:
+            self._find_lost(now)
             return False
         self._campaigns.adjust(keeps_up=self._peers.begin_check(now))
         if self._members_changed:
             self._members_changed = False
             self._peers.watch((id for driver in self.drivers.values() for id in driver.requester.nodes), now)
             self._measurements.watch(self._peers.heard)
-        self._peers.check(now)
+        self._find_lost(now)
         self.lanes.tick()
         return True
+
+    def _find_lost(self, now: int) -> None:
+        lost = self._peers.check(now)
+        for id in lost:  # All of them first: none is a successor of another.
+            self._probes.suspect(id, now)
+        for id in lost:
+            self._succession.begin(id, now)
+        self._succession.run(now, self._may_campaign)
+
+    def report_gone(self, id: Id) -> None:
+        """The transport believes that the process of a node has ended.  Any thread."""
+        self.call(None, self._on_gone, id)  # After the frames that arrived before.
+
+    def _on_gone(self, id: Id) -> None:
+        if not self.calls.closed:
+            self._succession.on_report(id, self.now)
+            self._turn.arm_timers(self._succession.due())
+
+    def _take_note(self, source: Id, note: object) -> None:
+        (self._subscribers if is_client(source) else self._probes).receive(source, note, self.now)
+
+    def _report_state(self, id: Id, state: str) -> None:
+        self._on_event("raftplug_peer_state", node=self.id, peer=id, state=state)
 
     def _report_peer(self, id: Id, reachable: bool) -> None:
         self._on_event("raftplug_peer", node=self.id, peer=id, reachable=reachable)
@@ -480,6 +531,7 @@ class NodeLoop:
         if unwatched and all(driver.raft.configuration.voters for driver in self.drivers.values()):
             unwatched.clear()
         self.releases.ask(id for id in self._peers.heard if id not in self._peers.lost)
+        self._probes.tick(self.now)
         for id in (*self._peers.heard, *unwatched):
             if id not in self._outbox.items:
                 self._outbox.add(id, NO_GROUP, NODE_HEARTBEAT, b"")
@@ -557,9 +609,11 @@ class NodeLoop:
             **self._measurements.plain(group),
             "disk": self._commit.durations.plain(),
             "refused": dict(self.refused),
+            "round_trips": {},
             "duplicates": self._admission.duplicates,
         }
         own = {"core": self.core.name, "version": VERSION, "peers": peers, "services": self.services(group)}
+        own["peer_states"] = self._probes.plain()
         driver = self.drivers.get(group)
         members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)
         too_old, notes = self.releases.status(members, protocol, now)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Any
 
@@ -20,12 +20,16 @@ class Measurements:
     Attributes:
         turns: how long its turns took.
         commits: for each group that it has led.
+        leader_changes: how many leaders each group was seen to get.
+        snapshot_ms: the wall-clock time of the last snapshot that this process made or installed, by group.
         sent, received: frames and bytes, by peer.
     """
 
     def __init__(self, core: Any, sent: dict[Id, list[int]]) -> None:
         self.turns = core.Durations()
         self.commits: dict[str, CommitLatency] = defaultdict(core.CommitLatency)
+        self.leader_changes: Counter[str] = Counter()
+        self.snapshot_ms: dict[str, int] = {}
         self.sent = sent
         self.received: dict[Id, list[int]] = {}
 
@@ -39,6 +43,8 @@ class Measurements:
         """The measurements as plain data."""
         return {
             "commit": self.commits[group].plain(),
+            "leader_changes": self.leader_changes[group],
+            "snapshot_ms": self.snapshot_ms.get(group),
             "turn": self.turns.plain(),
             "peers": {id: [*sent, *self.received[id]] for id, sent in self.sent.items()},
         }

@@ -98,7 +98,7 @@ class Node(forks.OfOneProcess):
         storage: an open storage, in place of `data_dir`.
         plugins: the source of state machines, transports, services and observers; by default the installed plugins.
         serve: URLs that plugins serve while the node runs, such as `beanstalkd://0.0.0.0:11300?group=jobs`; without
-            `group=` for the first group.  See `raftplug.node.services`.
+            `group=` for the first group that the service can serve.  See `raftplug.node.services`.
 
     Raises:
         InvalidArgument, UnknownMachine: an argument is invalid.
@@ -504,14 +504,26 @@ class Node(forks.OfOneProcess):
             InvalidArgument: no such group, or a state machine or a query called this.
         """
         threads.require_waiting("status", "raftplug status, from outside")
-        loop, future = self._running(), Future()
-        driver = self._driver(loop, group)
-        loop.call(None, lambda: future.set_result(driver.status()))
         try:
-            row: dict[str, Any] = future.result(5.0)
+            row: dict[str, Any] = self.status_async(group).result(5.0)
         except TimeoutError:
             raise Unavailable("this node is too busy to answer") from None
         return StatusRow(row)
+
+    def status_async(self, group: str | None = None) -> Future:
+        """As `status`, but returns a future."""
+        loop, future = self._running(), Future()
+        driver = self._driver(loop, group)
+        loop.call(None, lambda: future.set_result(driver.status()))
+        return future
+
+    def standby(self, reason: Callable[[], str] = lambda: "starting") -> contextlib.AbstractContextManager[None]:
+        """A context manager around the attempts to `start`: services answer health checks until one succeeds.
+
+        Args:
+            reason: returns why the node is not ready, without secrets.
+        """
+        return contextlib.nullcontext() if self._services is None else self._services.standby(reason)
 
     def client_options(self) -> dict[str, Any]:
         """Arguments for a `Client` of this cluster: `Client(group=…, **node.client_options())`.  They hold its key.

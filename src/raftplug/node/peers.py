@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from raftplug.constants import NEVER
 from raftplug.ids import Id
 
 
@@ -21,6 +22,7 @@ class Peers:
         lost: the ids of the nodes that are not reachable.  It is the same set for ever.
         unwatched: nodes that have sent a node heartbeat and are not watched, since the last heartbeat to them.
         check_at: when the next check is due, µs; the leaders' heartbeats are due at the same time.
+        expires_at: no further node is lost before this time, µs.
     """
 
     def __init__(
@@ -34,6 +36,7 @@ class Peers:
         self.lost: set[Id] = set()
         self.unwatched: dict[Id, None] = {}
         self.check_at = 0
+        self.expires_at = NEVER
         self._heartbeat_us = heartbeat_us
         self._timeout_us = timeout_us
         self._on_change = on_change
@@ -48,14 +51,19 @@ class Peers:
         self.heard = {id: self.heard.get(id, now) for id in ids}
         self.lost.intersection_update(self.heard)
 
-    def check(self, now: int) -> None:
-        """Find the nodes that are lost at `now`, µs."""
+    def check(self, now: int) -> list[Id]:
+        """Find the nodes that are lost at `now`, µs.  Returns those that were not lost before."""
         oldest = now - self._timeout_us
+        found, self.expires_at = [], NEVER
         for id, heard in self.heard.items():
             if heard < oldest and id not in self.lost:
+                found.append(id)
                 self.lost.add(id)
                 self._on_change(id, False)
                 self._wake(id)
+            elif id not in self.lost:
+                self.expires_at = min(self.expires_at, heard + self._timeout_us + 1)
+        return found
 
     def begin_check(self, now: int) -> bool:
         """Set the time of the next check.  Returns whether this one is at most half a heartbeat late."""

@@ -2,15 +2,19 @@
 
 A node asks each new process of a peer in the body of a node heartbeat, until it answers.  A process of protocol 1
 ignores that body, so its silence identifies it.  A client repeats its own version once a second while it sends.
+The version may be followed by a note, a hint in plain data: see `probes` and `leader_news`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
+from raftplug.core import decode, encode
+from raftplug.errors import MalformedMessage
 from raftplug.ids import Id, is_client
 from raftplug.problems import LASTS_S, coded
 from raftplug.protocol import SUPPORTED
@@ -20,6 +24,7 @@ _BODY: Final = Struct("<I?")  # The sender's protocol version, and whether it as
 _PATIENCE: Final = 30  # Questions without an answer, after which a process counts as old.
 _SHOWN_US: Final = 1_000_000 * LASTS_S  # How long `status` names a refused process after its last frame.
 _LEARNS_US: Final = 3_000_000
+_NOTE_BYTES: Final = 8 << 10
 _MOST: Final = 100
 _MOST_CLIENTS: Final = 10_000
 
@@ -31,9 +36,13 @@ class Releases:
         id: of this node.
         nonce_of: the nonce of the process that was last heard under an id; 0 if there was none.
         send: queues a node heartbeat with a body for a node.
+
+    Attributes:
+        on_note: called with the sender and each note that arrives.
     """
 
     def __init__(self, id: Id, nonce_of: Callable[[Id], int], send: Callable[[Id, bytes], None]) -> None:
+        self.on_note: Callable[[Id, object], None] = lambda source, note: None
         self._id = id
         self._nonce_of = nonce_of
         self._send = send
@@ -67,7 +76,7 @@ class Releases:
         self._send(id, _BODY.pack(SUPPORTED, not self.protocol_of(id)))
 
     def receive(self, source: Id, nonce: int, body: bytes) -> None:
-        """Take the body of an accepted node heartbeat; a later release may add to its end."""
+        """Take the body of an accepted node heartbeat; what follows the version is ignored unless it is a note."""
         if len(body) >= _BODY.size:
             version, asks = _BODY.unpack_from(body)
             known = self._clients if is_client(source) else self._known
@@ -77,6 +86,13 @@ class Releases:
                 del self._clients[next(iter(self._clients))]
             if asks:
                 self._send(source, _BODY.pack(SUPPORTED, False))
+        if _BODY.size < len(body) <= _NOTE_BYTES:
+            with suppress(MalformedMessage):
+                self.on_note(source, decode(body[_BODY.size :]))
+
+    def send_note(self, id: Id, note: list[Any]) -> None:
+        """Queue a note for a node or a client."""
+        self._send(id, _BODY.pack(SUPPORTED, False) + encode(note))
 
     def not_believed(self, source: Id, nonce: int, now: int) -> None:
         """A frame carries the cluster's names and not its id.  All processes learn it soon, but those of 5ebeb5a."""

@@ -13,13 +13,15 @@ import os
 import selectors
 import threading
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final, Protocol
 
 from raftplug import forks, threads, urls
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, trace_of
 from raftplug.ids import Id, listed
+from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets
 
 _logger = logging.getLogger("raftplug")
@@ -37,11 +39,11 @@ class _Node(Protocol):
 class _Service:
     """One URL that a node serves.  The services' thread changes it, any thread reads it."""
 
-    def __init__(self, url: str, groups: Collection[str], plugins: Plugins) -> None:
+    def __init__(self, url: str, groups: Machines, plugins: Plugins) -> None:
         parts = urls.parse(url, what="serve= URL")
-        self.serve = plugins.service(parts.scheme)
+        self.serve: Any = plugins.service(parts.scheme)
         self.url = url.strip()
-        self.group = ",".join([value for name, value in parts.pairs if name == "group"] or [next(iter(groups))])
+        self.group = ",".join([value for name, value in parts.pairs if name == "group"] or [self._find(groups)])
         if self.group not in groups:
             raise InvalidArgument(
                 f"{parts.scheme}://… names the group {self.group!r}, which this node does not carry; it carries: "
@@ -58,6 +60,26 @@ class _Service:
         if check is not None:
             check(self.url)  # A service may refuse its URL, with InvalidArgument, before the node starts.
 
+    def _find(self, groups: Machines) -> str:
+        """The first group of the earliest entry in the service's `machines` that has one; `object` matches any."""
+        wanted = getattr(self.serve, "machines", object)
+        kinds = list(wanted) if isinstance(wanted, list | tuple) else [wanted]
+        scheme = urls.scheme_of(self.url)
+        if not all(isinstance(kind, str | type) for kind in kinds):
+            raise InvalidArgument(f"service {scheme!r}: `machines` must be a tuple of names and classes")
+        for kind in kinds:
+            for group, machine in groups.items():
+                if groups.names.get(group) == kind if isinstance(kind, str) else isinstance(machine, kind):
+                    return group
+        for group, machine in groups.items():
+            if machine is None and group not in groups.names:
+                return group  # The program's own factory has not been called yet.
+        names = " or ".join(getattr(kind, "__name__", kind) for kind in kinds)
+        raise InvalidArgument(
+            f"{scheme}://… needs a group with the state machine {names}: add one, or choose among {listed(groups)} "
+            "with ?group=NAME"
+        )
+
     def without_secrets(self, text: str) -> str:
         return without_secrets(text.replace(self.url, self.shown), self._secret)
 
@@ -67,18 +89,20 @@ class Services:
 
     Args:
         node: each service gets it.
-        urls: of the services, such as `beanstalkd://0.0.0.0:11300?group=jobs`; without `group=` for the first group.
-        groups: the names of the groups that the node carries.
+        urls: of the services, such as `beanstalkd://0.0.0.0:11300?group=jobs`; without `group=` for the first group
+            that the service can serve.
+        groups: the state machines that the node carries.
         plugins: have the services, by URL scheme.
 
     Raises:
         InvalidArgument: one of them is no URL, or stands twice, no plugin serves it, or the node lacks its group.
     """
 
-    def __init__(self, node: _Node, urls: Iterable[str], groups: Collection[str], plugins: Plugins) -> None:
+    def __init__(self, node: _Node, urls: Iterable[str], groups: Machines, plugins: Plugins) -> None:
         if isinstance(urls, str):
             raise InvalidArgument("serve= is a list of URLs")
-        self._node = node
+        self._node, self._groups, self._plugins = node, groups, plugins
+        self._standby: Services | None = None
         self._services = [_Service(url, groups, plugins) for url in urls]
         if len({each.url for each in self._services}) < len(self._services):
             raise InvalidArgument("a URL stands twice in serve=")
@@ -96,6 +120,10 @@ class Services:
             Unavailable: this process can have no more threads.
             OSError: it can open no more files.
         """
+        self.stop(_BLOCKED_S)
+        self._stopping = False  # A failed start of the node may be repeated.
+        self._may_run.clear()
+        self._stop, self._loop = asyncio.Event(), None
         self._thread = threads.start(f"raftplug-services-{self._node.id}", self._run)
         self._selector = selectors.DefaultSelector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
@@ -111,8 +139,25 @@ class Services:
             os.dup2(null, key.fd, inheritable=False)
         os.close(null)
 
+    @contextlib.contextmanager
+    def standby(self, reason: Callable[[], str]) -> Iterator[None]:
+        """Run the `standby` of the services that have one, until `start` or the end of the block."""
+        able = [each.url for each in self._services if hasattr(each.serve, "standby") and not self._beat_at]
+        standby = self._standby = Services(self._node, able, self._groups, self._plugins)
+        for each in standby._services:
+            each.serve = partial(each.serve.standby, reason=reason)
+        try:
+            if able:
+                standby.prepare()
+                standby.start()
+            yield
+        finally:
+            standby.stop(_BLOCKED_S)
+
     def start(self) -> None:
         """Run the services: the node runs."""
+        if self._standby is not None:
+            self._standby.stop(_BLOCKED_S)  # It holds their ports.
         self._beat_at = time.monotonic()
         self._may_run.set()
 

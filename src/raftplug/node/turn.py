@@ -293,7 +293,13 @@ class Turn:
         raft = driver.raft
         if raft.role == LEADER:
             latency: CommitLatency = self._latencies[driver.group]
-            latency.look(self.now, raft.term, raft.log.last_index, raft.commit)
+            # A sole voter commits within one turn, during which `now` stands still.
+            latency.look(
+                self.now if len(raft.configuration.voters) > 1 else self._clock(),
+                raft.term,
+                raft.log.last_index,
+                raft.commit,
+            )
         if driver.take_news():
             self._node.notice(driver)
 

@@ -232,7 +232,7 @@ class Driver:
     def _make_parts(self, context: Context, joined: bool, stored: StoredGroup) -> None:
         raft, settings, applier, node = self.raft, self.settings, self.applier, context.node
         generator = context.environment.generator
-        self.quiescence = Quiescence(raft, settings, self._send_item, node.heard_at, node.is_lost)
+        self.quiescence = Quiescence(raft, settings, self._send_item, node.heard_at, node.is_lost, node.is_distant)
         self.requester = self.core.Requester(settings=settings, generator=generator, send=self._send_request)
         self.stuck = Stuck(raft, settings)
         self.notices = self.core.Notices(1000 * settings.heartbeat_ms, self._send_item)

@@ -67,6 +67,7 @@ class NodeView:
         nonce_of: the nonce of the process that was last heard under an id; 0 if there was none.
         heard_at: when a node was last heard, µs; None where the nodes are not watched: see `quiescence`.
         is_lost: whether a node has not been heard for an election timeout.
+        is_distant: whether a round trip to a node takes more than half an election timeout.
         election_spread_us: an election timeout is drawn from [E, E + spread]; the argument says whether the group has
             no known leader.  None is E.
         protocol_of: the highest protocol version of a node's process; 0 if that is unknown.
@@ -78,6 +79,7 @@ class NodeView:
     nonce_of: Callable[[Id], int] = lambda id: 0
     heard_at: Callable[[Id], int] | None = None
     is_lost: Callable[[Id], bool] = lambda id: False
+    is_distant: Callable[[Id], bool] = lambda id: False
     election_spread_us: Callable[[bool], int] | None = None
     protocol_of: Callable[[Id], int] = lambda id: 0
     more_status: Callable[[str], dict[str, Any]] = lambda group: {}

@@ -41,11 +41,13 @@ class Proposals:
         pending: by index: the term in which the entry was proposed, its deadline (µs), and the caller.
         truncated: index, term, deadline and caller of entries that the log lost; they may return.
         expires_at: no caller has an earlier deadline; µs.
+        failed: how many were refused for overload, or ended without a result.
     """
 
     pending: dict[int, tuple[int, int, Caller]] = cython.declare(dict, visibility="readonly")
     truncated: list[tuple[int, int, int, Caller]] = cython.declare(list, visibility="readonly")
     expires_at: int = cython.declare(cython.longlong, visibility="readonly")
+    failed: int = cython.declare(cython.longlong, visibility="readonly")
     _append_proposals: Callable[..., int]
     _raft: Raft
     _settings: Settings
@@ -66,6 +68,7 @@ class Proposals:
     ) -> None:
         self.pending = {}
         self.truncated = []
+        self.failed = 0
         self.expires_at = NEVER
         self._append_proposals = context.core.append_proposals
         self._raft = context.raft
@@ -91,6 +94,7 @@ class Proposals:
         soonest: cython.longlong = self._append_proposals(self._raft, proposals, self.pending, places, room, queued)
         self.expires_at = min(self.expires_at, soonest)
         while proposals:
+            self.failed += 1
             proposals.popleft()[2].set_exception(Overloaded(error))
 
     def append(self, kind: int, payload: bytes, caller: Caller) -> None:
@@ -101,6 +105,7 @@ class Proposals:
         """
         error, places, room = self.room()
         if room < 0 or places <= 0:
+            self.failed += 1
             raise Overloaded(error)
         if self._ticks is not None:
             self._ticks.begin_proposals()
@@ -159,9 +164,9 @@ class Proposals:
         """Answer the caller of an entry of `proposed_term`, now that an entry of `term` was applied at its index."""
         if proposed_term != term:
             text = "another leader's entry took the place of the transition: it was not executed, propose it again"
-            _fail(caller, NotLeader(text), REFUSED_UNAVAILABLE)
+            self._fail(caller, NotLeader(text), REFUSED_UNAVAILABLE)
         elif self._divergences.own is not None:
-            _fail(caller, OutcomeUnknown(f"it was executed, but {self._divergences.own}"), UNKNOWN)
+            self._fail(caller, OutcomeUnknown(f"it was executed, but {self._divergences.own}"), UNKNOWN)
         elif isinstance(caller, RemoteCaller):
             caller.reply(code, value)
         elif code == FAILED:
@@ -182,7 +187,7 @@ class Proposals:
         self.truncated = [each for each in self.truncated if each[0] > index]
         for caller in covered:
             text = "a snapshot of the leader's replaced the log before the transition was applied here"
-            _fail(caller, OutcomeUnknown(text), UNKNOWN)
+            self._fail(caller, OutcomeUnknown(text), UNKNOWN)
 
     def expire(self, now: int) -> None:
         """End the calls past their deadline as unknown: their entries may be committed yet.  `now` is in µs."""
@@ -190,7 +195,7 @@ class Proposals:
         past += [caller for _, _, deadline, caller in self.truncated if deadline <= now]
         self.truncated = [each for each in self.truncated if each[2] > now]
         for caller in past:
-            _fail(caller, OutcomeUnknown("no quorum confirmed the transition in time"), UNKNOWN)
+            self._fail(caller, OutcomeUnknown("no quorum confirmed the transition in time"), UNKNOWN)
         deadlines = [deadline for _, deadline, _ in self.pending.values()] + [each[2] for each in self.truncated]
         if 0 < self._report_at <= now:
             self._report_progress()
@@ -204,18 +209,18 @@ class Proposals:
         """
         for index in [index for index, entry in self.pending.items() if isinstance(entry[2], RemoteCaller)]:
             caller = self.pending.pop(index)[2]
-            _fail(caller, OutcomeUnknown("the leader stepped down before the answer"), UNKNOWN)
+            self._fail(caller, OutcomeUnknown("the leader stepped down before the answer"), UNKNOWN)
 
     def close(self) -> None:
         """End all of them as unknown: the other members may execute what was appended."""
         for caller in [each[2] for each in self.pending.values()] + [each[3] for each in self.truncated]:
-            _fail(caller, OutcomeUnknown("this node stopped before the transition was applied"), UNKNOWN)
+            self._fail(caller, OutcomeUnknown("this node stopped before the transition was applied"), UNKNOWN)
         self.pending.clear()
         self.truncated.clear()
 
-
-def _fail(caller: Caller, error: RaftplugError, code: int) -> None:
-    if isinstance(caller, RemoteCaller):
-        caller.reply(code, str(error))
-    else:
-        caller.set_exception(error)
+    def _fail(self, caller: Caller, error: RaftplugError, code: int) -> None:
+        self.failed += 1
+        if isinstance(caller, RemoteCaller):
+            caller.reply(code, str(error))
+        else:
+            caller.set_exception(error)

@@ -57,6 +57,7 @@ class Quiescence:
         heard_at: when a node was last heard, microseconds; None where the nodes are not watched: then the group never
             quiesces.
         is_lost: whether a node has not been heard for an election timeout, and its return will be noticed.
+        is_distant: whether a node answers so late that waking the group would cost an election; it is not asked.
     """
 
     ask_from: int = cython.declare(cython.longlong, visibility="readonly")
@@ -66,6 +67,7 @@ class Quiescence:
     _send: Send
     _heard_at: Callable[[Id], int] | None
     _is_lost: Callable[[Id], bool]
+    _is_distant: Callable[[Id], bool]
     _heartbeat_us: cython.longlong
     _idle_us: cython.longlong
     _asked: tuple[Id, bytes] | None
@@ -77,12 +79,14 @@ class Quiescence:
         send: Callable[[Id, int, bytes], None],
         heard_at: Callable[[Id], int] | None,
         is_lost: Callable[[Id], bool],
+        is_distant: Callable[[Id], bool],
     ) -> None:
         self._raft = raft
         self._settings = settings
         self._send = send
         self._heard_at = heard_at if settings.quiesce_after_ms else None
         self._is_lost = is_lost
+        self._is_distant = is_distant
         self._heartbeat_us = 1000 * settings.heartbeat_ms
         self._idle_us = 1000 * settings.quiesce_after_ms
         self.ask_from = -self._heartbeat_us
@@ -109,7 +113,7 @@ class Quiescence:
             # A leader that hears no answers must not keep its followers quiesced: they would elect another too late.
             recent = now - 2000 * self._settings.heartbeat_ms
             for peer, progress in raft.progress.items():
-                if progress.match == last and progress.contact >= recent:
+                if progress.match == last and progress.contact >= recent and not self._is_distant(peer):
                     self._send(peer, QUIESCE, body)
             self._consider(now)
 

@@ -13,7 +13,7 @@ from raftplug.replica.state_digests import Divergence
 from raftplug.storage.interface import StoredSnapshot
 
 if TYPE_CHECKING:
-    from raftplug.core import Raft
+    from raftplug.core import Raft, Requester
     from raftplug.replica.applier import Applier
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.directory_ids import DirectoryIds
@@ -59,6 +59,7 @@ class _Driver(Protocol):
     proposals: Proposals
     quiescence: Quiescence
     reads: Reads
+    requester: Requester
     requests: Requests
     snapshots: Snapshots
     states: TransitionStates
@@ -178,6 +179,26 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
         yield Problem("snapshot_install", f"loads the snapshot at {loading.snapshot.index}")
 
 
+def _connectivity(driver: _Driver, peers: list[dict[str, Any]]) -> Iterator[Problem]:
+    raft, timeout_ms = driver.raft, driver.settings.election_timeout_ms
+    if raft.leader is None:
+        yield Problem("no_leader", "knows no leader")
+    for peer in peers:
+        id, round_trip_ms = peer["id"], (peer["round_trip_us"] or 0) // 1000
+        if id == raft.leader and not peer["reachable"]:  # Learners and witnesses keep a leader until the next one.
+            yield Problem("no_leader", f"does not hear its leader {id}")
+        if not raft.configuration.is_voter(id):
+            continue
+        if peer["state"] == "dead":
+            yield Problem("voter_dead", f"voter {id} is dead: the other nodes do not hear it either")
+        elif not peer["reachable"]:
+            others = ", but another node does" if peer["state"] == "alive" else ""
+            yield Problem("voter_unreachable", f"does not hear voter {id}{others}")
+        elif 2 * round_trip_ms > timeout_ms:
+            text = f"a round trip to {id} takes {round_trip_ms} ms, and election_timeout_ms is {timeout_ms}"
+            yield Problem("slow_round_trip", text)
+
+
 def status(driver: _Driver) -> dict[str, Any]:
     """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
     raft = driver.raft
@@ -188,6 +209,9 @@ def status(driver: _Driver) -> dict[str, Any]:
     if raft.role != LEADER and raft.leader is not None:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000
     more, sizes = driver.more_status(driver.group), _sizes(driver)
+    problems = [*_problems(driver, sizes), *coded("transport", more.get("problems", []))]
+    problems += _connectivity(driver, more.get("peer_states", []))
+    snapshot = driver.snapshots.current
     return {
         **more,
         "id": driver.id,
@@ -197,6 +221,7 @@ def status(driver: _Driver) -> dict[str, Any]:
         "last": raft.log.last_index,
         "commit": raft.commit,
         "applied": driver.applied,
+        "lag": max(0, max(raft.commit, raft.leader_commit) - driver.applied),
         "apply": "thread" if driver.on_thread else "loop",
         "contact_ms": contact,
         "quiesced": bool(raft.quiesced),
@@ -208,12 +233,14 @@ def status(driver: _Driver) -> dict[str, Any]:
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),
         "sizes": sizes,
-        **columns([*_problems(driver, sizes), *coded("transport", more.get("problems", []))]),
+        **columns(problems),
         "notes": notes + more.get("notes", []),
         "metrics": {
             **more.get("metrics", {}),
             "sessions": len(driver.applier.sessions),
             "waiting": len(driver.waits),
+            "snapshot_index": snapshot.index if snapshot is not None else 0,
+            "proposals_failed": driver.proposals.failed + driver.requester.failed,
             "ticks": driver.applier.ticks,
         },
     }

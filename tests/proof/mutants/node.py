@@ -134,7 +134,7 @@ MUTANTS = (
     Mutant(
         "a node whose disk is full campaigns",
         LOOP,
-        "NodeLoop._may_visit",
+        "NodeLoop._may_campaign",
         "self._commit.state != WAITING_FOR_SPACE and ",
         "",
         tests=("tests/node/test_turns.py::test_a_node_whose_disk_is_full_does_not_campaign",),

@@ -9,7 +9,9 @@ gateway.py      the routes of etcd's JSON gateway
 etcd_json.py    its JSON, and the requests and answers of the state machine
 keys.py         the routes of hraftd, and changes as server-sent events
 cluster.py      /status: the figures of all nodes
-metrics.py      /metrics, /healthz, /readyz
+metrics.py      /metrics
+health.py       /healthz, /readyz
+groups.py       the status and the gauges of every group
 answers.py      bodies and errors
 page/           the page at /
 """
@@ -37,20 +39,23 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None) -
         group: its name; its state machine is "kv".
         tokens: that etcd's clients get for a password that equals one.
     """
-    from raftplug_http import metrics, page
+    from raftplug_http import health, metrics, page
     from raftplug_http.buffers import Buffers
     from raftplug_http.cluster import Cluster
     from raftplug_http.gateway import Gateway
+    from raftplug_http.groups import Readings
     from raftplug_http.keys import Keys
     from raftplug_http.routes import Routes
 
-    cluster, buffers = Cluster(node, group), Buffers()
+    readings = Readings(node, group)
+    cluster, buffers = Cluster(node, group, readings), Buffers()
     gateway = Gateway(node, group, cluster, tokens or {}, buffers)
     routes = [
         *gateway.routes(),
         *Keys(node, group, buffers).routes(),
         *cluster.routes(),
-        *metrics.routes(node, group),
+        *metrics.routes(node, group, readings),
+        *health.routes(node, group),
         *page.routes(),
     ]
     return Routes(routes, buffers)

@@ -17,6 +17,7 @@ from raftplug import Client, Node
 from raftplug.errors import RaftplugError
 from raftplug.kit.listener import Right
 from raftplug.problems import Problem, columns, problems_in
+from raftplug_http.groups import Readings
 from raftplug_http.keys import STREAM, event
 from raftplug_http.routes import Endpoint
 
@@ -26,6 +27,7 @@ _KEPT: Final = 120  # Samples, for those who begin to look.
 _IDLE_S: Final = 30.0  # Without a request the others are not asked any more.
 _PATIENCE_S: Final = 2.0
 _MOST_GROUPS: Final = 100
+_MOST_GAUGES: Final = 200
 _OF_CLIENT: Final = "this client: "
 
 
@@ -35,9 +37,11 @@ class Cluster:
     Args:
         node: runs.
         group: its name.
+        readings: of its state machines.
     """
 
-    def __init__(self, node: Node, group: str) -> None:
+    def __init__(self, node: Node, group: str, readings: Readings | None = None) -> None:
+        self._readings = readings or Readings(node, group)
         self._node = node
         self._group = group
         self._samples: deque[tuple[int, Json]] = deque(maxlen=_KEPT)
@@ -92,22 +96,40 @@ class Cluster:
 
     async def _sample(self) -> None:
         client: Client | None = None
+        key = None
         try:
             while time.monotonic() - self._wanted_at < _IDLE_S:
                 began = time.monotonic()
                 try:
+                    key, before = self._node.client_options()["key"], key
+                    if client is not None and key != before:  # The key was rotated.
+                        await asyncio.to_thread(client.close)
+                        client = None
                     client = client or await asyncio.to_thread(self._open)
                     found = await asyncio.to_thread(client.status, _PATIENCE_S)
                 except RaftplugError as error:
                     found = await asyncio.to_thread(self._alone, str(error))
+                gauges = await self._gauges()
+                if self._samples:  # Only the newest sample keeps its gauges.
+                    self._samples[-1][1]["gauges"] = []
                 self._count += 1
-                self._samples.append((self._count, self._complete(found)))
+                self._samples.append((self._count, self._complete(found) | gauges))
                 self._news.set()
                 self._news = asyncio.Event()
                 await asyncio.sleep(max(0.1, began + _EVERY_S - time.monotonic()))
         finally:
             if client is not None:
                 await asyncio.to_thread(client.close)
+
+    async def _gauges(self) -> Json:
+        """The first gauges of this node's state machines."""
+        found = await self._readings.read(dict.fromkeys([self._group, *islice(self._node.leaders(), _MOST_GROUPS)]))
+        gauges = ({"group": group, **gauge._asdict()} for group, each in found.items() for gauge in each.gauges)
+        return {
+            "gauges": list(islice(gauges, _MOST_GAUGES)),
+            "gauge_count": sum(len(each.gauges) for each in found.values()),
+            "gauge_errors": [{"group": group, "text": each.error} for group, each in found.items() if each.error],
+        }
 
     def _open(self) -> Client:
         return Client(group=self._group, **self._node.client_options())

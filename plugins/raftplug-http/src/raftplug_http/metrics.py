@@ -1,41 +1,35 @@
-"""/metrics for Prometheus, /healthz and /readyz."""
+"""/metrics for Prometheus."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable
 from itertools import accumulate
 from typing import Any, Final
 
 from prometheus_client import ProcessCollector, generate_latest
-from prometheus_client.core import (
-    CollectorRegistry,
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-)
+from prometheus_client.core import CollectorRegistry, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from raftplug import Node
-from raftplug.errors import ClusterError, RaftplugError
-from raftplug.kit.batching import nothing
+from raftplug.errors import RaftplugError
 from raftplug.kit.listener import Right
+from raftplug.problems import problems_in
+from raftplug_http.groups import Reading, Readings, statuses
 from raftplug_http.routes import Endpoint
 
-_LABELS: Final = ["group", "node"]
-_GAUGES: Final = {
+METRICS: Final = {
     "term": "Term of the node.",
     "commit": "Index of the last committed entry that the node knows.",
     "applied": "Index of the last entry that the state machine has applied.",
     "last": "Index of the last entry in the log.",
-    "lag": "Committed entries that the node knows and has not applied.",
+    "lag": "Entries that the leader had committed at its last append, and the node has not applied.",
     "is_leader": "1 if the node leads the group.",
-    "has_leader": "1 if the node knows a leader.",
-    "problems": "How many problems `raftplug status` lists for the node.",
+    "has_leader": "1 if the node leads, or hears a leader.",
+    "problems": "How many problems the node reports.",
     "voters": "How many voters the group has.",
     "sessions": "Sessions of clients.",
     "waiting": "Queries that wait for a change, such as watches.",
@@ -48,98 +42,153 @@ _GAUGES: Final = {
     "log_bytes": "Size of the log.",
     "snapshot_bytes": "Size of the last snapshot.",
     "sessions_bytes": "Size of the results that client sessions keep.",
+    "snapshot_index": "Index of the last snapshot; 0 without one.",
+    "snapshot_timestamp_seconds": "Unix time at which this process last made or installed a snapshot.",
+    "problem": "1 for each `code` among the node's problems.",
+    "reachable_voters": "Voters that the node hears, itself included.",
+    "gauges_failed": "1 if some of the state machine's own gauges are missing; /status has the reason.",
+    "leader_changes_total": "How often the node has learned of a leader.",
+    "proposals_failed_total": "Proposals that the node refused for overload, or that ended without a result.",
+    "commit_seconds": "From the append of an entry by the leader to its commit; of one entry at a time.",
+    "started": "0 while the node waits for Redis or opens its data directory, then 1.",
+    "build_info": "1, with the labels `version` and `core`.",
+    "peers": "Other nodes that share a group with the node.",
+    "reachable_peers": "Peers that the node hears directly.",
+    "peer_state": "1 for the present `state` of each `peer`: alive, suspect or dead.",
+    "peer_round_trip_seconds": "The least of the last three round trips, by `peer`.",
+    "redis_round_trip_seconds": "A recent round trip to the transport's server, by `server`.",
+    "turn_seconds": "Turns of the node's event loop.",
+    "disk_seconds": "Transactions of the data directory, most of which is the disk's sync.",
+    "sent_frames_total": "Sent frames, by `peer`.",
+    "sent_bytes_total": "Sent bytes, by `peer`.",
+    "received_frames_total": "Received frames, by `peer`.",
+    "received_bytes_total": "Received bytes, by `peer`.",
+    "refused_frames_total": "Refused frames, by `reason`.",
 }
-_DURATIONS: Final = {
-    "commit": "From the append of an entry by the leader to its commit; of one entry at a time.",
-    "turn": "Turns of the node's event loop.",
-    "disk": "Transactions of the data directory, most of which is the disk's sync.",
-}
+"""The help text of each metric, by its name after `raftplug_`."""
+_HISTOGRAMS: Final = ("commit_seconds", "turn_seconds", "disk_seconds")
 _TRAFFIC: Final = ("sent_frames", "sent_bytes", "received_frames", "received_bytes")
 
 
-class _Status(Collector):
-    """The metrics of a node's status.
+def type_of(name: str) -> str:
+    """The Prometheus type of one of `METRICS`."""
+    return "histogram" if name in _HISTOGRAMS else "counter" if name.endswith("_total") else "gauge"
 
-    Args:
-        group: the group's name.
-        row: the node's row of the status.
-        store: the status of the state machine, or nothing.
-    """
 
-    def __init__(self, group: str, row: dict[str, Any], store: dict[str, int]) -> None:
-        self._own = [group, str(row["id"])]
-        self._measured = row["metrics"]
-        self._values = {name: row[name] for name in ("term", "commit", "applied", "last")}
-        self._values |= {
-            "lag": row["commit"] - row["applied"],
+class _Scrape(Collector):
+    """The samples of one response."""
+
+    def __init__(self, node: Node) -> None:
+        self._id = node.id
+        self._families: dict[str, Metric] = {}
+
+    def collect(self) -> Iterable[Metric]:
+        """The metrics."""
+        return self._families.values()
+
+    def response(self) -> Response:
+        """These metrics and those of the process."""
+        registry = CollectorRegistry()
+        registry.register(self)
+        ProcessCollector(registry=registry)
+        return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
+
+    def add(self, group: str, name: str, value: float, suffix: str = "", /, **labels: str) -> None:
+        """Add a sample."""
+        if name not in self._families:
+            self._families[name] = Metric(f"raftplug_{name}".removesuffix("_total"), METRICS[name], type_of(name))
+        labels.update(group=group, node=str(self._id))
+        self._families[name].add_sample(f"raftplug_{name}{suffix}", labels, value)
+
+    def add_group(self, group: str, row: dict[str, Any], reading: Reading) -> None:
+        """Add what describes one group."""
+        measured, codes = row["metrics"], {each.code for each in problems_in(row)}
+        reachable = {row["id"], *(peer["id"] for peer in row["peer_states"] if peer["reachable"])}
+        values = {
+            **{f"{name}_bytes": size for name, size in row["sizes"].items()},
+            **{name: row[name] for name in ("term", "commit", "applied", "last", "lag")},
+            **{name: measured[name] for name in ("sessions", "waiting", "snapshot_index")},
+            **{f"{name}_total": measured[name] for name in ("leader_changes", "proposals_failed")},
             "is_leader": row["role"] == "leader",
-            "has_leader": row["leader"] is not None,
+            "has_leader": "no_leader" not in codes,
             "problems": len(row["problems"]),
             "voters": len(row["voters"]),
-            "sessions": self._measured["sessions"],
-            "waiting": self._measured["waiting"],
-            **{f"{name}_bytes": size for name, size in row.get("sizes", {}).items()},
-            **store,
+            "reachable_voters": len(reachable.intersection(row["voters"])),
+            "snapshot_timestamp_seconds": measured["snapshot_ms"] and measured["snapshot_ms"] / 1000,
+            "gauges_failed": reading.error is not None,
+            **reading.store,
         }
+        for name, value in values.items():
+            if name in METRICS and value is not None:
+                self.add(group, name, value)
+        for code in sorted(codes):
+            self.add(group, "problem", 1, code=code)
+        self._add_histogram(group, "commit_seconds", measured["commit"])
+        for gauge in reading.gauges:
+            name = f"machine_{gauge.name}"
+            if name not in self._families:
+                self._families[name] = Metric(f"raftplug_{name}", gauge.help or "Of the state machine.", "gauge")
+            self.add(group, name, gauge.value, **gauge.labels)
 
-    def collect(self) -> Iterator[Metric]:
-        """Yield the metrics."""
-        for name, text in _GAUGES.items():
-            if name in self._values:
-                gauge = GaugeMetricFamily(f"raftplug_{name}", text, labels=_LABELS)
-                gauge.add_metric(self._own, int(self._values[name]))
-                yield gauge
-        for name, text in _DURATIONS.items():
-            found = self._measured[name]
-            counts = list(accumulate(found["counts"]))
-            buckets = [(str(2**power / 1e6), count) for power, count in enumerate(counts[:-1])]
-            histogram = HistogramMetricFamily(f"raftplug_{name}_seconds", text, labels=_LABELS)
-            histogram.add_metric(self._own, [*buckets, ("+Inf", counts[-1])], found["total_us"] / 1e6)
-            yield histogram
-        for place, name in enumerate(_TRAFFIC):
-            text = f"{name.replace('_', ' ').capitalize()}, by peer."
-            counter = CounterMetricFamily(f"raftplug_{name}", text, labels=[*_LABELS, "peer"])
-            for peer, traffic in self._measured["peers"].items():
-                counter.add_metric([*self._own, str(peer)], traffic[place])
-            yield counter
-        refused = CounterMetricFamily("raftplug_refused_frames", "Refused frames.", labels=[*_LABELS, "reason"])
-        for reason, count in self._measured["refused"].items():
-            refused.add_metric([*self._own, reason], count)
-        yield refused
+    def add_node(self, group: str, row: dict[str, Any]) -> None:
+        """Add what all groups share, once, so that sums over it are right."""
+        measured, peers = row["metrics"], row["peer_states"]
+        self.add(group, "started", 1)
+        self.add(group, "build_info", 1, version=row["version"], core=row["core"])
+        self.add(group, "peers", len(peers))
+        self.add(group, "reachable_peers", sum(peer["reachable"] for peer in peers))
+        for peer in peers:
+            for state in ("alive", "suspect", "dead"):
+                self.add(group, "peer_state", peer["state"] == state, peer=str(peer["id"]), state=state)
+            if peer["round_trip_us"] is not None:
+                self.add(group, "peer_round_trip_seconds", peer["round_trip_us"] / 1e6, peer=str(peer["id"]))
+        for server, seconds in measured["round_trips"].items():
+            self.add(group, "redis_round_trip_seconds", seconds, server=server)
+        for name in ("turn", "disk"):
+            self._add_histogram(group, f"{name}_seconds", measured[name])
+        for id, traffic in measured["peers"].items():
+            for name, count in zip(_TRAFFIC, traffic, strict=True):
+                self.add(group, f"{name}_total", count, peer=str(id))
+        for reason, count in measured["refused"].items():
+            self.add(group, "refused_frames_total", count, reason=reason)
+
+    def _add_histogram(self, group: str, name: str, durations: dict[str, Any]) -> None:
+        *counts, total = accumulate(durations["counts"])
+        for power, count in enumerate(counts):
+            self.add(group, name, count, "_bucket", le=str(2**power / 1e6))
+        self.add(group, name, total, "_bucket", le="+Inf")
+        self.add(group, name, total, "_count")
+        self.add(group, name, durations["total_us"] / 1e6, "_sum")
 
 
-def routes(node: Node, group: str) -> list[Endpoint]:
-    """The routes for a group of a node."""
-    process = CollectorRegistry()
-    ProcessCollector(registry=process)
+def routes(node: Node, served: str, readings: Readings) -> list[Endpoint]:
+    """The route of a running node."""
+
+    def render(rows: dict[str, dict[str, Any]], found: dict[str, Reading]) -> Response:
+        scrape = _Scrape(node)
+        for group in rows:
+            scrape.add_group(group, rows[group], found[group])
+        scrape.add_node(served, next(iter(rows.values())))
+        return scrape.response()
 
     async def metrics(request: Request) -> Response:
-        registry = CollectorRegistry()
         try:
-            row = await asyncio.to_thread(node.status, group)
+            rows = await statuses(node)
         except RaftplugError as error:
             return PlainTextResponse(f"{error}\n", 503)
-        try:
-            found = await node.read_async({"op": "status"}, group=group, consistency="stale")
-            store = {name: found[name] for name in ("keys", "leases", "revision")}
-        except (RaftplugError, LookupError, TypeError):  # A witness, or another state machine.
-            store = {}
-        registry.register(_Status(group, row, store))
-        return Response(generate_latest(registry) + generate_latest(process), media_type=CONTENT_TYPE_LATEST)
+        return await asyncio.to_thread(render, rows, await readings.read(rows))
 
-    async def alive(request: Request) -> Response:
-        return PlainTextResponse("ok\n")
+    return [Endpoint("GET", "/metrics", metrics, Right.READ)]
 
-    async def ready(request: Request) -> Response:
-        """A node is ready if it can answer a linearizable read."""
-        try:
-            await node.read_async(nothing, group=group, timeout=2)
-        except ClusterError as error:
-            return PlainTextResponse(f"{error}\n", 503)
-        return PlainTextResponse("ok\n")
 
-    return [
-        Endpoint("GET", "/metrics", metrics, Right.READ),
-        Endpoint("GET", "/healthz", alive, Right.NONE),
-        Endpoint("GET", "/readyz", ready, Right.NONE),
-    ]
+def standby_routes(node: Node, served: str) -> list[Endpoint]:
+    """The route of a node that has not started."""
+
+    async def metrics(request: Request) -> Response:
+        scrape = _Scrape(node)
+        scrape.add(served, "started", 0)
+        for group in node.leaders():
+            scrape.add(group, "has_leader", 0)
+        return scrape.response()
+
+    return [Endpoint("GET", "/metrics", metrics, Right.READ)]

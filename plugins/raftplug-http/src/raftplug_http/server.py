@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import uvicorn
+from raftplug_kv import KV, Machine
 
 from raftplug import urls
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.kit.listener import Listener
+from raftplug_http import health, metrics
 from raftplug_http.access import Access
+from raftplug_http.groups import store_status
 from raftplug_http.heads import Heads
+from raftplug_http.routes import Routes
 
 if TYPE_CHECKING:
     from raftplug import Node
@@ -23,6 +28,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug.http")
 _PORT: Final = 8080
 _IDLE_S: Final = 3600  # etcd closes no idle connection, and its clients send on one that they have not used for long.
+_STANDBY_AFTER_S: Final = 0.5  # A quick start opens its port only once.
 _LIMITS: Final = {"requests": 1_000, "streams": 10_000}  # Concurrent ones.
 _FAST_PATH_UVICORN: Final = ("0.58.",)  # protocol.py uses uvicorn's internals: add a version once its tests pass.
 
@@ -59,7 +65,22 @@ async def serve(node: Node, group: str, url: str) -> None:
 
     listener = check(url)
     routes = application(node, group, listener.tokens)
-    access = Access(routes, listener, not_kv=await _not_kv(node, group))
+    await _run(listener, routes, f"serves {_address(url)}", await _not_kv(node, group))
+
+
+async def standby(node: Node, group: str, url: str, reason: Callable[[], str]) -> None:
+    """Answer health checks until the node has started."""
+    await asyncio.sleep(_STANDBY_AFTER_S)
+    routes = Routes([*metrics.standby_routes(node, group), *health.standby_routes(reason)])
+    await _run(check(url), routes, f"answers health checks at {_address(url)}")
+
+
+def _address(url: str) -> str:
+    return f"{urlsplit(url).scheme}://{urlsplit(url).netloc}"
+
+
+async def _run(listener: Listener, routes: Routes, announcement: str, not_kv: str = "") -> None:
+    access = Access(routes, listener, not_kv=not_kv)
     tls = listener.tls
     config = uvicorn.Config(
         access,
@@ -76,23 +97,22 @@ async def serve(node: Node, group: str, url: str) -> None:
     )
     logging.getLogger("uvicorn.error").addFilter(_is_worth_a_line)
     with listener.listen(2 * sum(listener.options[name] for name in _LIMITS)) as listening:
-        _logger.info("serves %s://%s", urlsplit(url).scheme, urlsplit(url).netloc)
-        await uvicorn.Server(config).serve(sockets=[listening])
+        _logger.info("%s", announcement)
+        server = uvicorn.Server(config)
+        try:
+            await server.serve(sockets=[listening])
+        finally:  # Otherwise a client would keep a connection that nothing reads any more.
+            for connection in list(server.server_state.connections):
+                connection.shutdown()
 
 
-serve.check = check  # type: ignore[attr-defined]
+vars(serve).update(check=check, standby=standby, machines=("kv", Machine, KV, object))
 
 
 async def _not_kv(node: Node, group: str) -> str:
     """The error for routes of the store if the group runs another state machine; otherwise, or if unknown, empty."""
-
-    def is_kv(machine: Any) -> bool:  # By its behavior, since a machine may wrap kv.
-        with suppress(Exception):
-            return "compacted" in machine.query({"op": "status"})
-        return False
-
     with suppress(RaftplugError):
-        if not await node.read_async(is_kv, group=group, consistency="stale", timeout=2):
+        if not await node.read_async(store_status, group=group, consistency="stale", timeout=2):
             name = (await asyncio.to_thread(node.status, group)).get("machine")
             return f"this route needs the state machine kv, but group {group} runs {name or 'another one'}"
     return ""

@@ -185,7 +185,7 @@ function showNodes(now, before) {
     write(link, `${node.id}`);
     if (node.url && node.id !== now.me.id) link.href = node.url;
     const texts = [
-      node.role ?? "no answer",
+      node.role ?? (node.state === "dead" ? "no answer (dead)" : "no answer"),
       ...[node.term, node.commit, node.applied, node.lag].map(figure),
       disk(old?.metrics, node.metrics),
       sent(old?.metrics, node.metrics, now.at - (before?.at ?? 0)),
@@ -217,6 +217,22 @@ function showGroups(now) {
   );
 }
 
+function showGauges({ gauges, gauge_count: count, gauge_errors: errors }) {
+  $("#gauges").hidden = !count && !errors.length;
+  write($("#gauges h2 span"), count > gauges.length ? `${gauges.length} of ${number(count)}` : "");
+  fill($("#gauges ul"), errors, ({ group, text }) => make("li", {}, `${group}: ${text}`));
+  fill($("#gauges tbody"), gauges, ({ group, name, value, labels, help }) =>
+    make(
+      "tr",
+      {},
+      make("td", {}, group),
+      make("th", { scope: "row", title: help }, name),
+      make("td", {}, Object.entries(labels).map((pair) => pair.join("=")).join(", ")),
+      make("td", { class: "number" }, number(value)),
+    ),
+  );
+}
+
 let drawing = 0;
 function takeSample(now) {
   samples = [...samples.filter((each) => now.at - each.at <= 1000 * WINDOWS_S[1] && each.at < now.at), now];
@@ -227,6 +243,7 @@ function takeSample(now) {
     PLOTS.forEach(showPlot);
     showNodes(now, samples.at(-2));
     showGroups(now);
+    showGauges(now);
     connected(true);
   });
 }

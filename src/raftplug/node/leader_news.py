@@ -1,0 +1,77 @@
+"""A new leader tells the active clients of its group, so that they need not wait for their retry timers.
+
+A client subscribes at every node.  Both notes are hints: if one is lost, the client finds the leader by retrying.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from raftplug.ids import Id
+
+_RENEW_US: Final = 30_000_000
+_LASTS_US: Final = 3 * _RENEW_US
+_MOST: Final = 10_000
+
+
+class Subscribers:
+    """A node's side.  Only the thread that has the loop uses it.
+
+    Args:
+        id: of this node.
+        leaders: of each group that it carries.
+        send: queues a note for a client.
+    """
+
+    def __init__(self, id: Id, leaders: Mapping[str, Id | None], send: Callable[[Id, list[Any]], None]) -> None:
+        self._id = id
+        self._leaders = leaders
+        self._send = send
+        self._clients: dict[Id, tuple[str, int]] = {}  # Group and expiry; the earliest first.
+
+    def receive(self, source: Id, note: object, now: int) -> None:
+        """Take a note of a client; an invalid or unknown one is ignored."""
+        match note:
+            case ["follow", str(group)] if group in self._leaders:
+                self._clients.pop(source, None)
+                self._clients[source] = group, now + _LASTS_US
+                while len(self._clients) > _MOST or next(iter(self._clients.values()))[1] < now:
+                    del self._clients[next(iter(self._clients))]
+                if self._leaders[group] == self._id:
+                    self._send(source, ["leads", group])
+
+    def tell(self, group: str, now: int) -> None:
+        """This node has become the leader of a group."""
+        for client, (followed, expiry) in self._clients.items():
+            if followed == group and now < expiry:
+                self._send(client, ["leads", group])
+
+
+class Subscriber:
+    """A client's side.
+
+    Args:
+        group: the client's.
+        send: queues a note for a node.
+        set_leader: called with a node that says it leads.
+    """
+
+    def __init__(self, group: str, send: Callable[[Id, list[Any]], None], set_leader: Callable[[Id], None]) -> None:
+        self._group = group
+        self._send = send
+        self._set_leader = set_leader
+        self._nonces: Mapping[Id, int] = {}
+        self._renew_at = 0
+
+    def renew(self, nonces: Mapping[Id, int], now: int, *, at_once: bool = False) -> None:
+        """Subscribe at these processes of nodes, if they are new or the subscriptions are old."""
+        if at_once or now >= self._renew_at or nonces != self._nonces:
+            self._nonces, self._renew_at = nonces, now + _RENEW_US
+            for node in nonces:
+                self._send(node, ["follow", self._group])
+
+    def receive(self, source: Id, note: object) -> None:
+        """Take a note of a node."""
+        if note == ["leads", self._group]:
+            self._set_leader(source)

@@ -1,0 +1,89 @@
+"""Elects the successors of a node that is silent or reported gone, without waiting for random election timers.
+
+The remaining voters of each group that it led start their pre-votes one after another, in an order that all compute
+alike, so their votes do not split.  If a few rounds elect nobody, the random timers take over.  A false alarm costs
+pre-votes that the other voters refuse or, if a quorum shares it, an election.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from raftplug.constants import NEVER
+from raftplug.ids import Id, group_number
+from raftplug.node.campaigns import ELECTION_US
+from raftplug.node.probes import Probes
+from raftplug.replica.driver import Driver
+from raftplug.settings import Settings
+
+_ROUNDS: Final = 3  # A voter refuses a pre-vote that arrives before it misses the leader itself.
+
+
+class Succession:
+    """Only the thread that has the loop uses it.  Times are µs.
+
+    Args:
+        settings: the node's.
+        probes: knows which peers are missing, and the round trips.
+        drivers: by group.
+        mark_ready: has this turn visit a driver.
+    """
+
+    def __init__(
+        self, settings: Settings, probes: Probes, drivers: Mapping[str, Driver], mark_ready: Callable[[Driver], None]
+    ) -> None:
+        self._settings = settings
+        self._timeout_us = 1000 * settings.election_timeout_ms
+        self._probes = probes
+        self._drivers = drivers
+        self._mark_ready = mark_ready
+        self._plan: list[tuple[int, str, int, int]] = []  # A heap: when, group, and its term and contact then.
+
+    def on_report(self, id: Id, now: int) -> None:
+        """The transport reports a node gone.  That may be false, so with leases every wait stays as it is."""
+        if self._probes.suspect(id, now) and not self._settings.lease_ms:
+            self.begin(id, now)
+
+    def begin(self, leader: Id, now: int) -> None:
+        """Plan the elections of the groups that a node led, as many as fit into half an election timeout."""
+        groups = sorted(group for group, driver in self._drivers.items() if driver.raft.leader == leader)
+        for group, at in zip(groups, range(now, now + self._timeout_us // 2, ELECTION_US), strict=False):
+            driver = self._drivers[group]
+            if driver.raft.configuration.is_voter(driver.id):
+                self._mark_ready(driver)
+                driver.quiescence.unquiesce()
+                driver.raft.doubt_leader()
+                self._plan_rounds(driver, at)
+
+    def due(self) -> int:
+        """When `run` has something to do."""
+        return self._plan[0][0] if self._plan else NEVER
+
+    def run(self, now: int, may_campaign: Callable[[Driver, int], bool]) -> None:
+        """Start the pre-votes that are due, unless the group has heard a leader or a candidate meanwhile."""
+        while self.due() <= now:
+            _, group, term, contact = heapq.heappop(self._plan)
+            driver = self._drivers.get(group)
+            if driver is None or driver.raft.quiesced or (driver.raft.term, driver.raft.contact) != (term, contact):
+                continue
+            if may_campaign(driver, now):
+                self._mark_ready(driver)
+                driver.raft.set_timeout(now)
+
+    def _plan_rounds(self, driver: Driver, begin: int) -> None:
+        raft, members = driver.raft, driver.raft.configuration
+        order = sorted((id for id in members.voters if members.may_lead(id) and not self._probes.misses(id)), key=str)
+        if driver.id not in order or self._settings.lead_reluctance:
+            return
+        # One candidate needs the pre-vote's round trip, a write to its disk, and the way of its request for votes.
+        step = self._timeout_us // 25 + 2 * max(self._probes.round_trip_us(id) or 0 for id in order)
+        rank = (order.index(driver.id) + group_number(driver.group)) % len(order)  # Groups get different leaders.
+        if step > self._timeout_us // 2:
+            return
+        margin = self._timeout_us // 250  # The voters do not notice the loss at exactly the same time.
+        times = [begin + margin + (rank + number * len(order)) * step for number in range(_ROUNDS)]
+        raft.set_timeout(max(raft.deadline(), times[0]))
+        for at in times:
+            heapq.heappush(self._plan, (at, driver.group, raft.term, raft.contact))
