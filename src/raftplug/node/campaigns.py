@@ -11,7 +11,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from raftplug.constants import CANDIDATE, PRE_CANDIDATE
+from raftplug.constants import CANDIDATE, LEADER, PRE_CANDIDATE
 from raftplug.replica.driver import Driver
 
 _MOST: Final = 32  # At once, while the node keeps up.
@@ -26,9 +26,13 @@ class Campaigns:
         timeout_us: the election timeout, µs.
         leaderless: how many groups have no known leader.  The owner keeps this attribute up to date.
         generator: the source of randomness.
+
+    Attributes:
+        round_trip_us: to the nearest peer; 0 if it is unknown.  The owner keeps it up to date.
     """
 
     def __init__(self, timeout_us: int, leaderless: int, generator: random.Random) -> None:
+        self.round_trip_us = 0
         self._random = generator
         self._first_terms: dict[str, int] = {}
         self._extended: dict[str, int] = {}  # The last term in which each group backed off.
@@ -49,18 +53,20 @@ class Campaigns:
         if not extra_us or raft.leader is not None or self._extended.get(driver.group) == raft.term:
             return False
         self._extended[driver.group] = raft.term
-        raft.set_timeout(now + self._random.randint(extra_us // 2, extra_us))
+        raft.set_timeout(now + self._random.randint(extra_us // 4, extra_us))
         return True
 
-    def won(self, driver: Driver, now: int) -> None:
-        """After failed terms, a new leader also waits longer for the first answers of its followers."""
-        if extra_us := self._backoff_us(driver):
+    def extend_quorum_check(self, driver: Driver, now: int) -> None:
+        """While elections back off, a leader also waits longer for the first answers of its followers."""
+        if driver.raft.role == LEADER and not driver.raft.quiesced and (extra_us := self._backoff_us(driver)):
             driver.raft.set_timeout(now + self._timeout_us + extra_us)
 
     def _backoff_us(self, driver: Driver) -> int:
         """Doubles with each earlier term that committed nothing.  Pre-votes raise no term, so outages do not count."""
         raft = driver.raft
         failed = raft.term - max(self._first_terms[driver.group], raft.log.term_at(raft.commit)) - 1
+        if 2 * self.round_trip_us > self._timeout_us:  # There is no need to fail first.
+            return min(3 * self.round_trip_us, 2 * self._timeout_us << _DOUBLINGS)
         return self._timeout_us << min(failed - 1, _DOUBLINGS) if failed > 0 else 0
 
     def adjust(self, keeps_up: bool) -> None:

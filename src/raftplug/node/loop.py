@@ -394,7 +394,7 @@ class NodeLoop:
             self._turn.arm_timers(0)
             self._measurements.leader_changes[driver.group] += driver.leader is not None
             if driver.leader == self.id:
-                self._campaigns.won(driver, self.now)
+                self._campaigns.extend_quorum_check(driver, self.now)
                 self._subscribers.tell(driver.group, self.now)
 
     def _on_group_event(self, name: str, **arguments: Any) -> None:
@@ -532,6 +532,7 @@ class NodeLoop:
             unwatched.clear()
         self.releases.ask(id for id in self._peers.heard if id not in self._peers.lost)
         self._probes.tick(self.now)
+        self._campaigns.round_trip_us = self._probes.nearest_us
         for id in (*self._peers.heard, *unwatched):
             if id not in self._outbox.items:
                 self._outbox.add(id, NO_GROUP, NODE_HEARTBEAT, b"")
@@ -550,6 +551,7 @@ class NodeLoop:
         self._sender.cluster_id = id
         self._storage.set_cluster_id(id)
         for driver in self.drivers.values():
+            self._campaigns.extend_quorum_check(driver, self.now)  # Answers without the id are refused from now on.
             if driver.has_waiting():
                 self.mark_ready(driver)
         return True

@@ -41,6 +41,9 @@ class Probes:
         nonce: of this process.
         send: queues a note for a node.
         on_change: called with an id and its new state.
+
+    Attributes:
+        nearest_us: the shortest round trip to any peer; 0 if it is unknown.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Probes:
         self._suspicions: dict[Id, _Suspicion] = {}
         self._questions: dict[Id, tuple[int, int, list[Id]]] = {}  # Nonce, its clock less ours, and suspects.
         self._round_trips: dict[Id, deque[int]] = {}
-        self._ask_at = 0
+        self._ask_at = self.nearest_us = 0
 
     def suspect(self, id: Id, now: int) -> bool:
         """Suspect a peer.  Returns whether that is news."""
@@ -102,6 +105,7 @@ class Probes:
         if now >= self._ask_at or any(each.state == SUSPECT for each in self._suspicions.values()):
             self._ask_at = now + 2 * self._timeout_us
             self._round_trips = {id: self._round_trips.get(id, deque(maxlen=_SAMPLES)) for id in self._reachable()}
+            self.nearest_us = min((self.round_trip_us(id) or 0 for id in self._round_trips), default=0)
             for id in self._round_trips:
                 self._send(id, ["ping", self._nonce, now, list(self._suspicions)[-_MOST:]])
 
