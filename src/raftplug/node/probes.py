@@ -104,9 +104,10 @@ class Probes:
             self._send(source, ["ack", nonce, now + offset, ages])
         if now >= self._ask_at or any(each.state == SUSPECT for each in self._suspicions.values()):
             self._ask_at = now + 2 * self._timeout_us
-            self._round_trips = {id: self._round_trips.get(id, deque(maxlen=_SAMPLES)) for id in self._reachable()}
-            self.nearest_us = min((self.round_trip_us(id) or 0 for id in self._round_trips), default=0)
-            for id in self._round_trips:
+            self._round_trips = {id: self._round_trips.get(id, deque(maxlen=_SAMPLES)) for id in self._peers.heard}
+            reachable = self._reachable()
+            self.nearest_us = min((self.round_trip_us(id) or 0 for id in reachable), default=0)
+            for id in reachable:
                 self._send(id, ["ping", self._nonce, now, list(self._suspicions)[-_MOST:]])
 
     def receive(self, source: Id, note: object, now: int) -> None:
@@ -126,7 +127,7 @@ class Probes:
                 "id": id,
                 "state": self._suspicions[id].state if self.misses(id) else ALIVE,
                 "reachable": not self.misses(id),
-                "round_trip_us": self.round_trip_us(id),
+                "round_trip_us": None if self.misses(id) else self.round_trip_us(id),
             }
             for id in self._peers.heard
         ]
