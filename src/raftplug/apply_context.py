@@ -51,7 +51,7 @@ class Tick(NamedTuple):
         if len(payload) not in (_TICK.size, _TICK.size + _VERSION.size):
             raise MalformedMessage("a tick with a wrong length")
         version = _VERSION.unpack_from(payload, _TICK.size) if len(payload) > _TICK.size else (1,)
-        tick = cls(*_TICK.unpack_from(payload), *version)
+        tick = tuple.__new__(cls, _TICK.unpack_from(payload) + version)
         if tick.time_us >= LIMIT or tick.wall_us >= LIMIT:
             raise MalformedMessage("a tick with a time out of range")
         return tick

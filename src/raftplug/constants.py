@@ -61,8 +61,8 @@ TEND_S: Final = 0.25
 
 JOB_ENTRIES: Final = 1_024
 """The most entries that a state machine executes at once."""
-PUT_OFF_ENTRIES: Final = 16
-PUT_OFF_US: Final = 5_000
+PUT_OFF_ENTRIES: Final = 48
+PUT_OFF_US: Final = 20_000
 """After its answer to an append, a follower may leave fewer entries than these unexecuted, for this time at most."""
 SLOW_US: Final = 5_000
 """A state machine is slow if one entry, read or capture takes longer than this."""

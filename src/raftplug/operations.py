@@ -128,7 +128,7 @@ def operation_of(name: str, arguments: list[Any]) -> Operation | None:
     kind, types = _OPERATIONS.get(name, (None, ()))
     if kind is None or len(arguments) != len(types) or not all(map(isinstance, arguments, types)):
         return None
-    return kind(*arguments)
+    return tuple.__new__(kind, arguments)
 
 
 def name_of(operation: Operation) -> str:

@@ -40,12 +40,14 @@ class _Here(threading.local):
         callbacks: runs the callbacks of the futures that this thread ends; None runs them in this thread.
         waiting: the locks of threads that wait for futures that this one has ended, until `release_waiting`; None
             releases each at once.
+        loans: of the clients whose loops this thread may be running; see `raftplug.client.loan`.
     """
 
     is_own = False
     may_wait = True
     callbacks: Worker | None = None
     waiting: list[Any] | None = None
+    loans: tuple[Any, ...] = ()
 
 
 here = _Here()

@@ -21,11 +21,12 @@ from raftplug import forks, threads
 from raftplug.arguments import check_consistency, seconds
 from raftplug.client.backup import Archive, File, describe
 from raftplug.client.download import Download
+from raftplug.client.loan import Loan
 from raftplug.client.loop import ClientLoop
 from raftplug.client.pipeline import Pipeline
 from raftplug.client.watch import Watch
 from raftplug.constants import LIMIT, LINEARIZABLE
-from raftplug.core import Future, Requester, encode, ends_at
+from raftplug.core import Future, Requester, encode, ends_at, now_us
 from raftplug.errors import ChangeRefused, InvalidArgument, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.foreign import described, log_raised, short
@@ -186,7 +187,7 @@ class Client(forks.OfOneProcess):
         Raises:
             InvalidTransition, InvalidArgument: the transition or an argument is invalid.
         """
-        return self._submit(self._loop.propose, timeout, encode(transition), sequence)
+        return self._request(self._loop.propose, timeout, encode(transition), sequence)
 
     def _propose_many(
         self,
@@ -277,7 +278,7 @@ class Client(forks.OfOneProcess):
             InvalidTransition, InvalidArgument: the query or an argument is invalid.
         """
         node = None if at is None else check_id(at, "at")
-        return self._submit(self._loop.read, timeout, encode(query), check_consistency(consistency), node)
+        return self._request(self._loop.read, timeout, encode(query), check_consistency(consistency), node)
 
     def wait(self, query: Any, timeout: float | None = 10.0) -> Any:
         """Ask the state machine until its answer is more than "not yet"; see `StateMachine.query` and `Wait`.
@@ -616,7 +617,7 @@ class Client(forks.OfOneProcess):
         if self._refused is not None:
             return
         self._finalizer()
-        if threading.current_thread() is not self._thread:
+        if threading.current_thread() is not self._thread and not self._runner.loan.runs_here():
             self._thread.join()
             if not threads.here.is_own:
                 self._runner.callbacks.join(_FINISH_S)
@@ -638,16 +639,27 @@ class Client(forks.OfOneProcess):
     def _submit(self, function: Callable[..., None], timeout: float | None, *arguments: Any) -> Future:
         """Have the loop call `function([first argument,] future, deadline[, other arguments])`; return the future."""
         self._require_own_process()
-        until = ends_at(self._runner.clock(), timeout)
+        self._runner.loan.end()
+        until = ends_at(now_us(), timeout)
         future = Future()
         first, others = arguments[:1], arguments[1:]
         self._runner.call(function, *first, future, until, *others)
         return future
 
+    def _request(self, method: Callable[..., None], timeout: float | None, encoded: bytes, *others: Any) -> Future:
+        """As `_submit`, for a proposal or a read, which the caller's thread may send itself."""
+        if self._refused is not None:
+            self._require_own_process()
+        future = Future()
+        arguments = (encoded, future, ends_at(now_us(), timeout), *others)
+        if not self._runner.loan.send(method, arguments):
+            self._runner.call(method, *arguments)
+        return future
+
     def _submit_all(self, requests: list[Request], timeout: float | None) -> None:
         """Hand many requests to the loop by one call; see `ClientLoop.request_all`."""
         self._require_own_process()
-        self._runner.call(self._loop.request_all, requests, ends_at(self._runner.clock(), timeout))
+        self._runner.call(self._loop.request_all, requests, ends_at(now_us(), timeout))
 
     def _may_wait(self) -> None:
         """Refuse to wait in the thread of a loop or a state machine, before a request is sent."""
@@ -672,18 +684,17 @@ class _Runner:
         self._stopping = False
         self._ended = False
         self.callbacks = threads.Worker(f"raftplug-callbacks-{group}")
-
-    @staticmethod
-    def clock() -> int:
-        return time.monotonic_ns() // 1000
+        self.loan = Loan(loop, self.callbacks)
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
         self._loop.call(function, *arguments)
+        self.loan.give_back()
         if self._ended:  # The last turn may have missed the call, so this thread makes it: the closed loop refuses it.
             self._loop.drain()
 
     def stop(self) -> None:
         self._stopping = True
+        self.loan.end()
         if not self._ended:
             self._loop.cluster.wake()
 
@@ -710,15 +721,18 @@ class _Runner:
     def _turn(self) -> None:
         loop = self._loop
         self.callbacks.tend()
-        due = loop.turn(self.clock())
+        due = loop.turn(now_us())
+        if not threads.here.waiting and self.loan.lend(due):
+            return
 
         def timeout_s() -> float:
-            return 0.0 if loop.has_calls() or self._stopping else min(_LONGEST_WAIT_S, (due - self.clock()) / 1e6)
+            return 0.0 if loop.has_calls() or self._stopping else min(_LONGEST_WAIT_S, (due - now_us()) / 1e6)
 
         threads.sleep(loop, loop.cluster.wait, timeout_s)
 
     def _finish(self) -> None:
         threads.release_waiting(from_now_on=True)
+        self.loan.close()
         self._loop.close()
         self._ended = True
         self._loop.drain()

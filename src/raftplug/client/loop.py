@@ -257,9 +257,7 @@ class ClientLoop:
             self.lanes.tick()
         if self._status_requests or self._downloads or self._sleeps:
             self._step_others(now)
-        self.requester.tick(now)
-        deadline = self.requester.deadline()
-        self._outbox.flush()
+        deadline = self.send(now)
         if self._calls:
             return now
         deadline = min(deadline, now + _SEARCH_US if self._searches() else self._look_at)
@@ -267,6 +265,17 @@ class ClientLoop:
             dues = [each.due() for each in self._status_requests] + [each.due() for each in self._downloads]
             deadline = min([deadline, *dues, *(due for due, _, _ in self._sleeps[:1])])
         return deadline
+
+    def send(self, now: int) -> int:
+        """The end of a turn: send the requests.  Returns: when the requester is due next, µs."""
+        self.requester.tick(now)
+        deadline: int = self.requester.deadline()
+        self._outbox.flush()
+        return deadline
+
+    def is_simple(self) -> bool:
+        """Whether nothing is pending but timers and at most one request."""
+        return self.requester.pending() <= 1 and not (self._calls or self._status_requests or self._downloads)
 
     def _step_others(self, now: int) -> None:
         """Go on with what the requester does not do: requests for status, downloads and sleeps."""

@@ -61,6 +61,8 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forked)
 
 
+@cython.final
+@cython.cclass
 class _Callback:
     """A registered callable.  It compares by identity, so that removing it runs no `__eq__` of a caller.
 
@@ -69,9 +71,10 @@ class _Callback:
         is_own: it never waits and runs no code of the program, so the thread that sets the future may call it.
     """
 
-    __slots__ = ("call", "is_own")
+    call: Any = cython.declare(object, visibility="readonly")
+    is_own: bool = cython.declare(cython.bint, visibility="readonly")
 
-    def __init__(self, call: Callable[[Any], object], is_own: bool) -> None:
+    def __init__(self, call: Callable[[Any], object], is_own: cython.bint) -> None:
         self.call = call
         self.is_own = is_own
 
@@ -92,6 +95,10 @@ class _Released:
 
     def add(self, waiter: Any, _: Any) -> None:
         """Let the task that waits for `waiter` go on.  Any thread."""
+        if sys.modules["asyncio"]._get_running_loop() is self.loop:
+            if not waiter.done():
+                waiter.set_result(None)
+            return
         self._waiters.append(waiter)
         if not self._is_woken:
             self._is_woken = True
@@ -109,6 +116,12 @@ class _Released:
                 return
             if not waiter.done():  # A task that was cancelled meanwhile has cancelled it.
                 waiter.set_result(None)
+
+
+def _end_loans() -> None:
+    """This thread may block, so the threads of clients must read their replies."""
+    for loan in threads.here.loans:
+        loan.end()
 
 
 _here = threading.local()  # `released`: of the asyncio loop that ran in this thread last.
@@ -220,6 +233,8 @@ class Future:
             # The callback of `asyncio.wrap_future` never waits, and must not wait for one of the program.
             is_own = type(fn) is FunctionType and fn.__module__ == "asyncio.futures"
             self._register(_Callback(fn, is_own))
+            if not is_own:
+                _end_loans()
         else:
             self._call(fn)
 
@@ -238,10 +253,10 @@ class Future:
     def __await__(self) -> Generator[Any, None, Any]:
         if self._value is _PENDING:
             self._require_setter()
-            threads.require_waiting("await of a future", "add_done_callback")
-            import asyncio  # Imported here: only callers that await need it, and they have loaded it.
-
-            loop = asyncio.get_running_loop()
+            if not threads.here.may_wait:
+                threads.require_waiting("await of a future", "add_done_callback")
+            # Only callers that await need asyncio, and they have loaded it.
+            loop = (sys.modules.get("asyncio") or __import__("asyncio")).get_running_loop()
             waiter = loop.create_future()
             released = getattr(_here, "released", None)
             if released is None or released.loop is not loop:
@@ -251,7 +266,8 @@ class Future:
             try:
                 yield from waiter
             finally:
-                self._forget(entry)
+                if self._waiting:
+                    self._forget(entry)
         return self.result()
 
     # -- for the setting side --------------------------------------------------------------------------------------
@@ -297,6 +313,7 @@ class Future:
         self._require_setter()
         if timeout is None or timeout > 0:
             threads.require_waiting("the result of a future", "add_done_callback, or await it elsewhere")
+        _end_loans()
         lock = threading.Lock()
         lock.acquire()
         self._register(lock)

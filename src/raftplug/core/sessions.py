@@ -432,7 +432,9 @@ class Sessions:
         """Apply a TICK entry: logged time passes.  Returns it, with the time that counts."""
         self._advance(tick.time_us)
         time_us, version = max(tick.time_us, self.tick.time_us), max(tick.version, self.tick.version)
-        self.tick = tick._replace(time_us=time_us, version=version)
+        if time_us != tick.time_us or version != tick.version:
+            tick = tick._replace(time_us=time_us, version=version)
+        self.tick = tick
         return self.tick
 
     def size(self) -> int:

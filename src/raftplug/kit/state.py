@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgpack
 
+from raftplug.codec import pack as pack_message
 from raftplug.kit.ops import short
 
 __all__ = [
@@ -125,7 +126,7 @@ class ItemSum:
 
 def hashed(key: Any, value: Any) -> int:
     """What one item adds to `ItemSum.value`."""
-    return hash_of(msgpack.packb([key, value]))
+    return hash_of(pack_message([key, value]))
 
 
 def digest_of(*sums: int) -> bytes:

@@ -273,7 +273,7 @@ class Applier:
         """Count the entries up to `index` as applied: a witness has no state."""
         self.applied = index
 
-    def _take(self, index: int, kind: int, payload: bytes) -> Outcome:
+    def _take(self, index: cython.longlong, kind: cython.longlong, payload: bytes) -> Outcome:
         """Decide on an entry: a transition for the machine may join the run, every other entry is done here.
 
         One that cannot be decoded fails, on every replica; no caller waits for it.
@@ -296,7 +296,8 @@ class Applier:
         except MalformedMessage as error:
             return FAILED, ["MalformedEntry", str(error)]
 
-    def _take_other(self, index: int, kind: int, payload: bytes) -> Outcome:
+    @cython.cfunc
+    def _take_other(self, index: int, kind: cython.longlong, payload: bytes) -> Outcome:
         if kind == TRANSITION:
             return self._join(payload, None)
         if kind == SESSION_OPEN:
@@ -313,6 +314,7 @@ class Applier:
             return self._join(encode(self._noop_transition), None)
         return _DONE
 
+    @cython.cfunc
     def _take_tick(self, index: int, payload: bytes) -> None:
         """Logged time passes: the machine expires what is due, before it applies what follows."""
         self._execute_run()  # With the time before.
@@ -331,6 +333,7 @@ class Applier:
         with self._guarded(method):
             getattr(self.machine, method)(self._context)
 
+    @cython.cfunc
     def _note_tick(self, payload: bytes) -> None:
         """Take over the content of a TICK entry, without a call of the machine."""
         entry = Protocol.in_tick(payload)

@@ -177,7 +177,7 @@ class Execution:
         index comes soon, and a whole turn leaves nothing.
         """
         now = self._raft.now
-        if len(self._waits) or self._states.are_wanted():
+        if self._waiting_reads or self._ready_reads or self._waits.count or self._states.are_wanted():
             return False  # Others wait for what the state machine does.
         if self._raft.applicable() - self.applied >= PUT_OFF_ENTRIES or now - (self.put_off_at or now) >= PUT_OFF_US:
             return False
@@ -293,13 +293,13 @@ class Execution:
         self.applied = self._applier.applied
         if self._has_time:
             touched = self._applier.take_touched()
-            if touched and len(self._waits):
+            if touched and self._waits.count:
                 self._waits.touch(touched)
         if self._applier.digests:
             self._touch()
             self._divergences.add(self._applier.digests)
 
-    def answer_one(self, index: int, kind: int, term: int, pended: Any, code: int, value: Any) -> None:
+    def answer_one(self, index: int, kind: cython.longlong, term: int, pended: Any, code: int, value: Any) -> None:
         if kind == CONFIGURATION:
             self._touch()
             self._membership.apply(index)

@@ -41,6 +41,7 @@ class Leadership:
     _divergences: Divergences
     _applier: Applier
     _term: cython.longlong
+    _id_term: cython.longlong  # In which the cluster was last seen to have an id.
     _logged_us: cython.longlong
 
     def __init__(
@@ -55,6 +56,7 @@ class Leadership:
         self._divergences = divergences
         self._applier = applier
         self._term = 0
+        self._id_term = -1
         self._logged_us = 0
 
     def require(self) -> None:
@@ -65,7 +67,11 @@ class Leadership:
     @cython.ccall
     def may_acknowledge(self) -> cython.bint:
         """Whether this replica's state is right, as far as it knows, and the cluster has an id."""
-        return self._divergences.own is None and not self._directory_ids.awaits_cluster_id()
+        if self._id_term != self._raft.term:
+            if self._directory_ids.awaits_cluster_id():
+                return False
+            self._id_term = self._raft.term
+        return self._divergences.own is None
 
     def await_successor(self) -> None:
         """Leadership is being handed over: it moves for an election timeout more."""

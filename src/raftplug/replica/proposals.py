@@ -160,6 +160,7 @@ class Proposals:
             if index in self.pending and self.pending[index][0] == term:
                 self.truncated.append((index, *self.pending.pop(index)))
 
+    @cython.ccall
     def answer(self, caller: Caller, proposed_term: int, term: int, code: int, value: Any) -> None:
         """Answer the caller of an entry of `proposed_term`, now that an entry of `term` was applied at its index."""
         if proposed_term != term:

@@ -10,6 +10,7 @@ import msgpack
 from raftplug.arguments import check_consistency
 from raftplug.constants import (
     FAILED,
+    LEADER,
     MALFORMED,
     MOVED,
     OK,
@@ -54,6 +55,7 @@ from raftplug.replica.upgrades import Upgrades
 from raftplug.replica.waits import WaitingClient, Waits
 from raftplug.transport.frames import addressed
 
+_FOR_THE_RULES: Final = frozenset(("propose", "read", "open", "index"))
 _LONGEST_HOLD_MS: Final = 600_000  # A client asks again long before; one that has ended leaves its query for so long.
 
 
@@ -127,7 +129,7 @@ class Requests:
                 caller.reply(MALFORMED, f"no request {name!r} with such arguments")
             else:
                 self._answer(caller, operation)
-                return isinstance(operation, Propose | OpenSession | ReadIndex)
+                return name in _FOR_THE_RULES and self._raft.role == LEADER
         except NotLeader:
             if self._leadership.is_moving() and len(self.held) < self._settings.max_pending:
                 self._hold(caller, request)
@@ -167,7 +169,8 @@ class Requests:
     def _answer(self, caller: RemoteCaller, operation: Operation) -> None:
         leadership = self._leadership
         match operation:
-            case Propose(session, sequence, below, transition):
+            case Propose():  # The usual two come first, and unpack: patterns with fields are slow.
+                session, sequence, below, transition = operation
                 limit = self._settings.max_transition_bytes
                 if len(transition) > limit:
                     caller.reply(REFUSED_TOO_LARGE, f"a transition may have {limit} bytes")
@@ -175,6 +178,8 @@ class Requests:
                 leadership.require()
                 payload = encode_transition(leadership.logged_us(), session, sequence, below, transition)
                 self._proposals.append(SESSION_TRANSITION, payload, caller)
+            case Ask():
+                self._ask(caller, operation.query, check_consistency(operation.consistency))
             case OpenSession(name):
                 leadership.require()
                 payload = encode_open(leadership.logged_us(), name or "", self._bounds)
@@ -188,8 +193,6 @@ class Requests:
             case ReadIndex(lease):
                 leadership.require()
                 self._reads.answer_index(caller, lease)
-            case Ask(query, consistency):
-                self._ask(caller, query, check_consistency(consistency))
             case Await(query, hold_ms, seen):
                 self._wait(caller, query, hold_ms, seen)
             case Keep():

@@ -50,7 +50,8 @@ class Versions:
         self._term = 0
         self._ask_at = 0
 
-    def agreed(self) -> int:
+    @cython.ccall
+    def agreed(self) -> cython.longlong:
         """The highest version that every member has, as far as they have answered in this term."""
         if self._own <= self._applier.sessions.tick.version:
             return self._own

@@ -130,7 +130,7 @@ class Waits:
         self._patience_us = 1000 * context.settings.election_timeout_ms
         self._reads = reads
         self._applied = applied
-        self._count = self._bytes = 0
+        self.count = self._bytes = 0
         self._most_bytes = context.settings.max_uncommitted_bytes
         self._parked: dict[bytes, _Query] = {}
         self._by_topic: dict[Topic, dict[bytes, None]] = {}  # The keys of _parked; in their order, the same everywhere.
@@ -141,7 +141,7 @@ class Waits:
 
     def __len__(self) -> int:
         """How many callers wait."""
-        return self._count
+        return self.count
 
     def parked(self) -> tuple[bytes, ...]:
         """The encoded queries that are asked again only after a change."""
@@ -158,11 +158,11 @@ class Waits:
         Raises:
             Overloaded: too many wait already.
         """
-        if self._count >= self._most:
-            raise Overloaded(f"{self._count} queries wait on this node already: try again later")
+        if self.count >= self._most:
+            raise Overloaded(f"{self.count} queries wait on this node already: try again later")
         if self._bytes > self._most_bytes:
             raise Overloaded(f"queries of {self._bytes} bytes wait on this node already: try again later")
-        self._count += 1
+        self.count += 1
         self._bytes += len(query)
         is_there = 0 < seen <= self._applied() and self._raft.leader is not None
         self._numbers += 1
@@ -233,7 +233,7 @@ class Waits:
             self._park(query, wait)
 
     def _release(self, query: _Query, callers: int) -> None:
-        self._count -= callers
+        self.count -= callers
         self._bytes -= callers * len(query.encoded)
 
     def _set_deadline(self) -> None:

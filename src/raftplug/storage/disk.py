@@ -21,7 +21,7 @@ from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Tra
 if TYPE_CHECKING:
     from raftplug.storage.format2 import SQLiteRows
 
-_LOOK_S: Final = 0.01
+_LOOK_S: Final = 0.05
 """Seconds for which commits rely on the last check of the files; a check costs as much as ten system calls."""
 
 

@@ -113,6 +113,14 @@ class Cluster:
         Called from a node's loop before it commits to the disk or applies entries, which may take long.
         """
 
+    def readable_fd(self) -> int | None:
+        """Return a descriptor that is readable once `wait(0)` finds the next message.  Optional; it must not block.
+
+        Called from a client's loop after `flush`, so that asyncio can wait for a reply in place of the client's thread.
+        Return None while `wait` has other work, such as connecting or sending.
+        """
+        return None
+
     def wake(self) -> None:
         """Make the current or the next `wait` return at once.  Called from any thread, at any time."""
         _woken(self).set()

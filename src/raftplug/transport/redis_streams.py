@@ -239,6 +239,13 @@ class RedisStreams(RedisFastPath, Cluster):
             elif not self.channel.ask():
                 self._end_usual()
 
+    def readable_fd(self) -> int | None:
+        """Return the reader's socket, if all is sent and an XREAD is under way."""
+        wire, only, channel = self._reader.wire, self._only, self.channel
+        if wire is None or only is None or wire.out or only[1].out or self._queue or self.messages:
+            return None
+        return wire.fd if (self._reader.expected if channel is None else channel.asked) else None
+
     def wake(self) -> None:
         """Make the current or the next `wait` return at once.  Any thread."""
         self._waker.wake()

@@ -44,10 +44,12 @@ _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys ar
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
 _TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "put_all", "typed"}
+_METHODS: Final = {op: sys.intern(f"_{op}") for op in _TRANSITIONS_2}  # Only interned names hit the method cache.
 IN_SEVERAL: Final = frozenset(("put", "delete_range", "txn"))
 QUERIES: Final = frozenset(
     ("get", "range", "page", "watch", "lease", "leases", "status", "several", "formats", "dicts", "texts")
 )
+_ASKS: Final = {op: sys.intern(f"_ask_{op}") for op in QUERIES}
 
 
 class Machine(StateMachine):
@@ -89,7 +91,7 @@ class Machine(StateMachine):
         op = _op(transition, _TRANSITIONS if self._version < 2 else _TRANSITIONS_2)
         if op in values.CHANGES and (op != "put" or type(transition.get("key")) is not bytes):
             return self._values.apply(transition, partial(self._admit, at=at) if self._version >= 2 else None)
-        answer = getattr(self, f"_{op}")(complete(transition), at)
+        answer = getattr(self, _METHODS[op])(complete(transition), at)
         self._end(at)
         return answer
 
@@ -361,7 +363,7 @@ class Machine(StateMachine):
             ValueError: it is none of this machine's, or asks for what is not there.
         """
         op = _op(request, QUERIES)
-        return self._values.get(request) if op == "get" else getattr(self, f"_ask_{op}")(complete(request))
+        return self._values.get(request) if op == "get" else getattr(self, _ASKS[op])(complete(request))
 
     def is_slow(self, request: Request) -> bool:
         """Whether `query` may answer this range with a future, because it scans many keys."""
@@ -373,9 +375,10 @@ class Machine(StateMachine):
         return reads.visits(store, {**request, "revision": 0}) > _SLOW_VISITS
 
     def _ask_range(self, request: Request) -> Request | Future[Request]:
-        if self.is_slow(request):
-            return background.answer(partial(reads.ranged, self._store.frozen(), request, reads.ANSWER_BYTES))
-        self._visits += reads.visits(self._store, request)
+        if request["range_end"]:
+            if self.is_slow(request):
+                return background.answer(partial(reads.ranged, self._store.frozen(), request, reads.ANSWER_BYTES))
+            self._visits += reads.visits(self._store, request)
         return reads.ranged(self._store, request, reads.ANSWER_BYTES)
 
     def _ask_several(self, several: Request) -> list[Any]:

@@ -38,7 +38,8 @@ def ranged(store: Store, request: Request, room: int | None) -> Request:
     """The answer to a range, within `room` bytes unless that is None.  `count` is that of the whole range."""
     store.check_revision(request["revision"])
     found, more = selected(store, request, room)
-    count, has_value = store.count(*_interval(request)), not request["keys_only"]
+    count = 1 if found and not request["range_end"] else store.count(*_interval(request))
+    has_value = not request["keys_only"]
     kvs = [row(key, record, has_value) for key, record in found]
     return {"revision": store.revision + store.is_changing(), "count": count, "more": more, "kvs": kvs}
 

@@ -29,8 +29,7 @@ def outcome(failed: Failed, item: Any) -> Any:
 
 def batched(client: Client, send: Callable[[Request], Future], failed: Failed) -> Callable[[Request], Future]:
     """Wrap `send`, so that the concurrent requests of all threads and tasks are batched."""
-    batcher = Batcher(send, several, partial(outcome, failed), client=client, max_bytes=256 << 10)
-    return lambda request: batcher.ask(request, _size(request))
+    return Batcher(send, several, partial(outcome, failed), client=client, max_bytes=256 << 10, size_of=_size).ask
 
 
 def _size(request: Any, depth: int = 3) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import itemgetter
@@ -43,6 +44,7 @@ class Batcher:
         outcome: turns such an item into a result, an exception or RETRY.
         client: with it any thread may use the batcher; without it, one asyncio event loop.
         max_requests, max_bytes: of a batch.  A larger request is sent alone.
+        size_of: estimates the bytes of a request that has to wait; by default it is encoded to find out.
     """
 
     def __init__(
@@ -54,7 +56,10 @@ class Batcher:
         client: Client | None = None,
         max_requests: int = 64,
         max_bytes: int = 64 << 10,
+        size_of: Callable[[Any], int] = lambda request: len(encode(request)),
     ) -> None:
+        self._size_of = size_of
+        self._lone: Callable[[], Future | None] = lambda: None
         self._send = send
         self._join = join
         self._outcome = outcome
@@ -71,10 +76,23 @@ class Batcher:
         self._timer: Handle | None = None
 
     def ask(self, request: Any, size: int | None = None) -> Future:
-        """Return a future of a request's result.  `size` estimates its bytes; by default it is encoded to find out."""
+        """Return a future of a request's result.  `size` estimates its bytes, in place of `size_of`."""
+        if self._is_eager and not (self._in_flight or self._queue) and self._is_idle():
+            try:
+                sent = self._send(request)
+            except Exception as error:
+                sent = Future()
+                sent.set_exception(error)
+            self._lone = weakref.ref(sent)
+            return sent
         future = Future()
-        self.submit(request, partial(_settle, future), len(encode(request)) if size is None else size)
+        self.submit(request, partial(_settle, future), self._size_of(request) if size is None else size)
         return future
+
+    def _is_idle(self) -> bool:
+        """Whether the last request that bypassed the queue has ended."""
+        sent = self._lone()
+        return sent is None or sent.done()
 
     def submit(self, request: Any, ended: Ended, size: int) -> None:
         """As `ask`, with a callback in place of the future."""
@@ -87,7 +105,7 @@ class Batcher:
             fills = self._bytes > self._max_bytes >= self._bytes - size
             if len(queue) > 1 and not fills:
                 return
-            is_due = self._is_eager and not self._in_flight and len(queue) == 1
+            is_due = self._is_eager and not self._in_flight and len(queue) == 1 and self._is_idle()
             delay_s = 0.0 if fills or self._ahead is None else _MAX_DELAY_S
         if is_due:
             self._flush(queue)

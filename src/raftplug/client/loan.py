@@ -1,0 +1,203 @@
+"""A client's thread lends its loop to an asyncio event loop that makes one request at a time.
+
+The borrower sends each request and reads its reply itself, which saves two thread switches.  Anything else ends the
+loan: a concurrent call, a blocking wait, a timer, or a transport with other work.  So a borrower that blocks delays
+only the reply to its own request, by `_LOAN_US` at most.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import select
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any, Final
+
+from raftplug import forks
+from raftplug.client.loop import ClientLoop
+from raftplug.core import now_us
+from raftplug.threads import Worker, here
+
+_LOAN_US: Final = 200_000
+_IN_A_ROW: Final = 8  # Lone requests of one event loop, after which it asks for a loan.
+_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGALRM", "SIGUSR1", "SIGUSR2", "SIGCHLD")
+
+
+class Loan:
+    """Decides who runs a client's loop.  The client's thread calls `lend` and `close`; any thread calls the rest.
+
+    Args:
+        loop: the client's.
+        callbacks: runs the callbacks of futures.
+    """
+
+    def __init__(self, loop: ClientLoop, callbacks: Worker) -> None:
+        self._loop, self._cluster, self._callbacks = loop, loop.cluster, callbacks
+        self._lock = threading.Lock()  # Held during a borrower's turn, and to change what it watches.
+        self._ended: SimpleQueue[None] = SimpleQueue()  # Reentrant, as finalizers and signal handlers need.
+        self._is_possible = hasattr(select, "epoll")
+        self._is_wanted = False
+        self._borrower: Any = None
+        self._candidate: Any = None
+        self._row = self._asked_at = self._until = self._thread = 0
+        # The event loop watches this epoll instead of the transport's descriptor, which another thread may close.
+        self._epoll: Any = None
+        self._fd: int | None = None
+        self._error: Exception | None = None
+        forks.follow(self)
+
+    def send(self, method: Callable[..., None], arguments: tuple[Any, ...]) -> bool:
+        """Make a request by a method of the loop; returns False if the client's thread has to."""
+        try:
+            running = sys.modules["asyncio"].get_running_loop()
+        except (KeyError, AttributeError, RuntimeError):
+            running = None
+        if running is None or self._loop.requester.pending():
+            self.end()
+        elif running is self._borrower:
+            return self._turn(method, arguments)
+        elif self._is_possible and self._lock.acquire(False):
+            try:
+                self._apply(running)
+            finally:
+                self._lock.release()
+        return False
+
+    def end(self) -> None:
+        """Return the loop to its thread, until there are lone requests in a row again."""
+        self._row, self._is_wanted = 0, False
+        self.give_back()
+
+    def give_back(self) -> None:
+        """Return the loop to its thread."""
+        if self._borrower is not None:
+            self._borrower = None
+            self._ended.put(None)
+
+    def runs_here(self) -> bool:
+        """Whether the caller is inside a borrower's turn."""
+        return self._thread == threading.get_ident()
+
+    def lend(self, due: int) -> bool:
+        """After a turn: lend the loop, until `due` (µs) at most.  Returns whether it was; raises a turn's error."""
+        if not self._is_wanted:
+            return False
+        with self._lock:
+            self._until, self._ended = min(due, now_us() + _LOAN_US), SimpleQueue()
+            self._borrower = self._candidate  # First: a call or an `end` from here on returns the loop.
+            is_wanted, self._is_wanted = self._is_wanted, False
+            try:
+                if is_wanted and self._epoll is not None and self._loop.is_simple():
+                    self._cluster.flush()
+                    self._fd = self._cluster.readable_fd()
+                if self._fd is None:
+                    self._borrower = None
+                    return False
+                epoll = self._epoll
+                epoll.register(self._fd, select.POLLIN)
+            except BaseException:
+                self._borrower = self._fd = None
+                raise
+        with suppress(Empty):
+            self._ended.get(timeout=max(0, self._until - now_us()) / 1e6)
+        self._borrower = None
+        with self._lock, suppress(OSError, ValueError):  # Either descriptor may be closed by now.
+            fd, self._fd = self._fd, None
+            epoll.unregister(fd)
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+        self._cluster.wait(0)
+        return True
+
+    def close(self) -> None:
+        """Lend no more, and release the descriptor."""
+        with self._lock:
+            self._is_possible = False
+            self._dismiss()
+
+    def forked(self) -> None:
+        """In a forked child: the loop is the parent's."""
+        self._is_possible, self._borrower = False, None
+
+    def _apply(self, running: Any) -> None:
+        """Count a lone request of an event loop that does not have the loan."""
+        now = now_us()
+        if running is not self._candidate:
+            self.end()
+            self._dismiss()
+            self._candidate = running
+        is_next = now - self._asked_at < 2 * _LOAN_US and not self._loop.has_calls()
+        self._row, self._asked_at = self._row + 1 if is_next else 0, now
+        if self._row < _IN_A_ROW or not self._is_possible:
+            return
+        if _may_be_interrupted():
+            self._row = -100 * _IN_A_ROW
+            return
+        if self._epoll is None:
+            try:
+                epoll = select.epoll()
+                contextvars.Context().run(running.add_reader, epoll.fileno(), self._turn)
+            except (OSError, NotImplementedError):
+                self._is_possible = False
+                return
+            self._epoll = epoll
+        if self not in here.loans:
+            here.loans = (*(each for each in here.loans if each._candidate is running), self)
+        self._is_wanted = True
+
+    def _dismiss(self) -> None:
+        running, epoll, self._candidate, self._epoll = self._candidate, self._epoll, None, None
+        if epoll is not None:
+            try:
+                running.call_soon_threadsafe(_unwatch, running, epoll)
+            except RuntimeError:  # It is closed.
+                epoll.close()
+
+    def _turn(self, method: Callable[..., None] | None = None, arguments: tuple[Any, ...] = ()) -> bool:
+        """The borrower makes a request, or takes what has arrived.  Returns False if the loan is over."""
+        loop, cluster = self._loop, self._cluster
+        if not self._lock.acquire(False):
+            return False
+        before, goes_on = (here.may_wait, here.callbacks), False
+        try:
+            if self._borrower is None:
+                return False
+            here.may_wait, here.callbacks, self._thread = False, self._callbacks, threading.get_ident()
+            if method is None:
+                cluster.wait(0)
+                due = loop.turn(now_us())
+            else:  # No whole turn: that might run callbacks while the caller holds their lock.
+                method(*arguments)
+                due = loop.send(now_us())
+            if loop.requester.pending():
+                cluster.flush()
+                goes_on = due >= self._until and cluster.readable_fd() == self._fd
+            else:
+                goes_on = due >= self._until
+        except Exception as error:
+            self._error = error
+        finally:
+            (here.may_wait, here.callbacks), self._thread = before, 0
+            if not goes_on:
+                self.give_back()
+            self._lock.release()
+        return True
+
+
+def _unwatch(running: Any, epoll: Any) -> None:
+    running.remove_reader(epoll.fileno())
+    epoll.close()
+
+
+def _may_be_interrupted() -> bool:
+    """Whether a signal handler could raise, or call the client, in the middle of a turn.  Those of asyncio do not."""
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    handlers = filter(callable, (signal.getsignal(getattr(signal, name)) for name in _SIGNALS))
+    modules = (getattr(getattr(each, "func", each), "__module__", None) for each in handlers)
+    return any(each not in ("asyncio.runners", "asyncio.unix_events") for each in modules)

@@ -1,0 +1,132 @@
+"""An asyncio caller runs the loop of its client while it makes one request at a time."""
+
+import asyncio
+import select
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import raftplug
+from raftplug import Client, Node, Settings
+from raftplug.client import loan
+from raftplug.errors import OutcomeUnknown, Unavailable
+from raftplug.transport.embedded_server import EmbeddedServer
+from support.waiting import wait_until
+
+pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="loans need epoll")
+
+
+class Counter:
+    total = 0
+
+    @raftplug.replicated
+    def add(self):
+        self.total += 1
+        return self.total
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    options = {"data_dir": tmp_path_factory.mktemp("loan") / "n1", "state_machine": Counter(), "bootstrap": True}
+    with EmbeddedServer(real=True) as server, Node("n1", peers=["n1"], url=server.url, **options):
+        yield server.url
+
+
+@pytest.fixture
+def client(url, monkeypatch):
+    monkeypatch.setattr(loan, "_LOAN_US", 1_000_000)
+    with Client(url, settings=Settings(election_timeout_ms=4_000)) as client:
+        yield client
+
+
+def run(main):
+    """Not in the main thread, where pytest has signal handlers."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(asyncio.run, main).result()
+
+
+def add(client):
+    return client.propose_async(["add"], 60)
+
+
+async def borrow(client):
+    """Add until this thread reads a reply itself; returns the total."""
+    for _ in range(2_000):
+        readers = []
+        future = add(client)
+        future.when_done(lambda _, readers=readers: readers.append(threading.current_thread()))
+        was_pending = not future.done()
+        total = await future
+        if was_pending and readers == [threading.current_thread()]:
+            return total
+    pytest.fail("the loop was never lent")
+
+
+def test_one_event_loop_after_another_borrows_and_blocking_calls_work_between(client):
+    for _ in range(3):
+        assert run(borrow(client)) + 1 == client.propose(["add"], 60)
+
+
+def test_a_borrower_that_blocks_gets_its_reply(client):
+    async def main():
+        assert await borrow(client) + 1 == add(client).result()
+        assert client._runner.loan._borrower is None
+        total, future = await borrow(client), add(client)
+        wait_until(future.done, "the client's thread to read the reply")
+        assert future.result() == total + 1
+
+    run(main())
+
+
+def test_tasks_and_threads_beside_a_borrower_each_get_their_own_result(client):
+    async def main():
+        for _ in range(5):
+            total = await borrow(client)
+            threads = [asyncio.to_thread(client.propose, ["add"], 60) for _ in range(3)]
+            found = await asyncio.gather(add(client), *threads, add(client))
+            assert sorted(found) == list(range(total + 1, total + 6))
+
+    run(main())
+
+
+def test_a_transport_error_in_a_borrowed_turn_ends_only_the_pending_request(client, monkeypatch):
+    def fail(*_):
+        raise OSError("broken")
+
+    async def main():
+        total = await borrow(client)
+        with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown, match="broken"):
+            patch.setattr(client._loop.cluster, "send_message", fail)
+            await add(client)
+        assert await add(client) == total + 1
+
+    run(main())
+
+
+def test_closing_during_a_loan_ends_the_request_and_frees_the_descriptor(client):
+    async def main():
+        await borrow(client)
+        epoll, future = client._runner.loan._epoll, add(client)
+        client.close()
+        assert future.done()
+        with pytest.raises(Unavailable):
+            await add(client)
+        await asyncio.sleep(0)
+        assert epoll.closed
+
+    run(main())
+
+
+def test_no_turn_runs_where_a_signal_handler_could_interrupt_it(client):
+    async def main():
+        for _ in range(30):
+            await add(client)
+
+    before = signal.signal(signal.SIGUSR1, lambda *_: None)
+    try:
+        asyncio.run(main())
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert client._runner.loan._epoll is None
