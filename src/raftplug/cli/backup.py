@@ -8,7 +8,7 @@ import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.ids import Id
+from raftplug.ids import Id, listed
 
 
 @click.command("backup")
@@ -59,9 +59,15 @@ def command(
     streams, find_s = file == "-", min(timeout, options.DISCOVERY_S)
     if streams and sys.stdout.isatty():
         raise InvalidArgument("a backup is binary: redirect standard output, or name a file")
-    groups = list(dict.fromkeys(only)) or served_groups(
-        url, prefix=prefix, key=key, settings=Settings.load(), id=id, timeout=find_s
-    )
+    groups = list(dict.fromkeys(only))
+    if not groups:
+        config = options.configuration()
+        own = config.get("group") if config.has("group") else None
+        groups = served_groups(
+            url, prefix=prefix, key=key, settings=Settings.load(), id=id, including=own or "default", timeout=find_s
+        )
+        if own is not None and own not in groups:
+            raise Unavailable(f"no node of the configured group {own!r} was found, only of: {listed(groups)}")
     done = []
     with Archive(sys.stdout.buffer if streams else file, len(groups), overwrite=force) as archive:
         for group in groups:

@@ -15,15 +15,17 @@ from raftplug.ids import Id
 @click.argument(
     "files", type=click.Path(exists=True, dir_okay=False, allow_dash=True), nargs=-1, required=True, metavar="FILE..."
 )
-@click.option("--id", type=options.NODE_ID, required=True, metavar="ID", help="ID of the node, such as n1.")
-@click.option(
+@options.configured("id", "--id", type=options.NODE_ID, required=True, metavar="ID", help="ID of the node, such as n1.")
+@options.configured(
+    "peers",
     "--peers",
     type=options.NODE_IDS,
     required=True,
     metavar="IDS",
     help="Members of the new cluster, including this node, such as n1,n2,n3. Use the same list on every node.",
 )
-@click.option(
+@options.configured(
+    "data_dir",
     "--data-dir",
     type=options.NamedPath(file_okay=False, path_type=Path),
     required=True,

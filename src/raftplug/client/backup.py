@@ -29,6 +29,7 @@ from raftplug.replica import snapshots
 from raftplug.replica.snapshots import Reader
 from raftplug.storage.directory import create, os_errors, path_of, room, sync
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.syncs import sync_all
 
 _MAGIC: Final = b"RAFTPLUG"
 _VERSION: Final = 1
@@ -211,7 +212,7 @@ class Writer(StreamWriter):
         """
         with self._errors():
             self._file.flush()
-            os.fsync(self._file.fileno())
+            sync_all(self._file.fileno())
             self._file.close()
             with open(self._new, "rb") as file:
                 written = verified(file, self._path)

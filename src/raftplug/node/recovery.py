@@ -20,7 +20,7 @@ from raftplug import codec, core
 from raftplug.constants import CONFIGURATION, HIGHEST, TICK
 from raftplug.errors import Corrupt, InvalidArgument, MalformedMessage
 from raftplug.ids import NO_CLUSTER, Id, cluster_id_of
-from raftplug.protocol import new_epoch
+from raftplug.protocol import FENCE, new_epoch
 from raftplug.replica import snapshots
 from raftplug.storage.directory import path_of
 from raftplug.storage.disk import DirectoryStorage, is_new
@@ -120,9 +120,10 @@ def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> 
     epoch = new_epoch(wall_us, restoring=False).encode()
     if term > HIGHEST - _MOST_TERMS:
         return _with_low_terms(group, stored, log, epoch, alone), report
-    index = log.append(term + _TERMS_AHEAD, TICK, epoch)
+    index = log.append(term + _TERMS_AHEAD, CONFIGURATION, FENCE)
+    log.append(term + _TERMS_AHEAD, TICK, epoch)
     log.append(term + _TERMS_AHEAD, CONFIGURATION, alone)
-    return Write(group, term + _TERMS_AHEAD, None, first=index, block=log.slice(index, index + 2)), report
+    return Write(group, term + _TERMS_AHEAD, None, first=index, block=log.slice(index, index + 3)), report
 
 
 def _load(storage: RecordStorage, group: str) -> StoredGroup:
@@ -159,6 +160,7 @@ def _with_low_terms(group: str, stored: StoredGroup, log: Any, epoch: bytes, alo
     lowered = core.Log(log.base_index, base, log.checksum_at(log.base_index))
     for kind, term, payload in entries:
         lowered.append(min(term, highest), kind, payload)
+    lowered.append(highest + _TERMS_AHEAD, CONFIGURATION, FENCE)
     lowered.append(highest + _TERMS_AHEAD, TICK, epoch)
     lowered.append(highest + _TERMS_AHEAD, CONFIGURATION, alone)
     first, end = log.base_index + 1, lowered.last_index + 1

@@ -302,7 +302,7 @@ MUTANTS = (
         "backup: it is named before it is synced",
         BACKUP,
         "Writer.finish",
-        "            os.fsync(self._file.fileno())\n",
+        "            sync_all(self._file.fileno())\n",
         "",
         tests=(
             "tests/storage/test_directory.py::test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards[backup]",

@@ -16,7 +16,7 @@ from raftplug.constants import (
 from raftplug.core import Configuration, Log, Raft, Requester, Sessions
 from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
-from raftplug.protocol import Protocol, StateLimits
+from raftplug.protocol import FENCE, FENCED, Protocol, StateLimits
 from raftplug.replica import snapshots
 from raftplug.replica.driver import Driver
 from raftplug.testing.simulation.plan import GROUP
@@ -231,6 +231,8 @@ class Invariants(Component):
             return
         for kind, _, payload in raft.log.entries(first, raft.log.last_index + 1):
             raised = Protocol.in_tick(payload) if kind == TICK else None
+            if kind == CONFIGURATION and payload == FENCE:
+                raised = Protocol(FENCED)
             if raised and StateLimits.in_tick(payload) and process.driver().sessions.protocol.version >= raised.version:
                 continue  # Limits repeat the version that the group has already.
             if raised is not None and not raised.epoch:  # A restore requires that all nodes are upgraded.
