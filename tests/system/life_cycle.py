@@ -1,0 +1,388 @@
+"""Plays the life of a cluster under kv and lock load, with the configuration file and commands of docs/operations.md.
+
+    python tests/system/life_cycle.py [--old-python PATH] [--redis sentinel|cluster] [--only STEP ...]
+
+There are two lives, each with one file that never changes.  The one on Sentinel begins with release 892cfac, which gets
+the file's values as options, and is upgraded.  The one on Redis Cluster begins with this release.
+
+The script exits with 0 if the history is linearizable, no call failed, no write was lost or doubled, no replica
+diverged, and fencing tokens grew.  Otherwise it keeps the logs.  Without --old-python the old release is installed from
+the git history into a temporary directory, with the Python core.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import re
+import secrets
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+from raftplug_kv import KV, DistributedDict
+
+from raftplug import Client
+from raftplug.testing.linearizability import Operation, check
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from support import life_load, shapes
+from support.life_load import TIMEOUT_S
+
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations.md").read_text()
+STEPS = (
+    "First start",
+    "Restart",
+    "Upgrade",
+    "Lost node",
+    "Change members",
+    "Redis failover",
+    "Backup",
+    "Restore",
+    "Lost quorum",
+)
+"""The sections of the page, and the methods of `Life`."""
+RELEASE = "892cfac"
+IDS = ("n1", "n2", "n3")
+GROUPS = ("kv", "primitives")
+SNAPSHOT_ENTRIES = 40
+SETTINGS = {"SNAPSHOT_ENTRIES": SNAPSHOT_ENTRIES, "KEEP_ENTRIES": 5, "DIGEST_ENTRIES": 16}
+
+
+def install_old(directory):
+    """Install the old release; return the environment in which this interpreter imports it."""
+    source, target = directory / "source", directory / "old"
+    source.mkdir()
+    archive = subprocess.check_output(["git", "archive", RELEASE], cwd=Path(__file__).resolve().parents[2])
+    subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
+    packages = [source, *sorted(source.glob("plugins/raftplug-*"))]
+    env = {"RAFTPLUG_NO_EXT": "1", "RAFTPLUG_REQUIRE_EXT": "0", "RAFTPLUG_CORE": "python"}
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target]
+    subprocess.run([*pip, *packages], env=os.environ | env, check=True)
+    return env | {"PYTHONPATH": str(target)}
+
+
+class Deployment:
+    """The processes of one life; `stack` ends them.  `releases` has an interpreter and environment for old and new."""
+
+    def __init__(self, stack, directory, releases, shape):
+        self.stack, self.directory, self.releases = stack, directory, releases
+        self.redis = stack.enter_context(shape(directory / "redis"))
+        self.url, self.key = self.redis.url, secrets.token_hex(32)
+        if shape is shapes.Cluster:
+            self.url = "redis+cluster://" + ",".join(f"127.0.0.1:{each.port}" for each in self.redis.servers)
+        (directory / "cluster.key").touch(0o600)
+        (directory / "cluster.key").write_text(self.key)
+        text = re.search(r"```toml\n(.*?)```", PAGE, re.DOTALL)[1].replace("/var/lib/raftplug", str(directory))
+        text, count = re.subn(r'redis = ".*"', f'redis = "{self.url}"', text)
+        assert count == 1, "the page's Redis must be replaced"
+        (directory / "raftplug.toml").write_text(text)
+        self.env = os.environ | {f"RAFTPLUG_{key}": str(value) for key, value in SETTINGS.items()}
+        self.configured = {"RAFTPLUG_CONFIG": str(directory / "raftplug.toml")}
+        self.running, self.clients = {}, {}
+
+    def connect(self):
+        for client in self.clients.values():
+            client.close()
+        self.clients = {group: self.stack.enter_context(Client(self.url, group, key=self.key)) for group in GROUPS}
+
+    def spawn(self, name, release, *arguments, env=None):
+        python, own = self.releases[release]
+        env = self.env | own | (env or {"RAFTPLUG_CLUSTER_KEY": self.key})
+        with (self.directory / f"{name}.log").open("ab") as log:
+            pipe = subprocess.PIPE
+            process = subprocess.Popen([python, "-P", *arguments], env=env, stdin=pipe, stdout=pipe, stderr=log)
+        self.running[name] = self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+
+    def start(self, id, release="new"):
+        command = [id, release, "-m", "raftplug", "node", "--id", id]
+        if release == "new":
+            self.spawn(*command, env=self.configured)
+            return
+        first = [] if (self.directory / id).exists() else ["--peers", ",".join(IDS), "--bootstrap"]
+        groups = [f"--group={group}={group}" for group in GROUPS]
+        self.spawn(*command, "--redis", self.url, "--data-dir", self.directory / id, *groups, *first)
+
+    def stop(self, id):
+        process = self.running.pop(id)
+        process.terminate()
+        assert process.wait(TIMEOUT_S) == 0, self.log(id)
+
+    def kill(self, *ids, lose_volume=False):
+        for id in ids:
+            self.running[id].kill()
+        for id in ids:
+            self.running.pop(id).wait()
+            if lose_volume:
+                shutil.rmtree(self.directory / id)
+
+    def shell(self, line, id="n1", code=0):
+        """Run a line of the page for the node `id`; return its output, or with `code=None` whether it succeeded."""
+        assert line in PAGE, f"the page lacks: {line}"
+        script = f'set -o pipefail; raftplug() {{ {shlex.quote(sys.executable)} -m raftplug "$@"; }}; '
+        script += line.replace("--id n1", f"--id {id}")
+        options = {"env": self.env | self.configured, "cwd": self.directory, "timeout": TIMEOUT_S}
+        done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, **options)
+        if code is None:
+            return done.returncode == 0
+        assert done.returncode == code, f"{line}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def log(self, name):
+        return (self.directory / f"{name}.log").read_text()
+
+    def until(self, what, condition):
+        deadline = time.monotonic() + TIMEOUT_S
+        while not condition():
+            for name, process in self.running.items():
+                assert process.poll() is None and "Traceback" not in self.log(name), f"{name}: {self.log(name)[-2000:]}"
+            assert time.monotonic() < deadline, f"timed out waiting for {what}"
+            time.sleep(0.5)
+
+    def applied(self, group):
+        rows = {row["id"]: row for row in self.clients[group].status()["nodes"]}
+        assert "diverge" not in str(rows), rows
+        return [rows.get(id, {}).get("applied") or 0 for id in self.nodes()]
+
+    def nodes(self):
+        return sorted(name for name in self.running if re.fullmatch(r"n\d", name))
+
+    def settle(self):
+        """Wait until the running nodes are the voters of each group, and make progress."""
+
+        def is_settled(client):
+            return {role: ids for role, ids in client.members(TIMEOUT_S).items() if ids} == {"voters": self.nodes()}
+
+        for _ in range(2):  # A node that lost its volume is listed as a voter before it is replaced, too.
+            self.until(f"the voters {self.nodes()}", lambda: all(map(is_settled, self.clients.values())))
+            self.advance(SNAPSHOT_ENTRIES // 2)
+
+    def advance(self, entries):
+        """Wait until all running nodes have applied so many more entries in each group."""
+        goals = {group: max(self.applied(group)) + entries for group in GROUPS}
+        self.until(f"the indexes {goals}", lambda: all(min(self.applied(group)) >= goals[group] for group in GROUPS))
+
+    def lead(self, id):
+        def leads(client):
+            return client.transfer_leadership(id, TIMEOUT_S) == client.status()["leader"]
+
+        self.until(f"{id} to lead", lambda: all(map(leads, self.clients.values())))
+
+    def reinstall(self, id, release, leader):
+        """Keep a node down until it needs snapshots from `leader`, and start it with `release`."""
+        print(f"        {id} restarts with the {release} release, and gets snapshots from {leader}", flush=True)
+        self.stop(id)
+        self.lead(leader)
+        self.advance(3 * SNAPSHOT_ENTRIES)
+        before = len(self.log(id))
+        self.start(id, release)
+        self.advance(SNAPSHOT_ENTRIES)
+        installed = [line for line in self.log(id)[before:].splitlines() if "snapshot installed" in line]
+        assert all(group in str(installed) for group in GROUPS), f"{id} installed only {installed}"
+
+
+class Life(Deployment):
+    """The steps, and the checks of what the clients saw.  An era is one run of the clients' programs."""
+
+    def play(self, release, steps):
+        self.release, self.history, self.highest = release, [], {"tokens": 0, "revisions": 0}
+        began = time.monotonic()
+        for step in steps:
+            print(f"{time.monotonic() - began:4.0f} s  {step}", flush=True)
+            getattr(self, step.lower().replace(" ", "_"))()
+            self.settle()
+        self.end_era()
+        for path in self.directory.glob("n?.log"):
+            assert not re.search("diverge|Traceback", path.read_text()), path
+
+    def first_start(self):
+        for id in IDS:
+            self.start(id, self.release)
+        self.connect()
+        assert (self.clients["kv"].info(TIMEOUT_S)["protocol"] is None) == (self.release == "old"), "wrong release"
+        self.begin_era("first", self.release)
+        self.settle()
+        self.shell("raftplug status --group kv")
+
+    def restart(self):
+        self.kill(*IDS)
+        for id in IDS:
+            self.start(id, self.release)
+
+    def upgrade(self):
+        """While the cluster is mixed, each release leads, and installs snapshots of the other one."""
+        self.shell("raftplug backup before-upgrade.backup")
+        self.reinstall("n1", "new", leader="n2")
+        self.reinstall("n2", "old", leader="n1")
+        self.reinstall("n2", "new", leader="n3")
+        self.reinstall("n3", "new", leader="n2")
+        for client in self.clients.values():
+            client.upgrade_protocol(TIMEOUT_S)
+        self.reinstall("n2", "new", leader="n3")
+        self.refuse_downgrade()
+
+    def refuse_downgrade(self):
+        """After protocol 2 was logged, an old node gets no later entry, and does not start on a log that has one."""
+
+        def start(id, release, *flags):
+            self.spawn(id, release, life_load.__file__, "plain_node", self.url, id, self.directory / id, *flags)
+
+        def total(id):
+            return client.read(None, TIMEOUT_S, consistency="stale", at=id)
+
+        with Client(self.url, prefix="plain", key=self.key) as client:
+            start("p1", "new", "bootstrap")
+            client.upgrade_protocol(TIMEOUT_S)
+            client.propose(7, TIMEOUT_S)
+            start("p2", "old", "join")
+            client.change_members("add", "p2", timeout=TIMEOUT_S)
+            self.until("p2 to be named", lambda: "too old" in str(client.status()))
+            assert "cannot be taken" in self.log("p2") and client.members()["voters"] == ["p1"], self.log("p2")
+            self.kill("p2")
+            start("p2", "new")
+            self.until(
+                "p2 to catch up", lambda: client.members(TIMEOUT_S)["voters"] == ["p1", "p2"] and total("p2") == 7
+            )
+            self.kill("p1", "p2")
+        start("p2", "old")
+        refusal = "configuration: not the plain data of one"
+        assert self.running.pop("p2").wait(TIMEOUT_S) == 1 and self.log("p2").endswith(refusal + "\n"), self.log("p2")
+
+    def lost_node(self):
+        self.lead("n3")
+        self.kill("n3", lose_volume=True)
+        self.start("n3")
+        self.settle()
+        self.lead("n3")
+
+    def change_members(self):
+        self.start("n4")
+        self.start("n5")
+        self.settle()
+        assert "n5" in self.shell("raftplug members list")
+        self.lead("n5")
+        for id in ("n5", "n4"):
+            self.shell(f"raftplug members remove {id}")
+            assert self.running.pop(id).wait(TIMEOUT_S) == 0, self.log(id)
+
+    def redis_failover(self):
+        assert self.redis.primary.ask("DBSIZE"), "the server that fails carries nothing"
+        self.redis.failover()
+
+    def backup(self):
+        self.shell("raftplug backup all.backup")
+        assert all(group in self.shell("raftplug verify all.backup") for group in GROUPS)
+        began = time.monotonic()
+        self.shell("raftplug backup - | gzip > all.backup.gz")
+        self.backed_up = began, time.monotonic()
+        self.shell("gunzip < all.backup.gz | raftplug verify -")
+
+    def restore(self):
+        """The history continues from the backup, which may or may not have the writes that overlapped it."""
+        self.end_era()
+        began, ended = self.backed_up
+        kept = [each for each in self.history if each.called < ended]
+        self.history = [replace(each, known=each.returned < began) for each in kept]
+        self.kill(*IDS, lose_volume=True)
+        for id in IDS:
+            self.shell("gunzip < all.backup.gz | raftplug restore - --id n1", id)
+        for id in IDS:
+            self.start(id)
+        self.until("the restored cluster", lambda: self.shell("raftplug status --group kv", code=None))
+        self.connect()
+        self.begin_era("restored")
+
+    def lost_quorum(self):
+        self.end_era()
+        self.begin_era("recovery")
+        self.settle()
+        self.lead("n1")  # The survivor has every acknowledged write, so the history must stay linearizable.
+        self.kill("n2", "n3", lose_volume=True)
+        self.shell("raftplug status --group kv", code=1)
+        self.stop("n1")
+        self.shell("raftplug members recover --id n1 --unsafe")
+        self.start("n1")
+        self.settle()
+        self.start("n2")
+        self.start("n3")
+
+    def begin_era(self, era, release="new"):
+        self.era = era
+        self.spawn("a", release, life_load.__file__, "work", self.url, "a", era)
+        self.spawn("b", "new", life_load.__file__, "work", self.url, "b", era)
+
+    def end_era(self):
+        seen = {}
+        for name in "ab":
+            process = self.running.pop(name)
+            output, _ = process.communicate(timeout=TIMEOUT_S)
+            assert process.returncode == 0, self.log(name)
+            seen[name] = json.loads(output)
+            self.history += [Operation(**call) for call in seen[name]["history"]]
+        for key in sorted({each.key for each in self.history}):
+            called, value = time.monotonic(), self.clients["kv"].read({"op": "get", "key": key}, TIMEOUT_S)
+            self.history.append(Operation("end", key, "get", called=called, returned=time.monotonic(), result=value))
+        verdict = check(self.history)
+        assert verdict, str(verdict)
+        for kind, before in self.highest.items():
+            series = [[before, *each.get(kind, [])] for each in seen.values()]
+            assert all(each == sorted(set(each)) for each in series), f"{kind} did not grow"
+            self.highest[kind] = max(map(max, series))
+        if self.era != "recovery":
+            self.check_counts(seen)
+        holds = sum(len(each["tokens"]) for each in seen.values())
+        print(f"        {len(self.history)} operations are linearizable; {holds} lock grants", flush=True)
+
+    def check_counts(self, seen):
+        store, era = self.clients["kv"], self.era
+        for (name, acknowledged), id in itertools.product(seen.items(), IDS):
+            expected = "".join(f"{number};" for number in range(len(acknowledged["revisions"])))
+            found = store.read({"op": "get", "key": f"{era}/{name}"}, TIMEOUT_S, at=id)
+            assert found == expected, f"{id} lost or doubled appends of {name}"
+        revisions, holds, leases = (
+            sorted(item for each in seen.values() for item in each[kind]) for kind in ("revisions", "holds", "leases")
+        )
+        puts = KV(store).prefix(f"{era}/shared".encode())[0].version
+        assert len(set(revisions)) == len(revisions) == puts, "puts lost or doubled"
+        assert dict(DistributedDict(store, f"{era}/dict/")) == {"count": puts}, "dict updates lost or doubled"
+        assert len(set(leases)) == len(leases), "a lease id was granted twice"
+        assert [count for count, _ in holds] == list(range(len(holds))), "the lock had two holders"
+        assert all(one[1] < two[1] for one, two in itertools.pairwise(holds)), "a fencing token did not grow"
+        self.until("the leases to expire", lambda: not KV(store).leases())
+        self.advance(0)
+
+
+def main():
+    lives = {"sentinel": shapes.Sentinel, "cluster": shapes.Cluster}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--old-python", help=f"an interpreter that has release {RELEASE} and its plugins")
+    parser.add_argument("--redis", choices=lives, help="play only this life")
+    parser.add_argument("--only", nargs="+", choices=STEPS, default=STEPS, metavar="STEP", help=", ".join(STEPS))
+    arguments = parser.parse_args()
+    assert tuple(re.findall(r"^## (.*)", PAGE, re.MULTILINE)[: len(STEPS)]) == STEPS, "the page has other steps"
+    for name in [name for name in os.environ if name.startswith("RAFTPLUG_") and name != "RAFTPLUG_CORE"]:
+        del os.environ[name]  # They would override the file, and might name a real cluster.
+    wanted = {"First start", *arguments.only, *(["Backup"] if "Restore" in arguments.only else [])}
+    directory = Path(tempfile.mkdtemp(prefix="raftplug-life-"))
+    for name in [arguments.redis] if arguments.redis else lives:
+        print(f"on {name}; logs in {directory / name}", flush=True)
+        steps = [step for step in STEPS if step in wanted and (step != "Upgrade" or name == "sentinel")]
+        releases, python = {"new": (sys.executable, {})}, arguments.old_python
+        if "Upgrade" in steps:
+            releases["old"] = (python, {}) if python else (sys.executable, install_old(directory))
+        with ExitStack() as stack:
+            Life(stack, directory / name, releases, lives[name]).play("old" if "old" in releases else "new", steps)
+    shutil.rmtree(directory)
+    print("passed")
+
+
+if __name__ == "__main__":
+    main()
