@@ -11,7 +11,7 @@ from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.ids import NO_CLUSTER, Id, listed
 from raftplug.plugins import default
 from raftplug.settings import Settings, settings_of
-from raftplug.transport.cluster import with_defaults
+from raftplug.transport.cluster import transport_url, with_defaults
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
 from raftplug.transport.directory_record import NodeRecord, is_authentic, read_record
 
@@ -41,6 +41,7 @@ def served_groups(
         Unavailable: no node was found.
     """
     keys, until = cluster_keys(key), time.monotonic() + timeout
+    url = transport_url(url, None, None) or ""
     require_key(url, keys)
     options: dict[str, Any] = {"own_id": "~" + os.urandom(8).hex(), "prefix": prefix, "settings": settings_of(settings)}
     with closing(
