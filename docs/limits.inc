@@ -19,7 +19,7 @@ The log has no bound in bytes if `snapshot_entries` is set, or while a state mac
 
 ## Transports
 
-[Operations](../operations.md#redis-memory) has the formula for the size of the Redis.
+[Redis](../redis.md#memory) has the formula for the size of the Redis.
 
 | limit | value | beyond it |
 | --- | --- | --- |
