@@ -488,3 +488,27 @@ def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: 
     finally:
         assert node.end(15) == 0
     assert "Traceback" not in node.stderr()
+
+
+def test_a_service_gets_the_first_group_that_it_can_serve(tmp_path):
+    class Jobs(Log):
+        pass
+
+    async def serve(node, group, url):
+        await asyncio.Event().wait()
+
+    def node(groups, url="jobs://127.0.0.1:0"):
+        options = {"peers": ["n1"], "url": "memory://finding", "bootstrap": True, "plugins": plugins}
+        return Node("n1", data_dir=tmp_path / "-".join(groups), groups=groups, serve=[url], **options)
+
+    serve.machines = ("jobs", Jobs)
+    plugins = Plugins()
+    plugins.register(Serves(jobs=serve))
+    plugins.register(SimpleNamespace(raftplug_state_machines=hookimpl(lambda: {"jobs": lambda options: Log()})))
+    for name, machine in {"named": "jobs", "object": Jobs(), "factory": lambda options: Jobs()}.items():
+        with node({"log": Log(), name: machine}) as running:
+            assert running.status(name)["services"] and not running.status("log")["services"]
+    with pytest.raises(InvalidArgument, match="needs a group with the state machine jobs or Jobs"):
+        node({"log": Log()})
+    with node({"log": Log()}, "jobs://127.0.0.1:0?group=log") as running:
+        assert running.status()["services"]

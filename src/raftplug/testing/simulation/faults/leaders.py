@@ -63,6 +63,33 @@ class LeaderFaults(Kind):
             self.world.network.cut_off(leader.id, 1_300 * MS)
             self.ask_deposed(leader, leader.incarnation)
 
+    def do_false_report(self) -> None:
+        node = self.world.leading() if self.random.random() < 0.8 else self.world.some_node()
+        if node is None:
+            return
+        self.world.fault("false_report", node.id)
+        if self.random.random() < 0.5:
+            self.world.network.cut_off(node.id, 600 * MS)
+        self._spread_report(node.id)
+        self.ask_deposed(node, node.incarnation, 25)
+
+    def do_reported_crash(self) -> None:
+        node = self.world.some_node()
+        if node is not None:
+            self.world.fault("reported_crash", node.id)
+            node.kill(self.down_for())
+            self._spread_report(node.id)
+
+    def _spread_report(self, gone: str) -> None:
+        for process in self.world.processes.values():
+            if self.random.random() < 0.9:
+                self.world.after(self.random.choice((1, 10, 10, 30, 300)) * MS, self._report, process, gone)
+
+    def _report(self, process: Process, gone: str) -> None:
+        if process.node is not None and not self.world.quiet:
+            process.node.report_gone(gone)
+            process.wake()
+
     def do_early_rival(self) -> None:
         """No client writes meanwhile, so that the rival's log stays up to date."""
         leader = self.world.leading()

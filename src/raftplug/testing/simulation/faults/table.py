@@ -86,6 +86,8 @@ FAULTS: dict[str, str] = {
     "late_answers": "answers to a leader come up to a second late, and nothing else does; it is asked meanwhile",
     "early_rival": "all who hear a leader start anew while one who does not campaigns; the leader is asked meanwhile",
     "paused_lease": "a leader with a lease is suspended inside a turn and replaced; reads arrive meanwhile",
+    "false_report": "transports report a running node as gone; a leader may be cut off, and is asked meanwhile",
+    "reported_crash": "a process is killed, and transports report that to some of the others, sooner or later",
     "slow_observer": "an observer of a node's events takes none for a while; it is told how many it missed",
     "raising_observer": "an observer of a node's events raises at each of them",
     "client_crash": "a client is gone, with everything that it waited for",
