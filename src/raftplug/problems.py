@@ -55,6 +55,10 @@ CODES: Final = {
     "messages_dropped": _Code(
         "The transport drops outgoing messages.", "Reduce the load or the message size, or use a faster server."
     ),
+    "not_member": _Code(
+        "The node has a new data directory, and waits to found the cluster or to be admitted to it.",
+        "Start the other members. If it was removed, use `raftplug members add`; after a lost volume, use --auto-join.",
+    ),
     "duplicate_id": _Code("Two processes use the same node id.", "Stop one of them."),
     "transport": _Code(
         "The transport reports a problem without a code.", "Check the transport's server and the network."

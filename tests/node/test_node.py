@@ -140,15 +140,16 @@ def test_a_stopped_node_answers_what_is_pending_and_refuses_more(node: raftplug.
         node.propose({"add": 1})
 
 
-def test_a_node_that_was_restarted_has_its_state_and_must_not_be_bootstrapped_again(
+def test_a_node_that_was_restarted_has_its_state_with_and_without_bootstrap(
     node: raftplug.Node, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     for _ in range(10):
         node.propose({"add": 1}).result(timeout=10)
     node.stop()
     again: Any = {"redis": valkey_server.url, "data_dir": tmp_path / "n1", "state_machine": Counter()}
-    with pytest.raises(errors.WrongDirectory, match="bootstrap"):
-        raftplug.Node("n1", peers=["n1"], bootstrap=True, **again).start()
+    with raftplug.Node("n1", peers=["n1"], bootstrap=True, **again) as restarted:
+        assert restarted.read(lambda counter: counter.value, timeout=10) == 10
+    again["state_machine"] = Counter()
     with raftplug.Node("n1", **again) as restarted:
         assert restarted.read(lambda counter: counter.value, timeout=10) == 10
 

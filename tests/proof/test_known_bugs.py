@@ -782,7 +782,7 @@ def test_who_joined_has_no_part_in_elections_until_the_log_names_its_directory(c
     assert part(core) == part(core, {}) == part(core, old) == (False, False)
     assert part(core, old, new) == part(core, new, None) == (True, True)
     assert part(core, joined=False) == part(core, old, joined=False) == (True, True)
-    bug = _here("_may_vote", "not self._joined or", "self.id in self.configuration.members() or")
+    bug = _here("_may_vote", "not self.joined or", "self.id in self.configuration.members() or")
     assert part(mutated(bug), old)[0]
 
 

@@ -40,7 +40,8 @@ def test_a_plan_changes_what_the_action_says_and_nothing_else(
     witnesses: list[str],
 ) -> None:
     before = group(core)
-    expected = group(core, voters=voters, learners=learners, joining=joining, witnesses=witnesses)
+    departed = dict.fromkeys(members if action == "remove" else (), b"removed")
+    expected = group(core, voters=voters, learners=learners, joining=joining, witnesses=witnesses, departed=departed)
     assert plan(before, action, members) == expected
     assert before == group(core)
 

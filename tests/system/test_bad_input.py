@@ -132,9 +132,9 @@ def test_a_data_directory_of_another_node_is_refused_unchanged(server: EmbeddedS
     assert files(used) == before
 
 
-def test_a_used_directory_with_bootstrap_is_refused_unchanged(server: EmbeddedServer, used: Path) -> None:
+def test_a_directory_of_other_groups_with_bootstrap_is_refused_unchanged(server: EmbeddedServer, used: Path) -> None:
     before = files(used)
-    refused(node(used, server.url), 1, "without --bootstrap")
+    refused(node(used, server.url, group="h"), 1, "in use already")
     assert files(used) == before
 
 

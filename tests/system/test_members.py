@@ -194,13 +194,13 @@ def test_what_cannot_be_is_one_line(three: Cluster) -> None:
     refused(three.run("members transfer", "n9"), 2, "n9", "no voter")
     refused(three.run("members demote", "n9"), 2, "n9", "no member")
     refused(three.run("members replace", "n9", "n5"), 2, "n9", "no voter")
-    refused(three.run("members replace", "n1", "n1"), 2, "another")
+    refused(three.run("members replace", "n9", "n9"), 2, "n9", "not a member")
     refused(three.run("members add", "n2", "--learner"), 2, "n2", "demote")
     with Client(three.server.url, group="g") as client:
         for action, ids, why in (
             ("remove", PEERS, "last voter"),
             ("replace", ["n1"], "two members"),
-            ("replace", ["n1", "n1"], "another"),
+            ("replace", ["n9", "n9"], "not a member"),
         ):
             with pytest.raises(InvalidArgument, match=why):
                 client.change_members(action, *ids)

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.ids import Id, as_known
+from raftplug.ids import Id
+from raftplug.settings import Settings
 
+if TYPE_CHECKING:
+    from raftplug.client.client import Client
+
+_Members = dict[str, list[Id]]
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _LOOK_S: Final = 0.1
 _asks_group = options.request_options(30.0)
@@ -23,7 +29,7 @@ def command() -> None:
     """List and change the members of a group.
 
     Changes use joint consensus, one at a time, while writes continue. Start a new node with `raftplug node --join`,
-    then add it.
+    then add it. Without --group, add, remove and replace apply to all groups; repeat an interrupted one to finish it.
 
     \b
     Example:
@@ -34,6 +40,68 @@ def command() -> None:
 
 def _id(name: str, metavar: str = "ID") -> Callable[[_Command], _Command]:
     return click.argument(name, type=options.NODE_ID, metavar=metavar)
+
+
+class _Groups:
+    """The groups that one command changes."""
+
+    def __init__(self, targets: Sequence[options.Target], timeout: float) -> None:
+        self._targets, self._timeout = targets, timeout
+
+    def each(self, step: Callable[[Client, float], _Members], *, where_valid: bool = False) -> dict[str, _Members]:
+        """Take a step in one group after the other, and return their members.
+
+        Args:
+            step: is given a client and the timeout.
+            where_valid: skip the groups that refuse the step as invalid, unless all do.
+        """
+        done, errors = {}, []
+        for target in self._targets:
+            try:
+                with target.connect() as client:
+                    done[target.group] = step(client, self._timeout)
+            except (InvalidArgument, Unavailable) as error:
+                if where_valid and isinstance(error, InvalidArgument):
+                    errors.append(error)
+                    continue
+                if len(self._targets) == 1:
+                    raise
+                kind = InvalidArgument if isinstance(error, InvalidArgument) else Unavailable
+                raise kind(f"group {target.group}: {error}; repeat the command to finish the change") from None
+        if not done:
+            raise errors[0]
+        return done
+
+
+def _asks_groups(function: Callable[..., dict[str, _Members]]) -> Callable[..., None]:
+    """The options of a change of all groups.  The command gets `groups`, and returns the members to print."""
+
+    @functools.wraps(function)
+    def change(
+        *, url: Any, names: Sequence[str], prefix: str, key: Any, timeout: float, as_json: bool, **others: Any
+    ) -> None:
+        from raftplug.client.groups import served_groups
+
+        if not names:
+            config, limit = options.configuration(), min(timeout, options.DISCOVERY_S)
+            own = config.get("group") if config.has("group") else "default"
+            names = served_groups(url, prefix=prefix, key=key, settings=Settings.load(), including=own, timeout=limit)
+        targets = [options.Target(url, name, prefix, key) for name in dict.fromkeys(names)]
+        changed = function(groups=_Groups(targets, timeout), **others)
+        if len(changed) == 1:
+            _show(changed.popitem()[1], as_json)
+        elif as_json:
+            output.emit_json({"groups": changed})
+        else:
+            output.table(("group", "id", "is"), [(name, *row) for name in changed for row in _rows(changed[name])])
+
+    text = "Change only this group. Repeatable; by default all groups of the cluster."
+    group = click.option("--group", "names", type=options.GROUP, metavar="NAME", multiple=True, help=text)
+    return options.redis(group(options.prefix(options.key(options.timeout(30.0)(options.as_json(change))))))
+
+
+def _lists(members: _Members, id: Id, *roles: str) -> bool:
+    return any(str(id) in map(str, members[role]) for role in roles)
 
 
 @command.command("list")
@@ -57,9 +125,9 @@ def list_(target: options.Target, timeout: float, as_json: bool) -> None:
     is_flag=True,
     help="Add a witness: it votes and stores the log, but has no state machine and never leads.",
 )
-@_asks_group
-def add(id: Id, learner: bool, witness: bool, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Add a node to the group.
+@_asks_groups
+def add(id: Id, learner: bool, witness: bool, groups: _Groups) -> dict[str, _Members]:
+    """Add a node to all groups, also one that was removed before.
 
     The node joins as a learner and is promoted to voter automatically once it has caught up.
 
@@ -69,33 +137,34 @@ def add(id: Id, learner: bool, witness: bool, target: options.Target, timeout: f
     """
     if learner and witness:
         raise click.UsageError("use either --learner or --witness, not both")
-    with target.connect() as client:
-        until = time.monotonic() + timeout
-        action = "witness" if witness else "learn" if learner else "add"
-        members = client.change_members(action, id, timeout=timeout)
-        if not learner:
-            members = client.wait_for_voter(id, max(0.0, until - time.monotonic()))
-        _show(members, as_json)
+    action = "witness" if witness else "learn" if learner else "add"
+    added = groups.each(lambda client, timeout: client.change_members(action, id, timeout=timeout))
+    return added if learner else groups.each(lambda client, timeout: client.wait_for_voter(id, timeout))
 
 
 @command.command("remove")
 @_id("id")
-@_asks_group
-def remove(id: Id, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Remove a node from the group.
+@_asks_groups
+def remove(id: Id, groups: _Groups) -> dict[str, _Members]:
+    """Remove a node from all groups.
 
-    A node shuts down when it learns that it has been removed from its last group.
+    A node shuts down when it learns that it has been removed from its last group. It does not join again
+    automatically.
 
     \b
     Example:
       raftplug members remove n1 --redis redis://localhost:6379 --group accounts
     """
-    with target.connect() as client:
-        known = {member for members in client.members(timeout=timeout).values() for member in members}
-        id = as_known(id, known)
-        if id not in known:
-            raise InvalidArgument(f"{id} is not a member of group {target.group}")
-        _show(client.change_members("remove", id, timeout=timeout), as_json)
+
+    def find(client: Client, timeout: float) -> _Members:
+        members = client.members(timeout)
+        try:
+            return members if _lists(members, id, *members) else client.change_members("known", id, timeout=timeout)
+        except InvalidArgument:  # Also from a leader of release 892cfac, which keeps no former members.
+            raise InvalidArgument(f"{id} is not a member: see `raftplug members list`") from None
+
+    groups.each(find, where_valid=True)
+    return groups.each(lambda client, timeout: client.change_members("remove", id, timeout=timeout))
 
 
 @command.command("promote")
@@ -131,18 +200,40 @@ def demote(id: Id, target: options.Target, timeout: float, as_json: bool) -> Non
 @command.command("replace")
 @_id("old", "OLD")
 @_id("new", "NEW")
-@_asks_group
-def replace(old: Id, new: Id, target: options.Target, timeout: float, as_json: bool) -> None:
-    """Replace node OLD with node NEW.
+@_asks_groups
+def replace(old: Id, new: Id, groups: _Groups) -> dict[str, _Members]:
+    """Replace node OLD with node NEW in all groups.
 
     OLD is removed only once NEW is a voter, so the number of voters never drops.
+
+    With the same id twice, it replaces a lost data directory: run the command, and start the node with --join on an
+    empty directory while the command waits. A member whose directory still answers stays as it is.
 
     \b
     Example:
       raftplug members replace n1 n4 --redis redis://localhost:6379 --group accounts
     """
-    with target.connect() as client:
-        _show(client.change_members("replace", old, new, timeout=timeout), as_json)
+
+    def begin(client: Client, timeout: float) -> _Members:
+        if old == new:
+            return client.change_members("renew", old, timeout=timeout)
+        members = client.members(timeout)
+        if _lists(members, old, *members):
+            return members
+        return client.change_members("replace", old, new, timeout=timeout)  # Fails unless it was done before.
+
+    def finish(client: Client, timeout: float) -> _Members:
+        members = client.members(timeout)
+        if old == new and _lists(members, new, "joining", "voters"):
+            return client.wait_for_voter(new, timeout)
+        if old != new and _lists(members, old, *members):
+            return client.change_members("replace", old, new, timeout=timeout)
+        return members
+
+    groups.each(begin, where_valid=True)
+    if old == new:
+        click.echo(f"if {new} is not running, start it now with --join on an empty data directory", err=True)
+    return groups.each(finish)
 
 
 @command.command("transfer")
@@ -217,16 +308,20 @@ def recover(id: Id, data_dir: Path, unsafe: bool, as_json: bool) -> None:
             if each["acknowledged"] > each["last"]:
                 text = f"entries {each['last'] + 1:,} to {each['acknowledged']:,} of group {each['group']} are lost"
                 click.echo(f"{text}: this node had acknowledged them, and its disk was damaged", err=True)
-        click.echo(f"{id} is the only voter now: start it as before, without --bootstrap")
+        click.echo(f"{id} is the only voter now: start it as before")
 
 
 def _show(members: dict[str, list[Any]], as_json: bool) -> None:
     if as_json:
         output.emit_json(members)
-        return
+    else:
+        output.table(("id", "is"), _rows(members))
+
+
+def _rows(members: _Members) -> list[tuple[Id, str]]:
     witnesses = members["witnesses"]
     rows = [(id, "witness" if id in witnesses else "voter") for id in members["voters"]]
     rows += [(id, "voter that leaves") for id in members["outgoing"] if id not in members["voters"]]
     soon = {id: "learner, soon a witness" if id in witnesses else "learner, soon a voter" for id in members["joining"]}
     rows += [(id, soon.get(id, "learner")) for id in members["learners"]]
-    output.table(("id", "is"), rows)
+    return rows

@@ -407,7 +407,7 @@ class Client(forks.OfOneProcess):
             action: "add" (a learner, which becomes a voter once it has caught up), "witness" (the same, but without a
                 state machine, and it never leads), "learn" (a learner that stays one), "promote" (a learner to a
                 voter), "demote" (a voter to a learner), "remove", or "replace" (add the second of two `ids`, wait until
-                it votes, then remove the first).
+                it votes, then remove the first; with one id twice, open it to a new data directory unless it answers).
             ids: the nodes to change.  A node that was never a member is started with `join` or `--join`.
             timeout: seconds.
 
@@ -466,8 +466,12 @@ class Client(forks.OfOneProcess):
             time.sleep(_POLL_S)
 
     def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
-        if len(ids) != 2 or ids[0] == ids[1]:
-            raise InvalidArgument("to replace takes two members: who leaves, and another one that comes")
+        if len(ids) != 2:
+            raise InvalidArgument("to replace takes two members: who leaves, and who comes")
+        if str(ids[0]) == str(ids[1]):
+            members = self.change_members("renew", ids[0], timeout=_left(until))
+            is_joining = as_known(ids[0], members["joining"]) in members["joining"]
+            return self.wait_for_voter(ids[0], _left(until)) if is_joining else members
         before = self.members(timeout=_left(until))
         old, new = self._known_ids(ids, before)
         if old not in before["voters"]:

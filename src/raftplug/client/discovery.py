@@ -115,10 +115,10 @@ class Discovery:
         newest = {key: max(node.when_ms for node in nodes.values()) for key, nodes in clusters.items()}
         last = max(newest.values(), default=0.0)
         alive = sorted(key for key, when_ms in newest.items() if last - when_ms <= _DEAD_MS)
-        # The record of a node that does not know the cluster's id yet may belong to a cluster that is listed with it.
-        alive = [key for key in alive if key[1] or not any(each[0] == key[0] and each[1] for each in alive)]
         if self.names != NO_CLUSTER:
             alive = [key for key in alive if key[0] == self.names]
+        # A node that knows no cluster id belongs to a founded cluster of its names, or holds no acknowledged data.
+        alive = [key for key in alive if key[1]] or alive
         if len(alive) > 1:
             one, other = (id or names for names, id in alive[:2])
             self.conflict = (

@@ -12,6 +12,7 @@ from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.protocol import FENCE
 
 _FIELDS = 7  # Of `Configuration.plain`.
+_MOST_DEPARTED = 256
 
 
 @cython.cclass
@@ -27,6 +28,8 @@ class Configuration:
         witnesses: ids of present or future voters that vote and acknowledge but never lead; other ids are dropped.
         cluster_id: the id of the cluster, 16 bytes; empty until the first leader has fixed it: see
             `raftplug.replica.cluster_identity`.
+        departed: a note (bytes) on each of the latest former members, by the text of its id: see
+            `raftplug.replica.replacement`.  It is stored as the directory id of "~ID", which earlier releases drop.
 
     Raises:
         InvalidArgument: an id occurs twice, is a voter and a learner, or joins but is no learner; or a uuid is not
@@ -40,6 +43,7 @@ class Configuration:
     directory_ids: dict[Any, Any] = cython.declare(dict, visibility="readonly")
     witnesses: tuple[Any, ...] = cython.declare(tuple, visibility="readonly")
     cluster_id: bytes = cython.declare(bytes, visibility="readonly")
+    departed: dict[Any, Any] = cython.declare(dict, visibility="readonly")
     _electable: set[Any]
 
     def __init__(
@@ -51,6 +55,7 @@ class Configuration:
         directory_ids: dict[Any, Any] | None = None,
         witnesses: object = (),
         cluster_id: object = b"",
+        departed: dict[Any, Any] | None = None,
     ) -> None:
         self.voters = _ids(voters)
         self.outgoing = _ids(outgoing)
@@ -64,23 +69,20 @@ class Configuration:
         self._electable = set(self.voters + self.outgoing) - set(self.witnesses)
         known: dict[Any, Any] = directory_ids or {}
         self.directory_ids = {member: known[member] for member in self.members() if member in known}
-        for uuid in self.directory_ids.values():
-            if not isinstance(uuid, bytes):
-                raise InvalidArgument("configuration: the uuid of a data directory must be bytes")
+        if [uuid for uuid in self.directory_ids.values() if not isinstance(uuid, bytes)]:
+            raise InvalidArgument("configuration: the uuid of a data directory must be bytes")
         if not isinstance(cluster_id, bytes) or len(cluster_id) not in (0, 16):
             raise InvalidArgument("configuration: the id of a cluster has 16 bytes")
         self.cluster_id = cluster_id
+        staying: list[Any] = [str(member) for member in self.voters + self.learners]
+        notes: list[Any] = [each for each in (departed or {}).items() if each[0] not in staying]
+        self.departed = dict([each for each in notes if isinstance(each[1], bytes)][-_MOST_DEPARTED:])
 
     def plain(self) -> list[Any]:
         """Plain data for the log, the snapshot and the disk; `from_plain` is its inverse."""
         directory_ids: list[Any] = [[member, uuid] for member, uuid in self.directory_ids.items()]
-        data: list[Any] = [
-            list(self.voters),
-            list(self.outgoing),
-            list(self.learners),
-            list(self.joining),
-            directory_ids,
-        ]
+        pairs: list[Any] = directory_ids + [[f"~{member}", note] for member, note in self.departed.items()]
+        data: list[Any] = [list(self.voters), list(self.outgoing), list(self.learners), list(self.joining), pairs]
         if self.cluster_id:
             return [*data, list(self.witnesses), self.cluster_id]
         return [*data, list(self.witnesses)] if self.witnesses else data  # The format of versions without witnesses.
@@ -117,7 +119,9 @@ class Configuration:
         for pair in data[4]:
             if not isinstance(pair, list) or len(pair) != 2 or not isinstance(pair[0], (int, str)):
                 raise InvalidArgument("configuration: not the plain data of one")
-        return Configuration(data[0], data[1], data[2], data[3], dict(data[4]), *data[5:])
+        departed: dict[Any, Any] = {key[1:]: note for key, note in data[4] if str(key).startswith("~")}
+        witnesses, cluster_id = data[5:] + [(), b""][len(data) - 5 :]
+        return Configuration(data[0], data[1], data[2], data[3], dict(data[4]), witnesses, cluster_id, departed)
 
     def enter_joint(self, target: "Configuration") -> "Configuration":
         """The next configuration on the way to `target`: the joint one if the voters differ (Ongaro 2014 §4.3)."""
@@ -125,15 +129,14 @@ class Configuration:
         directory_ids: dict[Any, Any] = {**self.directory_ids, **target.directory_ids}
         witnesses: list[Any] = list({*self.witnesses, *target.witnesses})
         cluster_id: bytes = self.cluster_id or target.cluster_id  # Fixed once.
+        departed: dict[Any, Any] = {**self.departed, **target.departed}
         return Configuration(
-            target.voters, outgoing, target.learners, target.joining, directory_ids, witnesses, cluster_id
+            target.voters, outgoing, target.learners, target.joining, directory_ids, witnesses, cluster_id, departed
         )
 
     def leave_joint(self) -> "Configuration":
         """The configuration that follows this joint one."""
-        return Configuration(
-            self.voters, (), self.learners, self.joining, self.directory_ids, self.witnesses, self.cluster_id
-        )
+        return Configuration.from_plain([self.voters, (), *self.plain()[2:]])
 
     def members(self) -> list[Any]:
         """The id of each member, voters first."""
@@ -163,17 +166,13 @@ class Configuration:
         return (
             f"Configuration(voters={self.voters!r}, outgoing={self.outgoing!r}, learners={self.learners!r}, "
             f"joining={self.joining!r}, directory_ids={self.directory_ids!r}, witnesses={self.witnesses!r}, "
-            f"cluster_id={self.cluster_id!r})"
+            f"cluster_id={self.cluster_id!r}, departed={self.departed!r})"
         )
 
 
 @cython.cfunc
 def _majority(voters: tuple[Any, ...], supporters: set[Any]) -> cython.bint:
-    count: cython.longlong = 0
-    for voter in voters:
-        if voter in supporters:
-            count += 1
-    return 2 * count > len(voters)
+    return 2 * len(supporters.intersection(voters)) > len(voters)
 
 
 def _ids(members: object) -> tuple[Any, ...]:

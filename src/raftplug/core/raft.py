@@ -115,8 +115,8 @@ class Raft:
     quiesced: cython.bint = cython.declare(cython.bint, visibility="readonly")
     repairing: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
     repair_term: cython.longlong = cython.declare(cython.longlong, visibility="readonly")
+    joined: cython.bint = cython.declare(cython.bint, visibility="public")
 
-    _joined: cython.bint
     _configurations: list[Any]
     _mark: cython.longlong
     _lease: cython.longlong
@@ -177,7 +177,7 @@ class Raft:
             raise InvariantViolated(f"the hard state's term {term} is behind the log's {log.last_term}")
         self.id = id
         self.directory_id = directory_id
-        self._joined = joined
+        self.joined = joined
         self._lease = min(limits.lease, election_timeout)
         self._mark = int.from_bytes(directory_id[:7], "big") if directory_id else 0
         self.log = log
@@ -708,7 +708,7 @@ class Raft:
         members: list[Any] = [each for each in self._valid_configurations() if self.id in each.members()]
         if self.repairing:
             return False
-        return not self._joined or self.directory_id in [each.directory_ids.get(self.id) for each in members]
+        return not self.joined or self.directory_id in [each.directory_ids.get(self.id) for each in members]
 
     @cython.cfunc
     def _may_campaign(self) -> cython.bint:

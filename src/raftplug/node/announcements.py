@@ -21,6 +21,11 @@ _EVERY_MANY_US: Final = 10_000_000
 _NEWS_US: Final = 100_000  # The least time between two records, however many leaders change.
 
 
+def interval_us(groups: int) -> int:
+    """The longest time between two records of a node that carries so many groups."""
+    return _EVERY_MANY_US if groups > _FEW_GROUPS else _EVERY_US
+
+
 class Announcements:
     """Announces a node, and logs the problems of the transport.  Only the thread that has the loop uses it.
 

@@ -74,7 +74,8 @@ class Handshake:
                 raise WrongDirectory(
                     f"the others know {id} by another data directory; this one is new, or old, or a copy, and may "
                     f"lack what that one acknowledged. If that one is lost: raftplug members remove {id}, "
-                    f"then start with join=True on a new directory, and raftplug members add {id}"
+                    f"then start with join=True on a new directory, and raftplug members add {id}; "
+                    "or start with auto_join=True on a new directory"
                 )
             if kind == RENEW:
                 self.sender.sequence = sequence_to_use(body, self.sender)

@@ -81,6 +81,10 @@ class Incarnations:
         """A function that marks this id and directory as heard just now; valid until they are `forgotten`."""
         return partial((self._clients if sender in self._clients else self._nodes).move_to_end, sender)
 
+    def directory_of(self, id: Id) -> bytes | None:
+        """The data directory that was heard last under a node's id."""
+        return next((directory_id for node, directory_id in reversed(self._nodes) if node == id), None)
+
     def is_of_predecessor(self, frame: Frame) -> bool:
         """Whether the frame is of an incarnation that was accepted and then succeeded, as after any restart."""
         return (frame.directory_id, frame.boot, frame.nonce) in self._predecessors

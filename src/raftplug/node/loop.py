@@ -40,6 +40,7 @@ from raftplug.node.deadlines import Agenda
 from raftplug.node.group_commit import WAITING_FOR_SPACE, GroupCommit
 from raftplug.node.handshake import Handshake
 from raftplug.node.incarnations import Incarnations, incarnations_item
+from raftplug.node.joining import Claims, Joining
 from raftplug.node.leader_news import Subscribers
 from raftplug.node.measurements import Measurements
 from raftplug.node.peers import Peers
@@ -185,6 +186,7 @@ class NodeLoop:
         self.releases = Releases(self.id, self._nonce_of, self._send_release)
         self._admission = self._make_admission(keys)
         self._campaigns = Campaigns(timeout_us, len(machines), generator)
+        self._claims = Claims(timeout_us)
         self._agenda = on_core(self.core, Agenda)()
         self._commit = on_core(self.core, GroupCommit)(
             storage,
@@ -209,6 +211,19 @@ class NodeLoop:
         self.calls, self.drivers = self._turn.calls, self._turn.drivers
         self._prepare_failover(settings, timeout_us)
         self._open_groups(machines, settings, generator, is_watched, wall_ms)
+        self.joining = self._make_joining(keys, timeout_us)
+
+    def _make_joining(self, keys: Sequence[Key], timeout_us: int) -> Joining:
+        return Joining(
+            storage=self._storage,
+            cluster=self.cluster,
+            identity=self._cluster_identity,
+            drivers=self.drivers,
+            keys=keys,
+            timeout_us=timeout_us,
+            mark_ready=self.mark_ready,
+            greet=lambda id: self._send_release(id, b""),
+        )
 
     def _make_turn(self) -> Turn:
         return on_core(self.core, Turn)(
@@ -270,6 +285,8 @@ class NodeLoop:
             is_distant=self._probes.is_distant,
             election_spread_us=self._campaigns.spread_us,
             protocol_of=self.releases.protocol_of,
+            alone_us=lambda id: self._claims.alone_us(id, self.now),
+            directory_of=self._incarnations.directory_of,
             more_status=self._more_status,
         )
         make_driver = on_core(self.core, Driver)
@@ -486,6 +503,7 @@ class NodeLoop:
             self._measurements.watch(self._peers.heard)
         self._find_lost(now)
         self.lanes.tick()
+        self.joining.tick(now)
         return True
 
     def _find_lost(self, now: int) -> None:
@@ -516,6 +534,7 @@ class NodeLoop:
 
     def _wake(self, id: Id) -> None:
         """Unquiesce the groups that the node `id` leads, and those that are led here and have it as a member."""
+        self._claims.interrupt(id)
         for driver in self.drivers.values():
             if driver.quiescence.concerns(id):
                 self.mark_ready(driver)
@@ -619,5 +638,5 @@ class NodeLoop:
         driver = self.drivers.get(group)
         members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)
         too_old, notes = self.releases.status(members, protocol, now)
-        problems = self.cluster.problems() + problems + too_old
+        problems = self.cluster.problems() + problems + too_old + self.joining.problems(group)
         return {**own, "machine": self.machine_names[group], "problems": problems, "notes": notes, "metrics": metrics}

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
-from raftplug import codec, forks, threads
 from raftplug import core as chosen_core
+from raftplug import forks, threads
 from raftplug._compat import StatusRow
 from raftplug.arguments import check_consistency, seconds
 from raftplug.constants import LINEARIZABLE
@@ -21,8 +21,9 @@ from raftplug.core import Future, decode, encode, ends_at
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, RaftplugError, TooLarge, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.foreign import described, notes_of, short, text_of, type_name
-from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, check_ids, listed, names_digest
+from raftplug.ids import Id, as_known, check_group, check_id, check_ids, listed
 from raftplug.node.events import Event, Events, Subscription
+from raftplug.node.founding import Founding
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.machines import Machines
@@ -34,12 +35,10 @@ from raftplug.replica.driver import Driver
 from raftplug.replica.pace import used_by_thread
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.directory import path_of
-from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Storage
 from raftplug.threads import Executor, Worker
 from raftplug.transport.cluster import Cluster, transport_url, with_defaults
-from raftplug.transport.cluster_key import KeyInput, cluster_keys, other_key, unsigned
-from raftplug.transport.directory_record import is_authentic, read_record
+from raftplug.transport.cluster_key import KeyInput, cluster_keys, unsigned
 from raftplug.transport.memory import MemoryCluster
 
 if TYPE_CHECKING:
@@ -48,7 +47,6 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("raftplug")
 _REDIRECT_S = 0.1  # After a hand-over: requests that still arrive are answered with the new leader's id.
 _FINISH_S = 5.0  # `stop` waits so long for state machines, and then for observers and callbacks.
-_FIND_S = 5.0  # A node that joins searches the directory so long for its cluster.
 
 
 class Node(forks.OfOneProcess):
@@ -85,8 +83,10 @@ class Node(forks.OfOneProcess):
         groups: in place of these three: for each group's name the state machine, or the name of a plugin.  The first
             group is the default of all methods.
         machine_options: the `options` for the factories, by group: `{"default": {"cache_mb": 64}}`.
-        bootstrap: create the cluster; give every first member the same peers and groups.  In a used directory, create
-            the groups that it does not contain.
+        bootstrap: create the cluster unless it exists; give every first member the same peers and groups.  It may stay
+            set: in a used directory it only creates the groups that are missing.
+        auto_join: on a new directory, join the existing cluster through its quorum, also in place of a lost directory
+            of this id.  With `bootstrap`, the cluster is founded once all `peers` run, and `id` need not be among them.
         join: on a new directory, become a member of the cluster that serves the group, once `Client.change_members` or
             `raftplug members add` names this node.
         prefix: the beginning of every key in Redis.
@@ -121,6 +121,7 @@ class Node(forks.OfOneProcess):
         machine_options: Mapping[str, Mapping[str, Any]] | None = None,
         bootstrap: bool = False,
         join: bool = False,
+        auto_join: bool = False,
         prefix: str = "raftplug",
         settings: Settings | None = None,
         key: KeyInput | None = None,
@@ -130,13 +131,6 @@ class Node(forks.OfOneProcess):
         serve: Sequence[str] = (),
     ) -> None:
         self.id = check_id(id)
-        self._peers = check_ids(peers)
-        if len(set(self._peers)) != len(self._peers):
-            raise InvalidArgument("an id stands twice in peers=")
-        if bootstrap and self.id not in self._peers:
-            raise InvalidArgument(
-                f"{self.id!r} itself is missing in peers=: name every first member, the same on every node"
-            )
         self._url = transport_url(url, redis, cluster)
         if (data_dir is None) == (storage is None):
             raise InvalidArgument(
@@ -170,10 +164,15 @@ class Node(forks.OfOneProcess):
         self._unsigned = unsigned(own if self._url is None else self._url, self._keys)
         self._cluster = cluster
         self._storage = storage
-        if bootstrap and join:
-            raise InvalidArgument("give bootstrap=True to found a cluster, or join=True to become a member of one")
-        self._bootstrap = bootstrap
-        self._join = join
+        self._founding = Founding(
+            id=self.id,
+            peers=check_ids(peers),
+            groups=dict.fromkeys(self._machines),
+            keys=self._keys,
+            bootstrap=bootstrap,
+            join=join,
+            auto_join=auto_join,
+        )
         self._prefix = prefix
         self._loop: NodeLoop | None = None
         self._thread: LoopThread | None = None
@@ -199,17 +198,16 @@ class Node(forks.OfOneProcess):
         Raises:
             WrongDirectory, DirectoryInUse, Corrupt, StorageError: the data directory.
             MachineFailed: a state machine does not accept the stored snapshot.
-            TransportError: the Redis is not usable.  If its `may_pass` is true, nothing was written and `start` may be
-                called again, as `raftplug node` does.
+            TransportError: the Redis is not usable, or the cluster to join was not found.  If its `may_pass` is true,
+                nothing was written and `start` may be called again, as `raftplug node` does.
             Unavailable: no thread could be started.
             InvalidArgument: the node was started before, the directory lacks one of the groups, or a factory failed.
         """
         self._require_own_process()
         if self._thread is not None:
             raise InvalidArgument("a node is started once: make a new one")
-        storage = self._storage or self._open_storage()
-        known = [storage.identity.node, *(each.node for each in storage.heard)]  # 1 and "1": the stored form wins.
-        self.id, self._peers = as_known(self.id, known), [as_known(peer, known) for peer in self._peers]
+        storage = self._storage or self._founding.open(self._data_dir or "", self._cluster, self._open_cluster)
+        self.id = as_known(self.id, [storage.identity.node])  # 1 and "1": the stored form wins.
         store = Worker(f"raftplug-store-{self.id}", may_wait=False)
         thread = self._thread = LoopThread(
             f"raftplug-{self.id}",
@@ -225,11 +223,12 @@ class Node(forks.OfOneProcess):
                 cluster = self._open_cluster(self.id, storage.identity.names_digest)
                 for problem in (cluster.examine_server() or {}).get("problems", ()):
                     _logger.warning("%s", problem)
+            self._founding.check_rivals(storage, cluster)
             store.start()
             thread.prepare()
             if self._services is not None:
                 self._services.prepare()
-            self._create_groups(storage)
+            self._founding.create_groups(storage)
             with self._machines.opening(self.id):
                 loop = self._loop = NodeLoop(
                     storage=storage,
@@ -250,6 +249,8 @@ class Node(forks.OfOneProcess):
                     is_watched=self._events.is_watched,
                     keys=self._keys,
                 )
+                if self._founding.auto_join:
+                    loop.joining.automate()
                 loop.machine_names.update(self._machines.names)
                 if self._services is not None:
                     loop.services = self._services.status
@@ -587,71 +588,9 @@ class Node(forks.OfOneProcess):
             raise Overloaded("too many calls wait for this node's event loop: try again later")
         return loop
 
-    def _open_storage(self) -> Storage:
-        """Open the data directory; nothing is written there before `begin`."""
-        directory = self._data_dir or ""
-        if self._join and is_new(directory):
-            return DirectoryStorage(directory, self.id, cluster=self._find_cluster(), bootstrap=True, begin=False)
-        if not self._bootstrap:
-            return DirectoryStorage(directory, self.id, begin=False)
-        # In a used directory a new group joins the stored cluster; `cluster` is for a new directory only.
-        uuid = names_digest(",".join(sorted(self._machines)), self._peers)
-        return DirectoryStorage(directory, self.id, cluster=uuid, bootstrap=True, groups=self._machines, begin=False)
-
     def _open_cluster(self, own_id: Id, names: bytes) -> Cluster:
         options = {"own_id": own_id, "cluster": names, "prefix": self._prefix, "settings": self._settings}
         return with_defaults(self._plugins.open_cluster(self._url or "", signed=bool(self._keys), **options))
-
-    def _find_cluster(self) -> bytes:
-        """Find the cluster that serves the groups in the transport's directory.  Returns the digest of its names."""
-        own_id = "~" + os.urandom(8).hex()
-        groups = f"group {self.group!r}" if len(self._machines) == 1 else f"any of the groups {listed(self._machines)}"
-        directory = self._cluster or self._open_cluster(own_id, NO_CLUSTER)
-        directory.believe(lambda record: is_authentic(record, self._keys))
-        strangers = False
-        try:
-            until = time.monotonic() + _FIND_S
-            while time.monotonic() < until:
-                named = [
-                    (known.names, record)
-                    for record in directory.directory()
-                    for group in self._machines
-                    if (known := read_record(record, group))
-                ]
-                found = {uuid for uuid, record in named if is_authentic(record, self._keys)}
-                strangers = bool(named)
-                if len(found) > 1:
-                    raise InvalidArgument(f"{groups} is served by two clusters: give one of them another prefix=")
-                if found:
-                    return found.pop()
-                directory.wait(0.05)
-        finally:
-            if directory is not self._cluster:
-                directory.close()
-        if strangers:
-            raise Unavailable(other_key(self.group, self._keys))
-        raise Unavailable(f"no node of {groups} was found to join: is one running, with this prefix= and group=?")
-
-    def _create_groups(self, storage: Storage) -> None:
-        """Write the bootstrap configuration of each group that the storage lacks; the others keep theirs."""
-        carried = set(storage.groups())
-        new = [group for group in self._machines if group not in carried]
-        if new and not (self._bootstrap or self._join):
-            raise InvalidArgument(
-                f"the data directory carries no group {new[0]!r}; it carries: {listed(carried)}; to found another one, "
-                "give bootstrap=True and peers=, alike on every node"
-            )
-        first = chosen_core.Configuration(tuple(self._peers if self._bootstrap else ()))
-        if new:
-            storage.create_all(new, codec.encode(first.plain()))
-        left = carried - self._machines.keys()
-        if left:
-            _logger.warning("the data directory carries groups that were not given and stay down: %s", listed(left))
-        for group in self._machines if self._peers and not self._join else ():
-            stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
-            if stored != first and set(self._peers) != set(stored.members()):
-                text = "peers= differs from the stored membership %s of group %s, which wins"
-                _logger.warning(text, stored.members(), group)
 
     def _run(self, loop: NodeLoop, thread: LoopThread) -> None:
         while not self._stopping:

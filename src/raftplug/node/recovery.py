@@ -115,7 +115,7 @@ def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> 
     report = {"group": group, "last": last, "acknowledged": acknowledged, "term": term, "voters_before": voters}
     identity = storage.identity
     alone = core.Configuration(
-        [id], directory_ids={id: identity.directory_id}, cluster_id=recovered_id(identity)
+        [id], directory_ids={id: identity.directory_id}, cluster_id=recovered_id(identity), departed=before.departed
     ).encode()
     epoch = new_epoch(wall_us, restoring=False).encode()
     if term > HIGHEST - _MOST_TERMS:

@@ -65,6 +65,14 @@ class ClusterIdentity:
         """The cluster id for a frame to `target`, which may know the id before this node does."""
         return self.id or self._spoken.get(target, self.names)
 
+    def has_heard(self, source: Id) -> bool:
+        """While the id is unknown: whether the last frame of `source` was believed."""
+        return source in self._spoken
+
+    def founded(self) -> list[Id]:
+        """While the id is unknown: the nodes whose last believed frame had a cluster id."""
+        return [source for source, id in self._spoken.items() if id != self.names]
+
     def may_be(self, id: bytes, source: Id) -> bool:
         """Whether the last frame of `source` had this cluster id, or none yet; False if no frame of it was believed."""
         return self._spoken.get(source) in (id, self.names)

@@ -42,7 +42,7 @@ class DirectoryIds:
         self._patience_us = 500 * context.settings.election_timeout_ms
         self._directory_id = context.node.directory_id
         self._cluster_identity = context.node.cluster_identity
-        self._joined = joined
+        self.joined = joined
         self._touch = context.touch
         self._send = context.send
         self._on_event = context.on_event
@@ -193,9 +193,9 @@ class DirectoryIds:
             WrongDirectory: it was; nothing of that cluster was acknowledged or written here.
         """
         raft = self._raft
-        if not self._joined and raft.configuration.cluster_id and raft.is_displaced():
+        if not self.joined and raft.configuration.cluster_id and raft.is_displaced():
             raise WrongDirectory(
                 f"group {self._group!r} was founded with another data directory of {raft.id}: if that one is lost, "
                 f"raftplug members remove {raft.id}, then start with join=True on a new directory, and raftplug "
-                f"members add {raft.id}"
+                f"members add {raft.id}; or start with auto_join=True, which does all that"
             )

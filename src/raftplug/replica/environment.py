@@ -71,6 +71,8 @@ class NodeView:
         election_spread_us: an election timeout is drawn from [E, E + spread]; the argument says whether the group has
             no known leader.  None is E.
         protocol_of: the highest protocol version of a node's process; 0 if that is unknown.
+        alone_us: counts a request to join under a member's id; for how long only its process was heard there, µs.
+        directory_of: the data directory that was last heard under an id.
         more_status: fields of a group's `Driver.status` that only the node knows.
     """
 
@@ -82,6 +84,8 @@ class NodeView:
     is_distant: Callable[[Id], bool] = lambda id: False
     election_spread_us: Callable[[bool], int] | None = None
     protocol_of: Callable[[Id], int] = lambda id: 0
+    alone_us: Callable[[Id], int] = lambda id: 0
+    directory_of: Callable[[Id], bytes | None] = lambda id: None
     more_status: Callable[[str], dict[str, Any]] = lambda group: {}
 
 

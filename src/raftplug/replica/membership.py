@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug.constants import MOVED, OK, UNKNOWN
 from raftplug.errors import InvalidArgument, Overloaded, WrongDirectory
-from raftplug.ids import Id, as_known, check_id
+from raftplug.ids import Id, as_known, check_id, is_client
 from raftplug.replica.environment import Context
 from raftplug.replica.remote_caller import RemoteCaller
+from raftplug.replica.replacement import ADMITTED, REMOVED, Replacement, role_of
 
 if TYPE_CHECKING:
     from raftplug.core import Configuration
@@ -24,6 +25,7 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
     Args:
         configuration: the present one.
         action: `add`, `witness`, `learn`, `promote`, `demote` or `remove`; `list` with no members changes nothing.
+            `vacate` removes a member whose role waits for a new data directory.
         members: their ids.  A new voter is a learner first, and a voter once it has caught up.
 
     Raises:
@@ -31,10 +33,10 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
     """
     now = configuration
     voters, learners, joining = list(now.voters), list(now.learners), list(now.joining)
-    witnesses = list(now.witnesses)
+    witnesses, departed, leaves = list(now.witnesses), dict(now.departed), action in ("remove", "vacate")
     for member in members:
         member = as_known(check_id(member, "member"), now.members())
-        if action != "remove" and member in now.members() and (member in now.witnesses) != (action == "witness"):
+        if not leaves and member in now.members() and (member in now.witnesses) != (action == "witness"):
             raise InvalidArgument(_IN_PLACE.format(member))
         if (action == "learn" and member in voters) or (action == "demote" and member not in now.members()):
             what = "a voter: demote it" if member in voters else "no member"
@@ -51,11 +53,12 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
             if member not in learners:
                 raise InvalidArgument(f"{member!r} is no learner: add it first")
             joining = [*(each for each in joining if each != member), member]
-        elif action == "remove":
+        elif leaves:
+            departed[str(member)] = REMOVED if action == "remove" else role_of(now, member)
             voters, learners, joining = ([e for e in each if e != member] for each in (voters, learners, joining))
         elif action not in ("add", "witness", "learn", "demote", "promote"):
             raise InvalidArgument(f"members cannot {action!r}")
-    target = type(now)(voters, (), learners, joining, now.directory_ids, witnesses, now.cluster_id)
+    target = type(now)(voters, (), learners, joining, now.directory_ids, witnesses, now.cluster_id, departed)
     if not any(target.may_lead(voter) for voter in voters):
         raise InvalidArgument("the last voter that may lead cannot leave")
     return target
@@ -106,19 +109,32 @@ class Membership:
         self._group = context.group
         self._raft = context.raft
         self._cluster_identity = context.node.cluster_identity
+        self._replacement = Replacement(context)
 
     def change(self, caller: RemoteCaller, action: str, members: list[Any], index: int) -> None:
         """Change the members, and answer once that is over; at once if the committed configuration is as asked.
 
         Args:
             caller: gets the members and the index of their configuration.
-            action, members: see `plan`.
+            action, members: see `plan`.  Also `join` with the caller's directory id in hexadecimal, `renew` with one
+                id (see `Replacement`), and `known`, which fails unless the ids are present or former members.
             index: of the configuration that the request was made for, so that a recorded request changes nothing.
 
         Raises:
             InvalidArgument, ChangeRefused, NotLeader, Overloaded: nothing was changed.
         """
         raft, now = self._raft, self._raft.configuration
+        if action == "join":
+            self._join(caller, members)
+            return
+        if action == "renew":
+            self._renew(caller, members, index)
+            return
+        if action == "known":
+            for id in map(check_id, members):
+                if str(id) not in (*now.departed, *map(str, now.members())):
+                    raise InvalidArgument(f"{id} is not a member of group {self._group}")
+            action, members = "list", []
         if action == "list" and now.outgoing:  # Only this shows a change that is under way.
             caller.reply(OK, [*describe(now), raft.configuration_index])
             return
@@ -129,17 +145,47 @@ class Membership:
             text = "the members have changed since the request was made: look at them, and try again"
             caller.reply(MOVED, text)
         elif target != now:
-            if self._cluster_identity is not None:  # A node that joins learns the id from the entry that names it.
-                cluster_id = self._cluster_identity.id or b""
-                target = type(now)(
-                    *(target.voters, (), target.learners, target.joining),
-                    *(target.directory_ids, target.witnesses, cluster_id),
-                )
-            self.waiting.append((raft.change(target), caller))
+            self.waiting.append((self._begin(target, {}), caller))
         elif raft.commit < raft.configuration_index:  # It may be rolled back yet.
             self.waiting.append((raft.configuration_index, caller))
         else:
             caller.reply(OK, [*describe(now), raft.configuration_index])
+
+    def _begin(self, target: Configuration, directory_ids: dict[Id, bytes]) -> int:
+        """Begin the change to `target` with these further directories; returns the index of its first entry."""
+        cluster_id = target.cluster_id
+        if self._cluster_identity is not None:  # A node that joins learns the id from the entry that names it.
+            cluster_id = self._cluster_identity.id or b""
+        target = type(target)(
+            *(target.voters, (), target.learners, target.joining),
+            *(target.directory_ids | directory_ids, target.witnesses, cluster_id, target.departed),
+        )
+        return self._raft.change(target)
+
+    def _join(self, caller: RemoteCaller, arguments: list[Any]) -> None:
+        id, now = caller.source, self._raft.configuration
+        try:
+            (directory_id,) = map(bytes.fromhex, arguments)
+        except (TypeError, ValueError):
+            directory_id = b""
+        if is_client(id) or len(directory_id) != 16:
+            raise InvalidArgument("only a node can ask to join, with the id of its data directory")
+        step = self._replacement.join(id, directory_id)
+        if step.action is not None:
+            self._begin(now if step.action == "pin" else plan(now, step.action, [id]), {id: directory_id})
+        caller.reply(OK, [step.state, step.reason])
+
+    def _renew(self, caller: RemoteCaller, members: list[Any], index: int) -> None:
+        raft, now = self._raft, self._raft.configuration
+        if len(members) != 1:
+            raise InvalidArgument("one member is replaced at a time")
+        step = self._replacement.renew(as_known(check_id(members[0], "member"), now.members()))
+        if step.state == ADMITTED:
+            caller.reply(OK, [*describe(now), raft.configuration_index])
+            return
+        if step.action is not None and index == raft.configuration_index:
+            self._begin(plan(now, step.action, members), {})
+        caller.reply(MOVED, step.reason)  # The client asks again.
 
     def apply(self, index: int) -> None:
         """Take a configuration that was committed at `index`: if it is not joint, a change is over.

@@ -254,6 +254,16 @@ class Storage(ABC):
             DiskFull, StorageFailed: as from `commit`.
         """
 
+    def forget_founders(self, groups: Sequence[str], configuration: bytes) -> None:
+        """Replace the initial configuration of groups whose logs are empty, of all or none.  Only `auto_join` needs it.
+
+        Called by the node's loop, possibly during a commit.  Durable on return.
+
+        Raises:
+            DiskFull, StorageFailed: as from `commit`.
+        """
+        raise NotImplementedError(f"{type(self).__name__} must override forget_founders to support auto_join")
+
     @abstractmethod
     def configuration(self, group: str) -> bytes:
         """Return the initial configuration of a group.  Called by the thread that starts the node.

@@ -454,6 +454,10 @@ class RecordStorage(Storage):
             self._apply(changes)
             self._states.update(dict.fromkeys(groups, state))
 
+    def forget_founders(self, groups: Sequence[str], configuration: bytes) -> None:
+        with self._lock:
+            self._apply([self._sealed("configuration", group, configuration) for group in groups])
+
     def _seal_state(self, group: str, state: _State) -> Put:
         return self._sealed("state", group, self._packer.pack(state if state.repair_bound else state[:6]))
 

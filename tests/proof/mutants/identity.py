@@ -98,8 +98,8 @@ MUTANTS = (
         "a founder takes part in a cluster with another directory under its id",
         "replica/directory_ids.py",
         "DirectoryIds.check_founder",
-        "if not self._joined and",
-        "if self._joined and",
+        "if not self.joined and",
+        "if self.joined and",
         tests=(_TESTS + "a_new_directory_that_is_founded_under_a_known_id_stops_and_says_what_to_do[python]",),
     ),
     Mutant(

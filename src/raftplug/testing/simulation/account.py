@@ -56,11 +56,17 @@ class Account:
         self.votes: dict[int, Any] = {}  # By term.
         self.configurations: dict[int, Configuration] = {0: configuration}  # By index.
         self._joined = not configuration.voters
+        self.auto_join = False
         self.repairing: set[str] = set()  # The groups whose damaged log gets its entries from the leader again.
         self.acknowledged: dict[int, int] = {}  # The entries that `durable` lost: until the end of the repair.
         self.machine: dict[str, Any] = {}  # The disk of a machine that has its own.
         # The newest incarnation of each other node's directory that it holds: boot and nonce, by node and directory.
         self.kept_incarnations: dict[tuple[Id, bytes], tuple[int, int]] = {}
+
+    def join_automatically(self, nobody: Configuration) -> None:
+        """Its node has `auto_join`, and must behave as one that joins, whatever the disk was made with."""
+        self.auto_join = self._joined = True
+        self.configurations = {0: nobody}
 
     def copy(self) -> Account:
         """The account of a copy of the disk."""

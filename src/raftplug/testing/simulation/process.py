@@ -134,7 +134,10 @@ class NodeProcess(Component, Process):
 
     def record(self, write: Write, storage: RecordStorage) -> None:
         """Account for a write that is durable now."""
+        is_waiting = self.disk.auto_join and not self.outdated and not self.disk.may_vote(self.id)
         self.disk.record(self.id, write, storage, self.world.core)
+        if is_waiting and self.disk.may_vote(self.id):
+            self.displaced = False
         if write.snapshot is not None:
             self.kept.append(write.snapshot.digest)
 
@@ -271,6 +274,8 @@ class NodeProcess(Component, Process):
             keys=self.world.keys.of(self.id),
             wall_ms=lambda: (self.wall_us + self.world.now) // MS,
         )
+        if self.disk.auto_join:
+            node.joining.automate()
         self._journal, storage.on_commit = journal, partial(self._committed, threads, storage)
         return storage, node, link
 

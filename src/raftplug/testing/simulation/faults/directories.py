@@ -27,7 +27,7 @@ class DirectoryFaults(Kind):
     def do_lose_disk(self) -> None:
         """Only a disk whose directory id all members know: before that, a lost disk looks like a new one."""
         node = self.world.some_node()
-        if node is not None and self.random.random() < 0.7 and self._is_expendable(node):
+        if node is not None and self.random.random() < 0.7 and self.is_expendable(node):
             self.world.fault("lose_disk", node.id)
             node.displaced = True
             self._go_without(node)
@@ -204,7 +204,7 @@ class DirectoryFaults(Kind):
         known += [each.driver().raft.configuration for each in nodes if each.node is not None]
         return [each for each in known if each.voters]
 
-    def _is_expendable(self, node: Process) -> bool:
+    def is_expendable(self, node: Process) -> bool:
         """Whether all members know the node's disk, form a quorum without it, and no other disk is lost."""
         if self.world.originals or any(each.displaced or each.disk.repairing for each in self.world.processes.values()):
             return False
@@ -218,7 +218,7 @@ class DirectoryFaults(Kind):
         down = self.down_for()
         node.kill(down)
         if self.random.random() < 0.5:
-            self.world.after(down + self.random.randint(10, 500) * MS, self._need, node.id)
+            self.world.after(down + self.random.randint(10, 500) * MS, self.need, node.id)
         self.world.after(self.for_a_while(), self.replace, node.id)
 
     def do_older_file(self) -> None:
@@ -238,7 +238,7 @@ class DirectoryFaults(Kind):
             if each.older is not None and self._all_know(each, each.older.boots + 1)
             if not each.older.disk.members().has_quorum({each.id})
         ]
-        known = [each for each in known if self._is_expendable(each)]
+        known = [each for each in known if self.is_expendable(each)]
         if not known:  # Restarts make later incarnations.
             self.world.faults.processes.do_crash()
         else:
@@ -262,7 +262,7 @@ class DirectoryFaults(Kind):
         two processes on one directory is below the simulation (tests/storage/).
         """
         node = self.world.some_node()
-        if node is None or node.node is None or not node.is_whole() or not self._is_expendable(node):
+        if node is None or node.node is None or not node.is_whole() or not self.is_expendable(node):
             return
         view = node.node.inspect()
         busy = node.job is not None or node.node.writing() or view.keeping or view.unwritten
@@ -290,7 +290,7 @@ class DirectoryFaults(Kind):
             original.paused_until = self.world.now + 50 * MS
             self.world.after(20 * MS, self._hold, original, boot)
 
-    def _need(self, id: str) -> None:
+    def need(self, id: str) -> None:
         """Kill so many others that only with the vote of this node, which does not count, there would be a quorum."""
         node = self.world.processes[id]
         up = [each for each in self.world.processes.values() if each.node is not None and each is not node]

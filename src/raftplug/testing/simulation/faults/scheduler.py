@@ -15,6 +15,7 @@ from raftplug.testing.simulation.faults.operators import Operators
 from raftplug.testing.simulation.faults.processes import ProcessFaults
 from raftplug.testing.simulation.faults.strangers import Strangers
 from raftplug.testing.simulation.faults.table import FAULTS, LEASED
+from raftplug.testing.simulation.faults.volumes import VolumeFaults
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.world import Component, World
 
@@ -34,7 +35,7 @@ class Faults(Component):
         self.strangers = Strangers(world)
         self.moments = Moments(world)
         kinds: list[Kind] = [self.network, self.processes, self.disks, self.directories, self.operators]
-        kinds += [self.leaders, self.callers, self.strangers]
+        kinds += [self.leaders, self.callers, self.strangers, VolumeFaults(world)]
         # The methods of the possible faults, in the order of the table.  Faults that wait for a moment have none.
         self._do: dict[str, Callable[[], None]] = {
             name: getattr(kind, f"do_{name}")

@@ -64,6 +64,8 @@ FAULTS: dict[str, str] = {
     "row_loss": "a row on the disk of a dead process is gone; its restart must notice",
     "row_swap": "two rows on the disk of a dead process change places; its restart must notice",
     "lose_disk": "a node's disk is lost; it starts on an empty one, and an operator makes it a new member",
+    "auto_join": "a node's disk is lost; it starts as it first did, with auto_join, and no operator helps",
+    "empty_majority": "a majority of the first members runs on empty disks for a while, then on its own again",
     "lose_quorum": "all disks but one are lost; its node becomes the only voter, and the others are added as new ones",
     "restore_backup": "all disks are lost; the founders start on what a backup holds, and are another cluster",
     "older_file": "a dead node's disk is put back as it was before its last start; the others must refuse it",
@@ -168,6 +170,7 @@ PARKED = {
 CLOCKS = frozenset({"clock_fast", "clock_slow", "clock_drift", "clock_jump", "session_expiry", "strand_leader"})
 OF_DIRECTORIES = frozenset(
     {"lose_disk", "lose_quorum", "restore_backup", "older_file", "start_twice", "overtake_snapshot", "come_back"}
+    | {"auto_join", "empty_majority"}
 )
 THEMED = frozenset({"diverge"})  # Faults that happen only with their theme.
 # Another node leads while a leader may believe that it holds a lease: only with leases.
