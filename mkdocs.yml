@@ -45,6 +45,7 @@ nav:
   - Operations: operations.md
   - Security: security.md
   - Embedding: embedding.md
+  - Failover: failover.md
   - Many groups: groups.md
   - Performance: performance.md
   - Plugin packages:

@@ -128,7 +128,7 @@ def test_the_leaders_limits_bind_every_replica_and_outlast_the_log(core):
     world.restart(follower, settings=Settings())
     status = world.driver(follower).status()
     assert status["sizes"]["quota"] == 1_000 and status["sizes"]["snapshot"]
-    assert [each["code"] for each in status["problem_details"]] == ["quota_reached"]
+    assert [each["code"] for each in status["problem_details"]] == ["quota_reached", "no_leader"]
 
 
 @pytest.mark.parametrize("arguments", [("wait", codec.encode(bytes(600))), ("read", id, STALE, 600)])

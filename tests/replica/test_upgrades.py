@@ -6,7 +6,7 @@ import pytest
 
 from raftplug import codec
 from raftplug.client.restore import fill
-from raftplug.constants import CONFIGURATION, TICK
+from raftplug.constants import CONFIGURATION, NODE_HEARTBEAT, TICK
 from raftplug.core import Future
 from raftplug.errors import LocalFailure, MachineFailed, MalformedMessage
 from raftplug.operations import CloseSession, MakeSnapshot, OpenSession
@@ -58,6 +58,7 @@ def ask(world, operation):
 def make_old(node):
     """A process of protocol 1 neither asks nor answers."""
     node.releases.ask = node.releases.receive = lambda *_: None
+    node.tap(lambda _, items: [(*each[:2], b"") if each[1] == NODE_HEARTBEAT else each for each in items], None)
 
 
 def test_a_closed_session_is_dropped_everywhere_unless_it_has_a_name(core):

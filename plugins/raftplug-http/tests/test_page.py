@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from served import Served, ask, served
 
-from raftplug import StateMachine
+from raftplug import Gauge, StateMachine
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 PATIENCE_MS = 60_000
@@ -131,8 +131,14 @@ def test_the_page_shows_node_0_as_the_leader(tmp_path, browser):
 
 
 def test_a_group_with_another_state_machine_has_a_page_without_keys(tmp_path: Path, browser: Any) -> None:
-    with served(tmp_path, machine=Sum) as cluster:
+    class Measured(Sum):
+        def state_gauges(self):
+            return [Gauge("depth", 1234, {"tube": "<b>mail</b>"}), Gauge("no name", 1)]
+
+    with served(tmp_path, machine=Measured) as cluster:
         page = opened(browser, cluster.urls["n1"])
+        see(page, "#gauges tbody", "depthtube=<b>mail</b>1,234")
+        see(page, "#gauges ul", "default: invalid name 'no name'")
         see(page, "#headline", "n1 leads")
         playwright.expect(page.locator("#browser")).to_be_hidden(timeout=PATIENCE_MS)
         assert b"raftplug_is_leader" in urllib.request.urlopen(f"{cluster.urls['n1']}/metrics", timeout=30).read()

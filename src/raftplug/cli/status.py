@@ -74,7 +74,7 @@ def _show(status: dict[str, Any], as_json: bool) -> None:
         return
     click.echo(output.clean(headline(status)))
     rows = [{**node, "problems": list(map(output.with_options, node["problems"]))} for node in status["nodes"]]
-    output.table(_COLUMNS, [[row[column] for column in _COLUMNS] for row in rows])
+    output.table(_COLUMNS, [[row.get(column) for column in _COLUMNS] for row in rows])
     remedies: dict[str, list[str]] = {}
     for node in status["nodes"]:
         for remedy in dict.fromkeys(f"[{each.code}]: {each.remedy}" for each in problems_in(node)):
