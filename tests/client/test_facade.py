@@ -101,8 +101,8 @@ def test_where_a_thread_must_not_wait_nothing_begins(monkeypatch: pytest.MonkeyP
 
 def test_both_forms_show_the_signature_and_the_docstring_of_a_plain_method() -> None:
     for form, prefix in ((Calls.sum, ""), (AsyncCalls.sum, "async ")):
-        shown = pydoc.plain(pydoc.render_doc(form))
-        assert f"{prefix}sum(self, first: 'int', *, last: 'int' = 0) -> 'int'\n    Add the results" in shown
+        shown = pydoc.plain(pydoc.render_doc(form)).replace("'int'", "int")  # Python 3.14 omits the quotes.
+        assert f"{prefix}sum(self, first: int, *, last: int = 0) -> int\n    Add the results" in shown
         assert str(inspect.signature(form.__get__(Calls()))) == "(first: 'int', *, last: 'int' = 0) -> 'int'"
         assert form.__annotations__ == {"first": "int", "last": "int", "return": "int"}
     assert inspect.iscoroutinefunction(AsyncCalls.sum)

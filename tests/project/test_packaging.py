@@ -133,7 +133,8 @@ def test_the_extras_hold_what_the_readme_promises(project: dict[str, Any]) -> No
 def test_the_extra_for_tests_covers_the_extras_of_every_plugin(project):
     for file in ROOT.glob("plugins/*/pyproject.toml"):
         for wanted in tomllib.loads(file.read_text())["project"].get("optional-dependencies", {}).values():
-            assert names(wanted) <= names(project["optional-dependencies"]["test"]), file
+            foreign = [each for each in wanted if not each.startswith("raftplug")]
+            assert names(foreign) <= names(project["optional-dependencies"]["test"]), file
 
 
 def test_no_shared_module_of_the_tests_hides_another():

@@ -89,4 +89,4 @@ def test_annotations_may_name_what_only_a_type_checker_imports():
     client = SimpleNamespace(propose=lambda request, _: Stock(None).apply_transition(request))
     assert raftplug.proxy(Stock, client).add(count=3) == 3
     assert machine_factory.asked(Stock) == ("directory",)
-    assert "count" in facade.blocking(_steps).__annotations__
+    assert "count" in facade.sync(_steps).__annotations__

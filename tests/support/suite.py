@@ -11,9 +11,18 @@ from pathlib import Path
 
 import pytest
 
+from raftplug.transport.embedded_server import EmbeddedServer, NoRealServer
+
+pytest_plugins = ["raftplug.testing.fixtures"]
 NEEDS_SERVER = "needs a real server"
 # Each fixture that starts a server has one of these names, or uses one that has.
 SERVERS = {"server", "redis_server", "valkey_server", "start_server", "start_redis_cluster", "raftplug_redis"}
+
+
+@pytest.fixture(scope="session")
+def no_fakeredis():
+    """For a test whose `EmbeddedServer()` must be a real one, also in another process."""
+    EmbeddedServer(real=True)
 
 
 def pytest_addoption(parser):
@@ -59,8 +68,6 @@ def pytest_itemcollected(item):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
-    from raftplug.transport.embedded_server import NoRealServer  # Only after pytest has loaded raftplug's fixtures.
-
     report = yield
     if item.config.getoption("require_programs"):
         if report.skipped and re.search("is not installed|on PATH", str(report.longrepr)):

@@ -186,6 +186,7 @@ def test_a_node_does_not_begin_with_a_wrong_password(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("where", ["inbox", "directory"])
+@pytest.mark.usefixtures("no_fakeredis")
 def test_a_key_of_another_type_is_named_and_left_alone(server: EmbeddedServer, tmp_path: Path, where: str) -> None:
     inbox = f"raftplug:{{{names_digest('g', ['n1']).hex()[:16]}/n1}}:inbox"
     key = inbox if where == "inbox" else "raftplug:directory"
@@ -231,6 +232,7 @@ def test_a_client_says_that_its_password_is_wrong_and_does_not_repeat_it(argumen
 
 
 @pytest.mark.parametrize("arguments", CLIENTS, ids=lambda arguments: arguments[0])
+@pytest.mark.usefixtures("no_fakeredis")
 def test_a_client_says_that_the_directory_is_a_key_of_another_type(
     arguments: tuple[str, ...], server: EmbeddedServer
 ) -> None:

@@ -465,6 +465,7 @@ def doctor(*arguments: str, **environment: str) -> tuple[int, dict[str, dict[str
     return done.returncode, {check["check"]: check for check in report["checks"]}
 
 
+@pytest.mark.usefixtures("no_fakeredis")
 def test_doctor_checks_server_disk_and_core_and_leaves_nothing_behind(server: EmbeddedServer, tmp_path: Path) -> None:
     code, checks = doctor("--redis", server.url, "--data-dir", str(tmp_path / "new" / "n1"), RAFTPLUG_CORE="python")
     assert code == 0
@@ -486,6 +487,7 @@ def test_doctor_warns_of_a_server_that_evicts(tmp_path: Path) -> None:
     assert "noeviction" in checks["maxmemory-policy"]["advice"]
 
 
+@pytest.mark.usefixtures("no_fakeredis")
 def test_doctor_exits_with_1_on_anything_that_needs_action_and_only_then(
     server: EmbeddedServer, tmp_path: Path
 ) -> None:

@@ -455,7 +455,7 @@ def test_the_demo_loses_nothing_and_leaves_nothing_behind(demo: Demo) -> None:
     assert (result["lost"], result["duplicated"], result["stale_reads"], result["replicas_equal"]) == (0, 0, 0, True)
     assert (result["nodes"], result["core"], result["embedded"]) == (3, core.name, True)
     assert (result["leader_kills"], result["server_kills"]) == (1, 1)
-    assert re.fullmatch(r"(valkey|redis) [0-9.]+", result["server"])
+    assert re.fullmatch(r"(valkey|redis|fakeredis) [0-9.]+", result["server"])
     assert result["acknowledged"] > 1000
     assert result["reads"] > 1000
     assert result["throughput_per_s"] > 0

@@ -1,26 +1,23 @@
-"""Fixtures that pytest finds wherever raftplug is installed.  They need fakeredis, and no server.
+"""pytest fixtures on fakeredis.  Enable them in conftest.py: `pytest_plugins = ["raftplug.testing.fixtures"]`.
 
-pytest imports this module in every run, so the fixtures import what they use.
+They have no entry point, since pytest would then recompile all of raftplug in every project that has it installed.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-if TYPE_CHECKING:
-    from raftplug.testing.nodes import ThreeNodes
-    from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.testing.nodes import ThreeNodes
+from raftplug.transport.embedded_server import EmbeddedServer
 
 
 @pytest.fixture
 def raftplug_redis() -> Iterator[EmbeddedServer]:
     """An empty fakeredis in a process of its own, with `url`, `kill()`, `start()`, `pause()` and `resume()`."""
-    from raftplug.transport.embedded_server import EmbeddedServer
-
     with EmbeddedServer("fakeredis") as server:
         yield server
 
@@ -31,8 +28,6 @@ def raftplug_cluster(raftplug_redis: EmbeddedServer) -> Iterator[Callable[..., T
 
     The first cluster of a test has the default prefix, so that the code under test needs only its `url`.
     """
-    from raftplug.testing.nodes import ThreeNodes
-
     clusters: list[ThreeNodes] = []
     with contextlib.ExitStack() as ending:
 
