@@ -2,7 +2,10 @@
 
 import random
 
+import pytest
+
 import raftplug
+from support.pages import PLUGIN_GUIDE
 from support.servers import Sum
 
 
@@ -29,3 +32,10 @@ def test_two_clusters_of_a_test_stay_apart_and_carry_large_transitions(raftplug_
     with raftplug.Client(echo.url, prefix=echo.prefix) as client:
         assert client.propose(data, timeout=60) == data
     assert [sums.client.propose(2, timeout=60) for _ in range(2)] == [2, 4]
+
+
+def test_the_example_of_the_guide_passes(raftplug_cluster, raftplug_redis):
+    pytest.importorskip("raftplug_kv")
+    page = {}
+    exec(PLUGIN_GUIDE.split("## A cluster on fakeredis")[1].split("```")[1].removeprefix("python"), page)  # noqa: S102
+    page["test_a_key_survives_the_redis"](raftplug_cluster, raftplug_redis)
