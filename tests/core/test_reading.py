@@ -91,8 +91,13 @@ def test_a_built_url_parses_into_its_parts(host, path, username, password, optio
     ],
 )
 def test_a_redis_url_means_what_it_means_to_redis_py(url):
-    expected, parsed = parse_url(url), redis_url.parse(f"{url}&max_connections=5&socket_timeout=9s")
+    expected, parsed = (
+        parse_url(url.replace("REDIS", "redis")),
+        redis_url.parse(f"{url}&max_connections=5&socket_timeout=9s"),
+    )
     assert parsed.connection is expected.pop("connection_class", Connection)
+    if "ssl_min_version" in expected:  # Text before redis-py 8.
+        expected["ssl_min_version"] = int(expected["ssl_min_version"])
     assert expected.items() <= parsed.arguments.items()
 
 

@@ -27,7 +27,7 @@ from raftplug.client.pipeline import Pipeline
 from raftplug.client.watch import Watch
 from raftplug.constants import LIMIT, LINEARIZABLE
 from raftplug.core import Future, Requester, encode, ends_at, now_us
-from raftplug.errors import ChangeRefused, InvalidArgument, Unavailable
+from raftplug.errors import ChangeRefused, InvalidArgument, RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.foreign import described, log_raised, short
 from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, is_client
@@ -38,7 +38,7 @@ from raftplug.replica.membership import Members
 from raftplug.replica.snapshots import from_fields
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.interface import StoredSnapshot
-from raftplug.transport.cluster import Cluster, room_in_messages, transport_url, with_defaults
+from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url, with_defaults
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
 
 if TYPE_CHECKING:
@@ -73,6 +73,7 @@ class Client(forks.OfOneProcess):
 
     Args:
         url: of the Redis that carries the messages: redis://, rediss://, unix://, or another transport's.
+            Also a client or pool of redis-py, or a list of independent servers.
         group: the group's name.
         redis: another name of `url`.
         prefix: the beginning of every key in Redis, the same as the nodes'.
@@ -95,10 +96,10 @@ class Client(forks.OfOneProcess):
 
     def __init__(
         self,
-        url: str | None = None,
+        url: Servers | None = None,
         group: str = "default",
         *,
-        redis: str | None = None,
+        redis: Servers | None = None,
         prefix: str = "raftplug",
         cluster: Cluster | None = None,
         id: str | None = None,
@@ -138,16 +139,20 @@ class Client(forks.OfOneProcess):
                     settings=settings,
                 )
             )
-        self._loop = ClientLoop(
-            cluster=cluster,
-            own_id=own_id,
-            group=group,
-            settings=settings,
-            generator=generator,
-            session=session,
-            keys=keys,
-            wall_ms=lambda: time.time_ns() // 1_000_000,
-        )
+        try:
+            self._loop = ClientLoop(
+                cluster=cluster,
+                own_id=own_id,
+                group=group,
+                settings=settings,
+                generator=generator,
+                session=session,
+                keys=keys,
+                wall_ms=lambda: time.time_ns() // 1_000_000,
+            )
+        except RaftplugError:
+            cluster.close()
+            raise
         self._group = group
         self._settings = settings
         self._is_upgraded = False

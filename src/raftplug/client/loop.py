@@ -42,9 +42,8 @@ from raftplug.replica.bulk import Request
 from raftplug.replica.lanes import Lanes
 from raftplug.replica.results import decode_reply
 from raftplug.settings import Settings
-from raftplug.transport.cluster import Cluster
+from raftplug.transport.cluster import Cluster, trust
 from raftplug.transport.cluster_key import Key
-from raftplug.transport.directory_record import is_authentic
 from raftplug.transport.frames import Frame, Sender, address, decode_frame
 from raftplug.transport.renewal import boot_to_use
 
@@ -109,7 +108,8 @@ class ClientLoop:
     ) -> None:
         self.cluster = cluster
         self.sleeping = False
-        cluster.believe(lambda record: is_authentic(record, keys))
+        trust(cluster, keys)
+        cluster.on_peer_gone(self.report_gone)
         self._wall_ms = wall_ms
         self._own_id = own_id
         self._group = group
@@ -379,6 +379,7 @@ class ClientLoop:
         if nodes != self._nodes:
             self._nodes = nodes
             self.requester.set_nodes(nodes)
+            self.cluster.set_members(frozenset(nodes))
         hints = [record.leader for record in records.values() if record.leader in records]
         hint = max(hints, key=hints.count, default=None)
         # Only on a change: an old hint must not replace the leader that an answer named.

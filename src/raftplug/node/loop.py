@@ -59,7 +59,7 @@ from raftplug.replica.pace import Used
 from raftplug.settings import Settings
 from raftplug.storage.interface import Storage, Write
 from raftplug.threads import Executor, run_here
-from raftplug.transport.cluster import Cluster, room_in_messages
+from raftplug.transport.cluster import Cluster, room_in_messages, trust
 from raftplug.transport.cluster_key import Key
 from raftplug.transport.frames import has_mac
 from raftplug.transport.renewal import FRAMES_AHEAD
@@ -184,6 +184,8 @@ class NodeLoop:
         self._nonces: dict[Id, int] = {}  # Of the last frame of each node and client.
         self._peers = Peers(1000 * settings.heartbeat_ms, timeout_us, self._report_peer, self._wake)
         self.releases = Releases(self.id, self._nonce_of, self._send_release)
+        trust(self.cluster, keys)
+        self.cluster.on_peer_gone(self.report_gone)
         self._admission = self._make_admission(keys)
         self._campaigns = Campaigns(timeout_us, len(machines), generator)
         self._claims = Claims(timeout_us)
@@ -500,6 +502,7 @@ class NodeLoop:
         if self._members_changed:
             self._members_changed = False
             self._peers.watch((id for driver in self.drivers.values() for id in driver.requester.nodes), now)
+            self.cluster.set_members(frozenset(self._peers.heard))
             self._measurements.watch(self._peers.heard)
         self._find_lost(now)
         self.lanes.tick()
@@ -630,7 +633,7 @@ class NodeLoop:
             **self._measurements.plain(group),
             "disk": self._commit.durations.plain(),
             "refused": dict(self.refused),
-            "round_trips": {},
+            "round_trips": self.cluster.round_trips(),
             "duplicates": self._admission.duplicates,
         }
         own = {"core": self.core.name, "version": VERSION, "peers": peers, "services": self.services(group)}

@@ -7,6 +7,7 @@ The other methods have working defaults; override them for speed, clients and di
 
 from __future__ import annotations
 
+import select
 import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, Union
@@ -16,6 +17,8 @@ from raftplug.errors import InvalidArgument
 from raftplug.foreign import type_name
 from raftplug.ids import Id
 from raftplug.settings import Settings
+from raftplug.transport.cluster_key import Key
+from raftplug.transport.directory_record import is_authentic
 
 if TYPE_CHECKING:
     from redis import ConnectionPool, Redis, RedisCluster
@@ -86,6 +89,46 @@ class Cluster:
             cluster: 16 bytes that identify the cluster.
         """
 
+    def set_members(self, ids: frozenset[Id]) -> None:
+        """Take note of the other nodes: for a node those that share a group with it, for a client its group's.
+
+        Called from the owner's loop when they may have changed.  A hint: messages also come from and go to others.
+        """
+
+    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
+        """Take secrets that only holders of the cluster key know.  Called before the first `wait`, and on rotation.
+
+        Args:
+            secrets: 32 bytes for each key; none without a key.  Prove the first to peers, and accept any.
+
+        Raises:
+            InvalidArgument: the transport needs a cluster key; the owner does not start.
+        """
+
+    def own_address(self) -> str | None:
+        """Return where others reach this node.  It becomes "address" in the signed record that `announce` gets."""
+        return None
+
+    def on_peer_gone(self, report: Callable[[Id], None]) -> None:
+        """Take a function to call, from any thread, with the id of a node whose process has evidently ended.
+
+        A report speeds up failover; a false one does not affect safety.
+        """
+
+    def round_trips(self) -> dict[str, float]:
+        """Return a recent round trip to each server, in seconds, by a name without secrets.  It must not block."""
+        return {}
+
+    def descriptors(self) -> dict[int, int] | None:
+        """Send what is queued, and return the `select.poll` events by descriptor that `wait` would wait for.
+
+        So several transports share one wait: their owner polls for at most 0.25 s, and calls `wait(0)` when one of
+        the events occurs or that time has passed.  After None it calls `wait(0)` every 5 ms.  It must not block.
+        """
+        self.flush()
+        fd = self.readable_fd()
+        return None if fd is None else {fd: select.POLLIN}
+
     def wait(self, timeout_s: float) -> None:
         """Return when a message may have arrived, `wake` was called, or `timeout_s` seconds have passed.
 
@@ -150,7 +193,7 @@ class Cluster:
     def believe(self, is_believed: Callable[[dict[str, Any]], bool]) -> None:
         """Take a function that judges records: a transport with a bound on records keeps the believed ones first.
 
-        Called once, before `directory`, by the thread that opens a client or starts a node.
+        Called together with `set_secrets`.
 
         Args:
             is_believed: returns whether the owner believes a record.  Call it only within calls of the owner.
@@ -210,6 +253,13 @@ def with_defaults(transport: Any) -> Cluster:
     if isinstance(transport, Cluster) and all(callable(getattr(transport, name)) for name in _METHODS):
         return transport
     return _WithDefaults(transport)
+
+
+def trust(cluster: Cluster, keys: Sequence[Key]) -> None:
+    """Give a transport what it may know of the cluster's keys: it can sign neither frames nor records with that."""
+    halves = ([key.mac_of(half, b"raftplug derived") for half in (b"0", b"1")] for key in keys)
+    cluster.set_secrets(tuple(map(b"".join, halves)))
+    cluster.believe(lambda record: is_authentic(record, keys))
 
 
 def transport_url(url: Servers | None, redis: Servers | None, cluster: Cluster | None) -> str | None:

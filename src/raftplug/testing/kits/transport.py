@@ -24,13 +24,15 @@ from unittest import SkipTest
 from raftplug.client.client import Client
 from raftplug.errors import RaftplugError
 from raftplug.foreign import described, short
-from raftplug.ids import Id
+from raftplug.ids import Id, is_client, names_digest
 from raftplug.node.node import Node
 from raftplug.plugins import Plugins, default
 from raftplug.settings import Settings
 from raftplug.state_machine import StateMachine
 from raftplug.testing.kits import Check, CheckFailed
-from raftplug.transport.cluster import Cluster, with_defaults
+from raftplug.transport.cluster import Cluster, Servers, transport_url, trust, with_defaults
+from raftplug.transport.cluster_key import cluster_keys
+from raftplug.transport.directory_record import sign_record
 
 __all__ = ["checks"]
 
@@ -42,18 +44,21 @@ _NODES: Final = ("n1", "n2", "n3")
 _PROPOSALS: Final = 100
 _CLOSE_S: Final = 5.0  # Ten times what the contract allows, since the host may be busy.
 
+_URL = Servers | Callable[[Id, bytes], Servers]
 
-def checks(url: str, plugins: Plugins | None = None) -> list[Check]:
+
+def checks(url: _URL, plugins: Plugins | None = None) -> list[Check]:
     """Return the checks of a transport.
 
     Args:
-        url: where it connects, such as redis://localhost:6379.
+        url: where it connects, such as redis://localhost:6379; or a function that returns the URL of a process from
+            its id and the 16 bytes of its cluster.  Nodes are n1, n2 and n3; each check has a new cluster.
         plugins: have its scheme; None for the installed ones.
     """
     return [Check(each.__name__.strip("_").replace("_", " "), partial(_run, url, plugins, each)) for each in _CHECKS]
 
 
-def _run(url: str, plugins: Plugins | None, check: Callable[[_Network], None]) -> None:
+def _run(url: _URL, plugins: Plugins | None, check: Callable[[_Network], None]) -> None:
     with contextlib.closing(_Network(url, plugins or default())) as network:
         check(network)
 
@@ -73,11 +78,11 @@ class _Counter(StateMachine):
 class _Network:
     """The transports of one check, for one new cluster."""
 
-    def __init__(self, url: str, plugins: Plugins) -> None:
-        self.id = os.urandom(16)
+    def __init__(self, url: _URL, plugins: Plugins) -> None:
         self._url = url
         self._plugins = plugins
         self._prefix = f"kit-{os.urandom(4).hex()}"
+        self.id = names_digest(self._prefix, _NODES)
         self._key = os.urandom(32).hex()
         self._seen: set[bytes] = set()
         self._open: list[Cluster] = []
@@ -85,11 +90,27 @@ class _Network:
     def open(self, own_id: Id, cluster: bytes | None = None) -> Cluster:
         """Open the transport of a node or client."""
         opened = self._plugins.open_cluster(
-            self._url, own_id=own_id, cluster=cluster or self.id, prefix=self._prefix, settings=Settings()
+            self._url_of(own_id, cluster if cluster and not is_client(own_id) else self.id),
+            own_id=own_id,
+            cluster=cluster or self.id,
+            prefix=self._prefix,
+            settings=Settings(),
         )
         made = with_defaults(opened)
         self._open.append(made)
+        trust(made, cluster_keys(self._key))
+        made.set_members(frozenset(_NODES) - {own_id})
+        if not is_client(own_id) and made.own_address() is not None:
+            self.announce(made, {"id": own_id, "cluster": (cluster or self.id).hex()})
         return made
+
+    def announce(self, node: Cluster, record: dict[str, Any]) -> None:
+        """Announce a node as its loop does: signed, and with its address."""
+        record = {**record, "at": time.time_ns() // 1_000_000, "address": node.own_address()}
+        node.announce(sign_record(record, cluster_keys(self._key)))
+
+    def _url_of(self, id: Id, cluster: bytes) -> str:
+        return transport_url(self._url(id, cluster) if callable(self._url) else self._url, None, None) or ""
 
     @contextlib.contextmanager
     def nodes(self) -> Iterator[Callable[[Id], Node]]:
@@ -101,7 +122,7 @@ class _Network:
                 node = Node(
                     id,
                     peers=_NODES,
-                    url=self._url,
+                    url=self._url_of(id, self.id),
                     data_dir=f"{top}/{id}",
                     state_machine=_Counter(),
                     group=self._prefix,
@@ -254,9 +275,9 @@ def _messages_reach_only_their_receiver(network: _Network) -> None:
 def _clients_and_nodes_reach_each_other(network: _Network) -> None:
     node, id = network.open("n1"), f"~{os.urandom(8).hex()}"
     client = network.open_for_client(id)
-    network.flow(node, id, client)
     client.set_cluster(network.id)
     network.flow(client, "n1", node)
+    network.flow(node, id, client)
 
 
 def _a_process_that_starts_again_is_reached(network: _Network) -> None:
@@ -299,7 +320,7 @@ def _the_directory_shows_the_newest_record_of_each_process(network: _Network) ->
 
     for number in range(3):
         for id, node in nodes.items():
-            node.announce({"id": id, "cluster": network.id.hex(), "number": number})
+            network.announce(node, {"id": id, "cluster": network.id.hex(), "number": number})
         wanted = dict.fromkeys(nodes, number)
         network.until(partial(_are_equal, shown, wanted), "the directory does not show the newest records")
     network.close_one(nodes["n1"])
