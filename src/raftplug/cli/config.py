@@ -79,6 +79,10 @@ class Config:
         with self._naming(f"groups.{group}.options"):
             return {} if entry is None else dict(self._expand_all(_group(group, entry)[1]))
 
+    def origin(self, name: str) -> str:
+        """The variable, or the file and key, that an option comes from."""
+        return VARIABLES[name] if name in self._variables else f"{self._file}: {name}"
+
     def misspelt(self) -> Iterator[str]:
         """A warning for each variable that resembles a known one.  It may belong to another program."""
         known = [*OPTIONS, "config", "cluster_key"]
@@ -104,8 +108,7 @@ class Config:
         try:
             yield
         except InvalidArgument as error:
-            where = VARIABLES[name] if name in self._variables else f"{self._file}: {name}"
-            raise InvalidArgument(f"{where}: {error}") from None
+            raise InvalidArgument(f"{self.origin(name)}: {error}") from None
 
     def _read(self, name: str) -> Any:
         kind, is_file = OPTIONS[name], name not in self._variables
@@ -135,6 +138,8 @@ class Config:
         return reading.boolean(texts[0]) if kind == "flag" else texts if kind == "names" else texts[0]
 
     def _path(self, path: str) -> str:
+        if "\0" in path:
+            raise InvalidArgument("a path contains a NUL character")
         # Links are not resolved: Kubernetes updates a mounted secret by replacing one.
         return os.path.join(os.path.dirname(os.path.abspath(self._file or "")), os.path.expanduser(path))
 
@@ -190,8 +195,6 @@ def _text(value: object, kind: str) -> str:
     if type(value) not in (str, int) and not (kind == "flag" and isinstance(value, bool)):
         expected = {"flag": "true or false", "text": "a string", "path": "a string"}.get(kind, "a list of strings")
         raise InvalidArgument(f"expected {expected}, found {type(value).__name__}")
-    if "\0" in str(value):
-        raise InvalidArgument("the value contains a NUL character")
     return str(value).strip()
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from raftplug import reading
 from raftplug.cli.config import VARIABLES, Config
@@ -116,6 +117,14 @@ class _Configured(click.Option):
     def __init__(self, *arguments: Any, key: str, **more: Any) -> None:
         super().__init__(*arguments, **more)
         self.key = key
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
+        try:
+            return super().type_cast_value(ctx, value)
+        except click.BadParameter as error:
+            if ctx.get_parameter_source(self.name or "") is ParameterSource.DEFAULT_MAP:
+                error.param_hint = f"{configuration().origin(self.key)}={value}"
+            raise
 
 
 class _ConfigFile(click.Option):

@@ -1,0 +1,52 @@
+# Three nodes and a Redis on one host. docs/deployment.md shows how to create the secrets.
+x-node: &node
+  build: {context: .., dockerfile: deploy/Dockerfile}
+  restart: unless-stopped
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  stop_grace_period: 30s
+  depends_on: [redis]
+  secrets: [cluster.key, tokens]
+  environment:
+    RAFTPLUG_PEERS: n1,n2,n3
+    RAFTPLUG_GROUPS: default=kv,primitives=primitives
+    RAFTPLUG_BOOTSTRAP: "true"
+    RAFTPLUG_AUTO_JOIN: "true"
+    RAFTPLUG_DATA_DIR: /var/lib/raftplug/data
+    RAFTPLUG_REDIS: redis://redis:6379
+    RAFTPLUG_KEY_FILE: /run/secrets/cluster.key
+    # Without TLS, since the ports are published on the host's loopback address only.
+    RAFTPLUG_SERVE: http://0.0.0.0:2379?tokens=/run/secrets/tokens&insecure=yes
+  healthcheck:
+    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:2379/readyz')"]
+    interval: 10s
+    timeout: 5s
+    start_period: 30s
+
+services:
+  redis:
+    image: redis:7.2
+    command: [redis-server, --save, ""]  # It only carries messages.
+    restart: unless-stopped
+  n1:
+    <<: *node
+    command: [node, --id, n1]
+    ports: ["127.0.0.1:23791:2379"]
+    volumes: ["n1:/var/lib/raftplug"]
+  n2:
+    <<: *node
+    command: [node, --id, n2]
+    ports: ["127.0.0.1:23792:2379"]
+    volumes: ["n2:/var/lib/raftplug"]
+  n3:
+    <<: *node
+    command: [node, --id, n3]
+    ports: ["127.0.0.1:23793:2379"]
+    volumes: ["n3:/var/lib/raftplug"]
+
+volumes: {n1: {}, n2: {}, n3: {}}
+
+secrets:
+  cluster.key: {file: secrets/cluster.key}
+  tokens: {file: secrets/tokens}

@@ -1,0 +1,117 @@
+# Needs the image of the Dockerfile and the Secret "raftplug": see docs/deployment.md.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: raftplug}
+data:
+  raftplug.toml: |
+    [raftplug]
+    peers = ["raftplug-0", "raftplug-1", "raftplug-2"]  # Leave it unchanged when you scale.
+    bootstrap = true
+    auto_join = true
+    data_dir = "/var/lib/raftplug/data"
+    redis_file = "redis.url"
+    key_file = "cluster.key"
+    log_format = "json"
+    serve = ["""https://0.0.0.0:2379?tokens=tokens&certificate=tls.crt&key=tls.key\
+        &advertise=https://${id}.raftplug-nodes.${POD_NAMESPACE}.svc:2379"""]
+
+    [raftplug.groups]
+    default = "kv"
+    primitives = "primitives"
+---
+# For HTTP clients: the ready nodes.
+apiVersion: v1
+kind: Service
+metadata: {name: raftplug}
+spec:
+  selector: {app: raftplug}
+  ports: [{name: https, port: 2379}]
+---
+# For Prometheus: every node, by name.
+apiVersion: v1
+kind: Service
+metadata: {name: raftplug-nodes}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: raftplug}
+  ports: [{name: https, port: 2379}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: raftplug}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: raftplug}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: raftplug}
+spec:
+  serviceName: raftplug-nodes
+  replicas: 3
+  podManagementPolicy: Parallel  # Required: a pod is ready only with a quorum.
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app: raftplug}
+  template:
+    metadata:
+      labels: {app: raftplug}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: raftplug}
+      containers:
+        - name: raftplug
+          image: raftplug:0.2.0
+          env:
+            - {name: RAFTPLUG_CONFIG, value: /etc/raftplug/raftplug.toml}
+            - {name: RAFTPLUG_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+          ports: [{name: https, containerPort: 2379}]
+          startupProbe:
+            httpGet: {scheme: HTTPS, port: https, path: /healthz}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {scheme: HTTPS, port: https, path: /healthz}
+            timeoutSeconds: 5
+            failureThreshold: 12
+          readinessProbe:
+            httpGet: {scheme: HTTPS, port: https, path: /readyz}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources:
+            requests: {cpu: 500m, memory: 512Mi}  # No CPU limit: throttling causes elections.
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/raftplug}
+            - {name: config, mountPath: /etc/raftplug, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - name: config
+          projected:
+            sources: [{configMap: {name: raftplug}}, {secret: {name: raftplug}}]
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
