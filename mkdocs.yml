@@ -42,6 +42,7 @@ plugins:
 nav:
   - Overview: index.md
   - Tutorial: tutorial.md
+  - Deployment: deployment.md
   - Operations: operations.md
   - Security: security.md
   - Embedding: embedding.md

@@ -239,7 +239,8 @@ def read_table(file: str | os.PathLike[str], *, warn: bool = True) -> dict[str, 
     """The table [raftplug] of a TOML file, with known keys only.  `warn` logs the keys that may be misplaced."""
     import tomllib  # Imported here, because most commands need no file.
 
-    text = _pipes.get(str(file)) or reading.read_text(file, "settings file", max_bytes=_FILE_BYTES)
+    known = _pipes.get(file) if isinstance(file, str) else None
+    text = known or reading.read_text(file, "settings file", max_bytes=_FILE_BYTES)
     where = os.fspath(file)
     if os.environ.get(CONFIG_VARIABLE) == where and not os.path.isfile(where):
         _pipes[where] = text

@@ -33,7 +33,8 @@ def node(directory: Path, url: str, *more: str, id: str = "n1", peers: str = "n1
     bootstrap = () if "--used" in more else ("--bootstrap",)
     more = tuple(word for word in more if word != "--used")
     machine = () if "--machine" in more else ("--machine", "kv")
-    options = ("--id", id, "--peers", peers, "--redis", url, "--group", group, "--data-dir", str(directory))
+    given = {"--id": id, "--peers": peers, "--redis": url, "--group": group, "--data-dir": str(directory)}
+    options = [f"{name}={value}" for name, value in given.items() if name == "--group" or name not in more]
     return raftplug("node", *options, *machine, *bootstrap, *more)
 
 

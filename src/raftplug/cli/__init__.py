@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftplug.cli import output
-from raftplug.cli.repeated import refuse_repeated
 from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
 from raftplug.foreign import described, text_of
 
@@ -53,10 +52,10 @@ _SHORT_HELP: Final = {
     "status": "Show the leader, quorum and nodes of a group.",
     "members": "List and change the members of a group.",
     "snapshot": "Take a snapshot and compact the log.",
-    "backup": "Back up a group to a file.",
+    "backup": "Back up all groups to a file, or to standard output.",
     "restore": "Create a node's data directory from a backup.",
     "log": "Show the Raft log of a stopped node.",
-    "verify": "Check the data directory of a stopped node for corruption.",
+    "verify": "Check a backup, or a stopped node's data directory, for corruption.",
     "plugins": "List, check and create plugins.",
     "bench": "Measure throughput and latency.",
     "sim": "Run deterministic simulations with fault injection.",
@@ -85,6 +84,8 @@ class _Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        from raftplug.cli.repeated import refuse_repeated
+
         name = args[0]
         command = self.get_command(ctx, name)
         if command is not None and not ctx.resilient_parsing:

@@ -127,7 +127,13 @@ class _Cluster:
             self._start_node(node)
         groups = {name: {"machine": machine, "leader": self._leader(name)} for name, machine in self._groups.items()}
         nodes = {node: {"pid": self._processes.started[node].pid, "http": url} for node, url in self._pages.items()}
-        return {"redis": self._server.url, "data": str(self._processes.directory), "nodes": nodes, "groups": groups}
+        return {
+            "redis": self._server.url,
+            "server": self._server.version,
+            "data": str(self._processes.directory),
+            "nodes": nodes,
+            "groups": groups,
+        }
 
     def supervise(self, delay_s: float) -> None:
         """Restart each node `delay_s` seconds after it has exited, until a signal arrives."""
@@ -256,7 +262,7 @@ def _lacks_a_group(data_dir: Path, groups: Iterable[str]) -> bool:
 
 def _print(summary: dict[str, Any], *, is_kept: bool) -> None:
     nodes, groups = summary["nodes"], summary["groups"]
-    click.echo(f"server  {summary['redis']}")
+    click.echo(f"server  {summary['redis']}  {summary['server']}")
     click.echo(f"data    {summary['data']}{'' if is_kept else ' (removed on exit)'}")
     for name, node in nodes.items():
         click.echo(f"node    {name}  pid {node['pid']}  {node['http'] or ''}".rstrip())

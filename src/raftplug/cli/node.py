@@ -112,7 +112,7 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     multiple=True,
     metavar="URL",
     help="Run a plugin's service in this node, such as 'http://127.0.0.1:2379?group=accounts'. The group defaults to"
-    " the first --group. Repeatable; `raftplug plugins` lists the services.",
+    " the first one that the service can serve. Repeatable; `raftplug plugins` lists the services.",
 )
 @options.prefix
 @options.configured("key_file", "--key-file", metavar="FILE", help=options.KEY_HELP)
@@ -151,7 +151,7 @@ def command(
     Exit codes: 0 stopped by a signal, or removed from its groups; 1 startup or runtime failure; 2 usage error.
 
     \b
-    With all options in a file:
+    Example with all options in a file:
       raftplug node --config raftplug.toml --id n1
 
     \b
@@ -180,8 +180,6 @@ def command(
         is_shared = click.get_current_context().get_parameter_source("bootstrap") is ParameterSource.DEFAULT_MAP
         if more["join"] and is_shared:
             more["bootstrap"] = False
-        if not more["auto_join"]:
-            del more["auto_join"]
         _run_node(id, control, machines, key=control.read_key(), machine_options=machine_options, **more)
 
 
@@ -282,22 +280,30 @@ def _run_node(
 
 def _start(node: Node, control: _Control) -> bool:
     """Start the node as soon as its Redis is usable; returns False if a signal came before."""
-    pause, logged = _BACKOFF_S[0], ""
-    while True:
-        try:
-            node.start()
-        except TransportError as error:
-            if not error.may_pass:
-                raise
-            if str(error) != logged:
-                logged = str(error)
-                _logger.warning("waits for its Redis: %s", logged)
-                control.notifier.status(f"waiting: {logged}")
-        else:
-            return True
-        if not control.wait(node, pause):
-            return False
-        pause = min(2 * pause, _BACKOFF_S[1])
+    from raftplug.node.founding import ClusterNotFound
+
+    pause, logged = _BACKOFF_S[0], "starting"
+    with node.standby(lambda: logged):
+        while True:
+            try:
+                node.start()
+            except TransportError as error:
+                if not error.may_pass:
+                    raise
+                needs_peers = isinstance(error, ClusterNotFound)
+                text = f"waits for its {'cluster' if needs_peers else 'Redis'}: {error}"
+                if text != logged:
+                    logged = text
+                    _logger.warning("%s", text)
+                    control.notifier.status(text)
+                    if needs_peers:
+                        control.notifier.ready()
+                control.notifier.alive()
+            else:
+                return True
+            if not control.wait(node, pause):
+                return False
+            pause = min(2 * pause, _BACKOFF_S[1])
 
 
 def _machines(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
@@ -380,7 +386,7 @@ class _EventLog:
         groups: how many the node carries.
     """
 
-    KINDS = ("leader_changed", "configuration_changed", "snapshot", "peer")
+    KINDS = ("leader_changed", "configuration_changed", "snapshot", "peer", "peer_state")
 
     def __init__(self, groups: int) -> None:
         self._groups = groups
@@ -401,6 +407,8 @@ class _EventLog:
             text = "; ".join(f"{name} {', '.join(map(str, ids))}" for name, ids in lists if ids) or "no members yet"
         elif event.kind == "snapshot":
             text = f"snapshot {details['kind']} at {details['index']}"
+        elif event.kind == "peer_state":
+            text = f"{details['peer']} is {details['state']}"
         elif event.kind == "peer":
             text = f"{details['peer']} is {'heard again' if details['reachable'] else 'silent'}"
         else:

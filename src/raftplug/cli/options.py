@@ -118,6 +118,9 @@ class _Configured(click.Option):
         super().__init__(*arguments, **more)
         self.key = key
 
+    def resolve_envvar_value(self, ctx: click.Context) -> None:
+        """`Config` reads the variable: click would split lists differently."""
+
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
         try:
             return super().type_cast_value(ctx, value)
@@ -138,7 +141,7 @@ class _ConfigFile(click.Option):
 def configured(key: str, *names: str, **more: Any) -> Callable[[_Command], _Command]:
     """A `click.option` whose default is `key` in the environment or the file.  The command also gets --config."""
     more["help"] += "" if VARIABLES[key] in more["help"] else f" Environment: {VARIABLES[key]}."
-    more.pop("envvar", None)
+    more["envvar"] = VARIABLES[key]
 
     def decorate(function: _Command) -> _Command:
         if not any(isinstance(each, _ConfigFile) for each in getattr(function, "__click_params__", ())):

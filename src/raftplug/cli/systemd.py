@@ -67,8 +67,13 @@ class Notifier:
         if self._ping_s and time.monotonic() >= self._ping_at:
             with contextlib.suppress(RaftplugError):
                 node.status()
-                self._ping_at = time.monotonic() + self._ping_s
-                self._send("WATCHDOG=1")
+                self.alive()
+
+    def alive(self) -> None:
+        """Feed the watchdog, if there is one."""
+        if self._ping_s:
+            self._ping_at = time.monotonic() + self._ping_s
+            self._send("WATCHDOG=1")
 
     def _send(self, message: str) -> None:
         if not self._address:

@@ -39,7 +39,7 @@ class Sender:
     boot: int = cython.declare(cython.longlong, visibility="public")
     nonce: int = cython.declare(cython.longlong, visibility="readonly")
     sequence: int = cython.declare(cython.longlong, visibility="public")
-    _key: Any
+    key: Any = cython.declare(object, visibility="public")
     _ids: dict[Any, bytes]
 
     def __init__(
@@ -58,7 +58,7 @@ class Sender:
         self.boot = boot
         self.nonce = nonce
         self.sequence = sequence
-        self._key = key
+        self.key = key
         self._ids = {}
 
     def __reduce__(self) -> Any:
@@ -73,7 +73,7 @@ class Sender:
             items: (group, kind, body) of each item.
             cluster_id: replaces the sender's in this frame.
         """
-        key: Any = self._key
+        key: Any = self.key
         self.sequence += 1
         data: bytes = join_frame(
             key.id if key is not None else 0,

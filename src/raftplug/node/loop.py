@@ -375,6 +375,11 @@ class NodeLoop:
         """Have the loop call `driver.propose` in its next turn.  Any thread.  See also `Calls.propose`."""
         self.calls.add((driver, transition, future, deadline))
 
+    def sign_with(self, key: Key) -> None:
+        """Sign frames with another key, the new first of `keys`.  Only in the loop's thread."""
+        self._sender.key = key
+        self._announcements.announce_at_once()
+
     def mark_ready(self, driver: Driver) -> None:
         """Mark the driver ready for this turn.  Call it from the loop's thread, before touching the driver."""
         self._turn.mark_ready(driver)

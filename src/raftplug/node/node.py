@@ -158,7 +158,7 @@ class Node(forks.OfOneProcess):
 
             self._services = Services(self, serve, self._machines, self._plugins)
         self._settings = settings_of(settings)
-        self._keys = cluster_keys(key)
+        self._keys = list(cluster_keys(key))  # Shared with the loop; `rotate_key` changes it in place.
         self._key = key
         own = "memory://" if isinstance(cluster, MemoryCluster) else f"{type(cluster).__name__}://"
         self._unsigned = unsigned(own if self._url is None else self._url, self._keys)
@@ -525,6 +525,20 @@ class Node(forks.OfOneProcess):
             reason: returns why the node is not ready, without secrets.
         """
         return contextlib.nullcontext() if self._services is None else self._services.standby(reason)
+
+    def rotate_key(self, key: KeyInput) -> None:
+        """Use another cluster key without a restart, or two: the first signs, both verify.
+
+        Raises:
+            InvalidArgument: the key is invalid, or the node was created without one.
+        """
+        self._require_own_process()
+        keys, loop = cluster_keys(key), self._loop
+        if not (keys and self._keys):
+            raise InvalidArgument("adding or removing the cluster key needs a restart")
+        self._key, self._keys[:] = key, keys
+        if loop is not None:
+            loop.call(None, lambda: loop.sign_with(self._keys[0]))
 
     def client_options(self) -> dict[str, Any]:
         """Arguments for a `Client` of this cluster: `Client(group=…, **node.client_options())`.  They hold its key.
