@@ -375,9 +375,10 @@ class NodeLoop:
         """Have the loop call `driver.propose` in its next turn.  Any thread.  See also `Calls.propose`."""
         self.calls.add((driver, transition, future, deadline))
 
-    def sign_with(self, key: Key) -> None:
-        """Sign frames with another key, the new first of `keys`.  Only in the loop's thread."""
-        self._sender.key = key
+    def sign_with(self, keys: Sequence[Key]) -> None:
+        """Follow a change of the list `keys` that the loop was given.  Only in the loop's thread."""
+        self._sender.key = keys[0]
+        trust(self.cluster, keys)
         self._announcements.announce_at_once()
 
     def mark_ready(self, driver: Driver) -> None:

@@ -538,7 +538,7 @@ class Node(forks.OfOneProcess):
             raise InvalidArgument("adding or removing the cluster key needs a restart")
         self._key, self._keys[:] = key, keys
         if loop is not None:
-            loop.call(None, lambda: loop.sign_with(self._keys[0]))
+            loop.call(None, loop.sign_with, self._keys)
 
     def client_options(self) -> dict[str, Any]:
         """Arguments for a `Client` of this cluster: `Client(group=…, **node.client_options())`.  They hold its key.
