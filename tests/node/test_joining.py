@@ -5,6 +5,7 @@ import pytest
 from raftplug.core import Future
 from raftplug.errors import Removed, WrongDirectory
 from raftplug.node.joining import Claims
+from raftplug.node.recovery import commit, sole_voter
 from raftplug.operations import ChangeMembers
 from raftplug.replica.membership import plan
 from raftplug.settings import Settings
@@ -90,6 +91,31 @@ def test_two_lost_volumes_are_no_quorum_and_an_old_one_brings_it_back(core):
     assert world.leader() is None and "members recover" in world.problems(world.third)
     world.restart(world.second, old)
     world.until(lambda: world.is_in(world.third))
+    assert world.result(world.read(world.third)) == 7
+
+
+def test_a_directory_that_has_met_the_cluster_never_founds_one(core):
+    world = Fleet(core)
+    for id in (world.second, world.third):
+        world.anew(id)
+    world.run(3 * TIMEOUT)
+    world.anew(world.first)
+    for id in IDS:
+        world.again(id)
+    world.run(15 * TIMEOUT)
+    assert world.leader() is None
+
+
+def test_waiting_nodes_join_after_a_recovery_and_removed_ones_do_not(core):
+    world = Fleet(core)
+    world.change("remove", "n4")
+    for id in (world.second, world.third, "n4"):
+        world.anew(id)
+    world.run(5 * TIMEOUT)
+    storage = world.storages[world.first]
+    commit(storage, [sole_voter(storage, GROUP, world.first, 1)[0]])
+    world.again(world.first)
+    world.until(lambda: all(map(world.is_in, IDS)) and "an operator removed" in world.problems("n4"))
     assert world.result(world.read(world.third)) == 7
 
 

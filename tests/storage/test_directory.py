@@ -483,7 +483,7 @@ REFUSALS: dict[str, tuple[dict[str, Any], type[Exception]]] = {
     "another_id": ({"id": "n2"}, errors.WrongDirectory),
     "another_group": ({"groups": {"other": Sum()}}, errors.InvalidArgument),
     "another_group_too": ({"groups": {"default": Sum(), "other": Sum()}}, errors.InvalidArgument),
-    "founded_again": (FOUNDS, errors.WrongDirectory),
+    "founded_again": (FOUNDS | {"groups": {"other": Sum()}}, errors.WrongDirectory),
     "no_redis": ({"redis": REFUSED_URL}, errors.RaftplugError),
     "no_such_transport": ({"redis": "carrier-pigeon://here"}, errors.RaftplugError),
     "no_such_machine": ({"groups": {"default": "no-such-machine"}}, errors.UnknownMachine),

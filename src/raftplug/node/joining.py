@@ -130,11 +130,11 @@ class Joining:
         if not self._filtered:
             return
         self._unfilter()
-        self._recorded = {
-            node.id: {group for group in groups if isinstance(group, str)}
-            for node, groups in believed(self._cluster.directory(), self._drivers, self._keys).items()
-            if node.cluster_id and node.names == self._identity.names and node.id != self._id
-        }
+        self._recorded = {}
+        for node, groups in believed(self._cluster.directory(), self._drivers, self._keys).items():
+            if node.cluster_id and node.names == self._identity.names and node.id != self._id:
+                self._recorded[node.id] = {group for group in groups if isinstance(group, str)}
+                self._identity.forget(node.id, node.replaces)
         if self._is_automatic and self._identity.id is None:
             for id in self._recorded:
                 self._greet(id)

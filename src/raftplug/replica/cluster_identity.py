@@ -73,6 +73,11 @@ class ClusterIdentity:
         """While the id is unknown: the nodes whose last believed frame had a cluster id."""
         return [source for source, id in self._spoken.items() if id != self.names]
 
+    def forget(self, source: Id, replaced: bytes) -> None:
+        """Address `source` by the names again if it was recovered since its last frame: it refuses its earlier ids."""
+        if source in self._spoken and self._spoken[source] in replaced:
+            del self._spoken[source]
+
     def may_be(self, id: bytes, source: Id) -> bool:
         """Whether the last frame of `source` had this cluster id, or none yet; False if no frame of it was believed."""
         return self._spoken.get(source) in (id, self.names)

@@ -11,6 +11,7 @@ from mutants import (
     driver,
     failover,
     identity,
+    joining,
     links,
     node,
     plugins,
@@ -28,6 +29,7 @@ from mutants.mutant import Mutant
 
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "rules": rules.MUTANTS,
+    "joining": joining.MUTANTS,
     "compiled": compiled.MUTANTS,
     "driver": driver.MUTANTS,
     "node": node.MUTANTS,
