@@ -108,7 +108,7 @@ def test_an_apply_of_two_seconds_on_every_replica_costs_no_election(odd: Odd, cl
     for name in PEERS:
         wait_until(lambda name=name: "thread of its own" in odd.problems(name, "notes"), f"{name} says that it is slow")
         assert odd.problems(name) == "", "it needs no action"
-    assert all("term" not in line or "in term 1" in line for line in odd.cluster.nodes["n1"].stderr().splitlines())
+    assert {row["term"] for row in client.status()["nodes"]} == {row["term"] for row in before["nodes"]}
 
 
 def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_nothing(
