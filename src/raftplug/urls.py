@@ -74,6 +74,17 @@ class URL:
         return dict(self.pairs)
 
 
+class Several(str):
+    """The URLs of independent servers, where one URL is expected.  Its text has only their schemes."""
+
+    urls: tuple[str, ...]
+
+
+def each_of(url: str) -> tuple[str, ...]:
+    """Return the URLs that `url` stands for."""
+    return url.urls if isinstance(url, Several) else (url,)
+
+
 def scheme_of(url: object) -> str:
     """Return the scheme in lower case; empty if `url` is not a URL."""
     found = _URL.match(url.strip()) if isinstance(url, str) else None

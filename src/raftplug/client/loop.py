@@ -53,6 +53,8 @@ _FRAME_BYTES: Final = 256 << 10
 _SEARCH_US: Final = 20_000
 """How often the directory is read while a request waits and no cluster is found."""
 _LOOK_US: Final = 1_000_000
+"""How often it is read while requests are pending."""
+_IDLE_LOOK_US: Final = 4_000_000
 """How often it is read otherwise."""
 _GONE_US: Final = 10_000_000
 """Requests fail once the directory has listed only another cluster for so long; nodes renew their records every 3 s."""
@@ -124,7 +126,7 @@ class ClientLoop:
         self._refused: str | None = None  # Why the newest frame was refused.
         self._nonces: dict[Id, int] = {}  # Of each node's process; 0 where it is not known.
         self._boots: dict[Id, int] = {}  # Of those processes, once they were heard.
-        self._look_at = 0
+        self._look_at = self._read_at = 0
         self._gone_since: int | None = None
         self.now = 0
         """The time of this turn, µs."""
@@ -250,7 +252,9 @@ class ClientLoop:
             function, *arguments = self._calls.popleft()
             function(*arguments)
         if now >= self._look_at or self._searches():
-            self._look(now)
+            self._look_at = now + _LOOK_US
+            if now >= self._read_at or self.requester.pending() > self.waiting or not self._discovery.cluster_id:
+                self._look(now)
             if self._greeted or self.waiting:  # Not for idle clients, nor for commands that end within a second.
                 self._subscribe()
             self._greeted.clear()
@@ -279,6 +283,8 @@ class ClientLoop:
 
     def _step_others(self, now: int) -> None:
         """Go on with what the requester does not do: requests for status, downloads and sleeps."""
+        if self._status_requests:
+            self._look(now)
         for request in self._status_requests:
             request.step(now, self._nodes, self.requester, self._explain, self._ages_ms, self.cluster.problems)
         self._status_requests = [request for request in self._status_requests if not request.future.done()]
@@ -347,7 +353,7 @@ class ClientLoop:
 
     def _look(self, now: int) -> None:
         """Read the directory: which nodes serve the group, and which of them leads."""
-        self._look_at = now + _LOOK_US
+        self._read_at = now + _IDLE_LOOK_US
         found, names, cluster_id = self._discovery, self._discovery.names, self._discovery.cluster_id
         has_records = found.update(self.cluster.directory(), self.cluster.directory_is_complete)
         if found.conflict is not None:

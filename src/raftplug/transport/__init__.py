@@ -11,5 +11,7 @@ compares ids, `redis_answers` bounds what clients leave unread.  `redis_fast_pat
 part.  `redis_wire` is an open connection, `redis_survey` notices that another server is named, `redis_objects` reads
 the settings of a redis-py client, and `redis_fake` gives fakeredis a socket.
 
+`redundant` sends over several transports at once.
+
 `embedded_server` starts a server for demos and tests; `fake_server` is the one on fakeredis.
 """

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, Union
 
+from raftplug import urls
 from raftplug.constants import LARGEST_MESSAGE, MESSAGE_OVERHEAD
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import type_name
@@ -27,7 +28,8 @@ Server: TypeAlias = Union[str, "Redis", "ConnectionPool", "RedisCluster"]
 Servers: TypeAlias = Server | Sequence[Server]
 """What `url=` and `redis=` take."""
 
-_POLL_S: Final = 0.005  # The default `wait` ends this early, since it does not notice arrivals.
+_MOST_SERVERS: Final = 8
+POLL_S: Final = 0.005  # The default `wait` ends this early, since it does not notice arrivals.
 
 
 class Cluster:
@@ -140,7 +142,7 @@ class Cluster:
             timeout_s: seconds; 0 or less returns at once.
         """
         woken = _woken(self)
-        woken.wait(min(max(timeout_s, 0.0), _POLL_S))
+        woken.wait(min(max(timeout_s, 0.0), POLL_S))
         woken.clear()
 
     def wait_for_wake(self, timeout_s: float) -> None:
@@ -280,7 +282,20 @@ def transport_url(url: Servers | None, redis: Servers | None, cluster: Cluster |
         raise InvalidArgument("give either url=, such as redis://localhost:6379, or cluster=, an open transport")
     if cluster is not None and not issubclass(type(cluster), Cluster):
         raise InvalidArgument(f"cluster must be a raftplug.Cluster: {type_name(cluster)} is not a subclass of it")
-    if url is None or isinstance(url, str):
+    if not isinstance(url, list | tuple):
+        return None if url is None else _url_of(url)
+    found = [each.strip() for given in url for each in urls.each_of(_url_of(given))]
+    if not 1 <= len(found) <= _MOST_SERVERS:
+        raise InvalidArgument(f"give from 1 to {_MOST_SERVERS} servers, not {len(found)}")
+    if len({each if type(each) is str else id(each) for each in found}) < len(found):
+        raise InvalidArgument("the same URL is given twice: several URLs must name independent servers")
+    several = urls.Several(", ".join(f"{urls.scheme_of(each)}://" for each in found))
+    several.urls = tuple(found)
+    return several if len(found) > 1 else found[0]
+
+
+def _url_of(url: object) -> str:
+    if isinstance(url, str):
         return url
     from raftplug.transport.redis_objects import url_of  # Other transports do not need redis-py, 100 ms to import.
 

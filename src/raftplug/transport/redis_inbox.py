@@ -18,7 +18,7 @@ _RETRY_S: Final = 0.25  # After an error reply, before the same command is sent 
 _MARK_S: Final = 3.0
 _TWIN: Final = (
     "another live process uses the id {id} in this cluster, and each reads what is meant for the other: stop one of "
-    "the two, or give it another id"
+    "the two, or give it another id; or two URLs of one process name the same server"
 )
 _FAR: Final = "the inbox {key} was recreated: another process wrote an entry with an ID in the far future"
 
@@ -47,6 +47,7 @@ class Inbox:
         refresh_at: when the time to live is due for renewal, seconds of the owner's clock.
         read_at: no XREAD before.
         untrimmed: bytes that were read since the last trim.
+        has_sent: whether the owner has sent a frame since `look_for_answers`.
     """
 
     def __init__(self, key: bytes, id: Id, far: FarFuture, problems: Problems) -> None:
@@ -56,6 +57,10 @@ class Inbox:
         self.refresh_at = 0.0
         self.read_at = 0.0
         self.untrimmed = 0
+        self.has_sent = False
+        self._awaits_answer = False
+        self._looked_at: bytes | None = None  # The cursor at the last `look_for_answers` …
+        self._asked_at: bytes | None = None  # … and at the last XINFO.
         self._id = id
         self._far = far
         self._problems = problems
@@ -99,6 +104,16 @@ class Inbox:
             self.state = State.ASKED
             self._ask_info(link, now)
 
+    def look_for_answers(self, link: Link, now: float) -> None:
+        """Check the stream if frames were sent before the last call, and none has arrived since the call before it.
+
+        For a client, whose XREAD blocks too long to reveal in time that the stream is gone.
+        """
+        is_silent = self.cursor.id == self._looked_at
+        if is_silent and self._awaits_answer and self.state is State.READY and not link.large:
+            self._ask_info(link, now)
+        self._looked_at, self._awaits_answer, self.has_sent = self.cursor.id, self.has_sent and is_silent, False
+
     def check(self, link: Link, now: float) -> None:
         """Create the stream again if the cursor is at an entry of the far future."""
         if self.cursor.id is not None and self._far.holds(self.cursor.id) and link.wire is not None:
@@ -122,7 +137,8 @@ class Inbox:
             last = last_id_of(reply)
             if self._far.holds(last) and self._recreate(link, now):
                 return
-            self.cursor.compare(last)
+            if self.cursor.id == self._asked_at:  # Else the reply is older than the last read.
+                self.cursor.compare(last)
             if self.untrimmed:
                 self._trim(link, now)
             if not link.expects(Reply.CREATED):
@@ -193,6 +209,7 @@ class Inbox:
             self._add_mark(Reply.KEPT, link, now)
 
     def _ask_info(self, link: Link, now: float) -> None:
+        self._asked_at = self.cursor.id
         link.command(Reply.INBOX_INFO, self.key, now, b"XINFO", b"STREAM", self.key)
 
     def _expire(self, link: Link, now: float, ttl_s: int) -> None:

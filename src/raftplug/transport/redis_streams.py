@@ -51,7 +51,7 @@ from raftplug.transport.redis_check import examine
 from raftplug.transport.redis_connection import route
 from raftplug.transport.redis_directory import Directory
 from raftplug.transport.redis_errors import ANSWER_S, NO_REDIS, Lost, reply_text
-from raftplug.transport.redis_inbox import Inbox, State
+from raftplug.transport.redis_inbox import TRIM_BYTES, Inbox, State
 from raftplug.transport.redis_link import (
     FIRST_BACKOFF_S,
     TTL_S,
@@ -80,7 +80,8 @@ _FRAME_BYTES: Final = LARGEST_MESSAGE + 256  # And a command.
 _UNANSWERED_BYTES: Final = 16 << 20  # Sent or queued; frames beyond it are dropped, which Raft tolerates.
 # No caller waits for the reply to a frame.  Such replies are read when the frames were so large, or are so old.
 _OWED_BYTES: Final = 1 << 20
-_OWED_S: Final = 0.02
+_OWED_S: Final = 0.02  # In a Redis Cluster, and while much arrives; else when the connections are checked.
+_CLIENT_IDLE_S: Final = 4.0  # Clients are many, and each idle check costs the server two commands.
 _HELD_BYTES: Final = 256 << 10  # Kept while there is no connection: enough for a request, too little for a backlog.
 _READ_ENTRIES: Final = 1000
 _TARGETS: Final = 10_000
@@ -108,7 +109,7 @@ class RedisStreams(RedisFastPath, Cluster):
         own_id: of this node or client.
         cluster: 16 bytes that identify the cluster.
         prefix: begins the name of every key: 1 to 64 letters, digits, and . _ : -
-        settings: half of their election timeout is the default of `idle_s`; None for the default settings.
+        settings: half of their election timeout is a node's default of `idle_s`; None for the default settings.
         idle_s: after so many seconds without a message the cursor is compared with the stream.
         clock: monotonic seconds.
         signed: whether a cluster key signs the frames.  Without one, a sentinel or a Redis Cluster of this machine must
@@ -146,8 +147,10 @@ class RedisStreams(RedisFastPath, Cluster):
         self._inbox = Inbox(self._inbox_of(own_id), own_id, far, self._problems)
         self._directory = Directory(f"{prefix}:directory".encode(), far, self._problems)
 
+        self._is_client = is_client(own_id)
+        self._owed_s = _OWED_S
         if idle_s is None:
-            idle_s = (settings or Settings()).election_timeout_ms / 2000
+            idle_s = _CLIENT_IDLE_S if self._is_client else (settings or Settings()).election_timeout_ms / 2000
         self._block_ms = max(1, round(idle_s * 1000))
         count, block = b"%d" % _READ_ENTRIES, b"%d" % self._block_ms
         self._read_words = pack_beginning(b"XREAD", b"COUNT", count, b"BLOCK", block, b"STREAMS", self._inbox.key)
@@ -166,6 +169,8 @@ class RedisStreams(RedisFastPath, Cluster):
         self._poll.register(self._wake_fd, select.POLLIN)
         self._waker = core.Waker(self._nudge)
         self.waited = False  # Since messages were received last.
+        self._descriptors: dict[int, int] = {}
+        self._described: Any = None  # The channel for which they hold.
         self._by_fd: dict[int, Link] = {}
         self._reader = Link(self._route.address(self._inbox.key), self._route.asking)
         self._survey = Survey(self._route)
@@ -245,6 +250,28 @@ class RedisStreams(RedisFastPath, Cluster):
         if wire is None or only is None or wire.out or only[1].out or self._queue or self.messages:
             return None
         return wire.fd if (self._reader.expected if channel is None else channel.asked) else None
+
+    def descriptors(self) -> dict[int, int]:
+        """Send what is queued, and return what `wait` would poll."""
+        now = self._clock()
+        if self.channel is not None and not self.channel.ask():
+            self._end_usual()
+        if self.channel is None or now >= self._look_at:
+            self._turn(now)
+            if self.channel is not None and not self.channel.ask():
+                self._end_usual()
+        if self.channel is None or self.channel is not self._described:
+            self._watch()
+            self._described = self.channel
+            self._descriptors = {self._wake_fd: select.POLLIN} | {fd: each.mask for fd, each in self._by_fd.items()}
+        if self.messages:
+            self._nudge()
+        return self._descriptors
+
+    def round_trips(self) -> dict[str, float]:
+        """Return how long the last announcement took, while there is a connection."""
+        link, seconds = self._writer(self._directory.key), self._directory.round_trip_s
+        return {link.address: seconds} if seconds and link.wire is not None else {}
 
     def wake(self) -> None:
         """Make the current or the next `wait` return at once.  Any thread."""
@@ -365,8 +392,12 @@ class RedisStreams(RedisFastPath, Cluster):
                 self._read(link, now)  # The reply may have arrived while this process was suspended.
                 if link.wire is not None and link.expected and link.since < now:
                     self._lose(link, "the server does not answer", now)
+                    if self._is_client and link.address == self._reader.address:
+                        self._lose(self._reader, "the server does not answer", now)
             if link.wire is None:
                 self._tend_at = 0.0
+        if self._is_client and self._tend_at:
+            self._inbox.look_for_answers(self._writer(self._inbox.key), now)
 
     def _patience(self, link: Link) -> float:
         """Return for how many seconds a connection that owes a reply may be silent."""
@@ -486,6 +517,10 @@ class RedisStreams(RedisFastPath, Cluster):
     def _pack_queued(self) -> None:
         """Move queued frames into the writers' buffers: one batch a turn."""
         queue, clustered = self._queue, self._route.clustered
+        if not clustered and self._only is None:  # Another server may carry the traffic meanwhile: visit no frame.
+            while self._queued > _HELD_BYTES:
+                self._queued -= len(queue.popleft().message) + COMMAND_BYTES
+            return
         # Without an inbox there is no address for an answer: in a Redis Cluster it is created over another connection.
         has_no_inbox = clustered and self._inbox.cursor.id is None
         held: deque[Frame] = deque()
@@ -523,12 +558,14 @@ class RedisStreams(RedisFastPath, Cluster):
         """Move a frame into a writer's buffer; its command counts as `size` bytes."""
         if not link.expected:
             link.since = self._clock()
-            self._look_by(link.since + _OWED_S)
+            self._look_by(link.since + self._owed_s)
+        self._inbox.has_sent = True
         core.pack_command(wire.out, target.small if len(message) <= SMALL_BYTES else target.large, message)
         link.unanswered += size
         link.expected.append((_SENT, target.key, size))
         if len(message) > SMALL_BYTES:
             link.large += 1
+            self._look_by(link.since + _OWED_S)
             link.pad(target.key, len(message))
 
     def _send_again(self, frames: list[Frame]) -> None:
@@ -680,10 +717,12 @@ class RedisStreams(RedisFastPath, Cluster):
     def _look(self, now: float) -> None:
         """Take over connections, read old replies, and renew keys."""
         self._end_usual()
-        if now >= self._tend_at:
+        if is_due := now >= self._tend_at:
             self._tend(now)
+        is_busy = self._route.clustered or self._inbox.untrimmed >= TRIM_BYTES
+        self._owed_s = _OWED_S if is_busy else TEND_S
         for link in tuple(self._writers.values()):
-            if link.expected and (link.unanswered >= _OWED_BYTES or now - link.since >= _OWED_S):
+            if link.expected and (is_due or link.unanswered >= _OWED_BYTES or now - link.since >= _OWED_S):
                 self._read(link, now)
         if self._only is not None or self._route.clustered:
             for key, last in self._answers.take_due(now).items():
@@ -692,7 +731,7 @@ class RedisStreams(RedisFastPath, Cluster):
         inbox.keep(self._writer(inbox.key), now)
         if directory.announce_due:
             directory.announce(self._writer(directory.key), now)
-        owed = [link.since + _OWED_S for link in self._writers.values() if link.expected]
+        owed = [link.since + self._owed_s for link in self._writers.values() if link.expected]
         self._look_at = min(self._tend_at, inbox.refresh_at, *owed)
         self._begin_usual(now)
 
@@ -755,9 +794,8 @@ class RedisStreams(RedisFastPath, Cluster):
         self._end_usual()
         self._read(self._reader, self._clock())
 
-    def _select(self, limit_s: float) -> bool:
-        """Wait for the sockets and read them.  Returns whether `wake` was called."""
-        # The poll does not end for replies to frames: a later turn reads them.
+    def _watch(self) -> None:
+        """Set the events to poll for.  Replies to frames are none: a later turn reads them."""
         for link in self._by_fd.values():
             wire = link.wire
             if wire is not None and (link.controls != link.watched or wire.out):
@@ -768,6 +806,10 @@ class RedisStreams(RedisFastPath, Cluster):
                 if mask != link.mask:
                     link.mask = mask
                     self._poll.modify(wire.fd, mask)
+
+    def _select(self, limit_s: float) -> bool:
+        """Wait for the sockets and read them.  Returns whether `wake` was called."""
+        self._watch()
         ready = self._poll.poll(max(0, -int(-limit_s * 1000 // 1)) if self._waker.begin() else 0)
         for fd, _ in ready:
             if fd == self._wake_fd:
@@ -805,7 +847,8 @@ class RedisStreams(RedisFastPath, Cluster):
         return f"{self._prefix}:{{{tag}}}:inbox".encode()
 
     def _report_full(self) -> None:
-        self._problems.add("full", None, "messages are dropped: the server does not take them fast enough")
+        text = "messages are dropped: the server does not take them fast enough"
+        self._problems.add("full", None, self._at(self._reader.address, text))
 
     def _at(self, address: str, text: str) -> str:
         return f"redis {address}: {text}"
