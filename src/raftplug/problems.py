@@ -52,6 +52,10 @@ CODES: Final = {
         "Redis rejects commands, or holds invalid data under raftplug's keys.",
         "Run `raftplug doctor`, and check the server's memory, role and ACL.",
     ),
+    "redundancy_reduced": _Code(
+        "One of several servers is down or rejects messages; another one carries them.",
+        "Repair the named server, or remove it from the configuration.",
+    ),
     "messages_dropped": _Code(
         "The transport drops outgoing messages.", "Reduce the load or the message size, or use a faster server."
     ),

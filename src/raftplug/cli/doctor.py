@@ -12,7 +12,7 @@ import statistics
 import time
 import warnings
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,8 +21,9 @@ import click
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError
 from raftplug.syncs import sync_data
-from raftplug.transport.cluster import with_defaults
+from raftplug.transport.cluster import transport_url, with_defaults
 from raftplug.transport.cluster_key import VARIABLE
+from raftplug.urls import each_of
 
 _OK: Final = "ok"
 _NOTE: Final = "note"  # About speed, or unknown: needs no action.
@@ -59,7 +60,9 @@ class _Check:
 @options.prefix
 @options.key
 @options.as_json
-def command(url: str | None, data_dir: Path | None, prefix: str, key: options.KeyOption, as_json: bool) -> None:
+def command(
+    url: str | list[str] | None, data_dir: Path | None, prefix: str, key: options.KeyOption, as_json: bool
+) -> None:
     """Check the Redis server, the disk and the installation.
 
     "FAIL" means that a node would not run. "warn" marks a problem that will cause failures later and also needs action.
@@ -72,8 +75,14 @@ def command(url: str | None, data_dir: Path | None, prefix: str, key: options.Ke
     Example:
       raftplug doctor --redis redis://localhost:6379 --data-dir n1
     """
+    url = None if url is None else transport_url(url, None, None)
     own = [_key(url, key), *_disk(data_dir), _core(), _python(), *_plugins()]
-    checks = [*_redis(url, prefix, key), *own]
+    servers = [None] if url is None else each_of(url)
+    checks = [
+        replace(check, check=f"{check.check} #{number}") if len(servers) > 1 else check
+        for number, server in enumerate(servers, 1)
+        for check in _redis(server, prefix, key)
+    ] + own
     failed = [check for check in checks if check.result in (_WARN, _FAIL)]
     if as_json:
         output.emit_json({"ok": not failed, "checks": [asdict(check) for check in checks]})
@@ -108,9 +117,7 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
                 yield _Check("transport", _OK, "opened; it has no check of its own")
                 return
         except TransportError as error:
-            yield _Check(
-                "redis", _FAIL, str(error), "start it, or correct --redis: nodes cannot communicate without it"
-            )
+            yield _Check("redis", _FAIL, str(error), "start it, or correct --redis: nodes need one working server")
             return
     finally:
         cluster.close()

@@ -11,7 +11,7 @@ from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.ids import NO_CLUSTER, Id, listed
 from raftplug.plugins import default
 from raftplug.settings import Settings, settings_of
-from raftplug.transport.cluster import transport_url, with_defaults
+from raftplug.transport.cluster import Servers, transport_url, trust, with_defaults
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
 from raftplug.transport.directory_record import NodeRecord, is_authentic, read_record
 
@@ -19,7 +19,7 @@ _STALE_MS: Final = 30_000  # A record that is so much older than the newest one 
 
 
 def served_groups(
-    url: str,
+    url: Servers,
     *,
     prefix: str = "raftplug",
     key: KeyInput | None = None,
@@ -47,7 +47,7 @@ def served_groups(
     with closing(
         with_defaults(default().open_cluster(url, signed=bool(keys), cluster=NO_CLUSTER, **options))
     ) as cluster:
-        cluster.believe(lambda record: is_authentic(record, keys))
+        trust(cluster, keys)
         while True:
             nodes = _nodes([record for record in cluster.directory() if is_authentic(record, keys)], id)
             is_late = time.monotonic() >= until

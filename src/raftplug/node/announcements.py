@@ -92,6 +92,8 @@ class Announcements:
             "nonce": self._sender.nonce,
             "at": self._wall_ms(),
         }
+        if (address := self._cluster.own_address()) is not None:
+            record["address"] = address
         self._cluster.announce(sign_record(record, self._keys))
         self._log_problems()
 

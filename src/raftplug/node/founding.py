@@ -24,9 +24,9 @@ from raftplug.node.joining import id_in_use
 from raftplug.node.records import believed, carriers
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Storage
-from raftplug.transport.cluster import Cluster
+from raftplug.transport.cluster import Cluster, trust
 from raftplug.transport.cluster_key import Key, other_key
-from raftplug.transport.directory_record import NodeRecord, is_authentic
+from raftplug.transport.directory_record import NodeRecord
 
 _logger = logging.getLogger("raftplug")
 _FIND_S: Final = 5.0  # The longest search of the directory.
@@ -46,7 +46,7 @@ class _Survey:
 
     def __init__(self, cluster: Cluster, groups: Collection[str], keys: Sequence[Key]) -> None:
         self._cluster, self._groups, self._keys = cluster, groups, keys
-        cluster.believe(lambda record: is_authentic(record, keys))
+        trust(cluster, keys)
 
     def _looks(self, seconds: float) -> Iterator[float]:
         began = time.monotonic()
@@ -143,9 +143,7 @@ class Founding:
     def _choose(self, survey: _Survey) -> bytes:
         """The digest of the names of a new directory's cluster."""
         if not survey.read():
-            raise ClusterNotFound(
-                "the nodes' records could not be read, so the cluster may exist already"
-            )
+            raise ClusterNotFound("the nodes' records could not be read, so the cluster may exist already")
         if self.bootstrap and self.id in self.peers:
             names = self._found(survey)
         else:

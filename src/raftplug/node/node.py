@@ -37,9 +37,10 @@ from raftplug.settings import Settings, settings_of
 from raftplug.storage.directory import path_of
 from raftplug.storage.interface import Storage
 from raftplug.threads import Executor, Worker
-from raftplug.transport.cluster import Cluster, transport_url, with_defaults
+from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, unsigned
 from raftplug.transport.memory import MemoryCluster
+from raftplug.urls import Several
 
 if TYPE_CHECKING:
     from raftplug.node.services import Services
@@ -74,6 +75,7 @@ class Node(forks.OfOneProcess):
         peers: ids of the first voters, this node included.  Used only with `bootstrap`; later the membership in the log
             applies.
         url: of the Redis that carries the messages: redis://, rediss://, unix://, or another transport's.
+            Also a client or pool of redis-py, or a list of independent servers.
         redis: another name of `url`.
         data_dir: the directory that holds this node's durable state; one process at a time.
         state_machine: the state machine, or a factory of it that requires some of `node_id`, `group`, `directory` and
@@ -111,8 +113,8 @@ class Node(forks.OfOneProcess):
         id: Id,
         *,
         peers: Sequence[Id] = (),
-        url: str | None = None,
-        redis: str | None = None,
+        url: Servers | None = None,
+        redis: Servers | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         state_machine: Any = None,
         machine: str | None = None,
@@ -551,7 +553,7 @@ class Node(forks.OfOneProcess):
         if self._url is None:
             raise InvalidArgument("this node was given an open transport with cluster=: open another one for a client")
         return {
-            "url": self._url,
+            "url": list(self._url.urls) if isinstance(self._url, Several) else self._url,
             "prefix": self._prefix,
             "settings": self._settings,
             "key": self._key,

@@ -183,13 +183,16 @@ class Cluster:
     def directory(self) -> list[dict[str, Any]]:
         """Return the newest known record of each process.  It must not block.
 
-        Called from a client's loop, and from `Node.start` with join=True.  Records are hints: they may be stale, forged
+        Called from the owner's loop, and from `Node.start`.  Records are hints: they may be stale, forged
         or missing.
         """
         return []
 
     def directory_is_complete(self) -> bool:
-        """Return whether `directory` shows every process that announces itself.  Called from a client's loop."""
+        """Return whether `directory` shows every process that announces itself.
+
+        A new node founds no cluster until this is True, so it must become True also when no other process runs.
+        """
         return True
 
     def believe(self, is_believed: Callable[[dict[str, Any]], bool]) -> None:

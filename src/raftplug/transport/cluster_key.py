@@ -121,6 +121,8 @@ def require_key(url: str, keys: Sequence[Key]) -> bool:
     Raises:
         InvalidArgument: a key is required, or the URL is invalid.
     """
+    if isinstance(url, urls.Several):
+        return False not in [require_key(each, keys) for each in url.urls]
     if keys or urls.scheme_of(url) not in urls.REDIS_SCHEMES:
         return False
     from raftplug.transport.redis_connection import route  # Other transports do not need redis-py, 100 ms to import.
@@ -143,6 +145,8 @@ def unsigned(url: str, keys: Sequence[Key]) -> str | None:
     Raises:
         InvalidArgument: as `require_key`.
     """
+    if isinstance(url, urls.Several):
+        return max(unsigned(each, keys) or "" for each in url.urls) or None
     scheme = urls.scheme_of(url)
     if keys or scheme == "memory":
         return None

@@ -6,12 +6,15 @@
 from __future__ import annotations
 
 import enum
+import select
 from collections import deque
 from collections.abc import Callable, Container
 from typing import Any, Final, NamedTuple
 
 from raftplug.constants import COMMAND_BYTES, SMALL_BYTES
 from raftplug.problems import LASTS_S, Problem
+from raftplug.transport.redis_connection import Route
+from raftplug.transport.redis_errors import Lost
 from raftplug.transport.redis_wire import Wire, pack, pack_beginning
 
 FIRST_BACKOFF_S: Final = 0.05
@@ -137,6 +140,30 @@ class Link:
         self.since = 0.0
         self.mask = 0
         self.watched = -1
+
+    def connect(self, route: Route, done: Callable[[], None]) -> None:
+        """Connect and authenticate.  Runs in a thread of its own, which then ends."""
+        result: Wire | str
+        try:
+            result = Wire(route.connect(self.address))
+        except Lost as error:
+            result = str(error)
+        except Exception as error:
+            result = f"cannot connect ({type(error).__name__})"
+        self.results.append(result)
+        if self.retired:
+            self.close_results()
+        done()
+
+    def watch(self, poll: select.poll, wire: Wire, *, is_reader: bool) -> None:
+        """Update the events for which `poll` watches the connection."""
+        mask = select.POLLOUT if wire.out else 0
+        if is_reader or self.controls:
+            mask |= select.POLLIN
+        self.watched = -1 if wire.out else self.controls
+        if mask != self.mask:
+            self.mask = mask
+            poll.modify(wire.fd, mask)
 
     def command(self, kind: Reply, key: bytes, now: float, *words: bytes) -> None:
         """Queue a command about `key`; it is dropped while there is no connection."""

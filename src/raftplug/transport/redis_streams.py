@@ -412,7 +412,7 @@ class RedisStreams(RedisFastPath, Cluster):
     def _begin_to_connect(self, link: Link, now: float) -> None:
         link.connecting, link.since = True, now
         try:
-            threads.start(f"raftplug-connect-{link.address}", self._connect, link, link.address)
+            threads.start(f"raftplug-connect-{link.address}", link.connect, self._route, self._nudge)
         except Unavailable as error:  # Other threads may end, and the next attempt succeed.
             link.connecting = False
             if not link.is_starved:
@@ -421,20 +421,6 @@ class RedisStreams(RedisFastPath, Cluster):
             self._back_off(link, str(error), now)
         else:
             link.is_starved = False
-
-    def _connect(self, link: Link, address: str) -> None:
-        """Connect and authenticate.  Runs in a thread of its own, which then ends."""
-        result: Wire | str
-        try:
-            result = Wire(self._route.connect(address))
-        except Lost as error:
-            result = str(error)
-        except Exception as error:
-            result = f"cannot connect ({type(error).__name__})"
-        link.results.append(result)
-        if link.retired:
-            link.close_results()
-        self._nudge()
 
     def _adopt(self, link: Link, result: Wire | str, now: float) -> None:
         """Take over what the connecting thread returned."""
@@ -799,13 +785,7 @@ class RedisStreams(RedisFastPath, Cluster):
         for link in self._by_fd.values():
             wire = link.wire
             if wire is not None and (link.controls != link.watched or wire.out):
-                mask = select.POLLOUT if wire.out else 0
-                if link is self._reader or link.controls:
-                    mask |= select.POLLIN
-                link.watched = -1 if wire.out else link.controls
-                if mask != link.mask:
-                    link.mask = mask
-                    self._poll.modify(wire.fd, mask)
+                link.watch(self._poll, wire, is_reader=link is self._reader)
 
     def _select(self, limit_s: float) -> bool:
         """Wait for the sockets and read them.  Returns whether `wake` was called."""

@@ -1,0 +1,47 @@
+"""What nodes and clients tell a transport that connects processes directly, and what they take from it."""
+
+import contextlib
+
+from raftplug import Client, Node
+from raftplug.ids import NO_CLUSTER, names_digest
+from raftplug.plugins import default
+from raftplug.transport.cluster import _WithDefaults, trust
+from raftplug.transport.cluster_key import cluster_keys
+from support.servers import Sum
+from support.waiting import wait_until
+
+KEY = "k" * 32
+IDS = ["n1", "n2"]
+
+
+def direct(id, names):
+    """A transport, and what it was told, by method."""
+    made, told = _WithDefaults(default().open_cluster("memory://hints", own_id=id, cluster=names)), {}
+    for name in ("set_members", "set_secrets", "believe", "on_peer_gone"):
+        setattr(made, name, lambda value, name=name: told.update({name: value}))
+    made.own_address = lambda: f"{id}:7000"
+    return made, told
+
+
+def test_a_transport_learns_members_and_secrets_and_has_its_address_signed(tmp_path):
+    with contextlib.ExitStack() as stack:
+        for id in IDS:
+            made, node = direct(id, names_digest("default", IDS))
+            options = {"state_machine": Sum(), "bootstrap": True, "key": KEY}
+            stack.enter_context(Node(id, peers=IDS, cluster=made, data_dir=tmp_path / id, **options))
+        made, client = direct("~c", NO_CLUSTER)
+        stack.enter_context(Client(cluster=made, id="~c", key=KEY)).propose(1, timeout=60)
+        wait_until(lambda: (node.get("set_members"), client["set_members"]) == ({"n1"}, {*IDS}), "members are known")
+        assert node["set_secrets"] == client["set_secrets"] != ()
+        assert node["on_peer_gone"].__name__ == client["on_peer_gone"].__name__ == "report_gone"
+        [record] = [each for each in made.directory() if each["address"] == "n1:7000"]
+        assert node["believe"](record)
+        assert not node["believe"]({**record, "address": "n3:7000"})
+
+
+def test_each_key_gives_a_secret_that_is_not_the_key():
+    made, told = direct("~d", NO_CLUSTER)
+    keys = cluster_keys([KEY, "l" * 32])
+    with contextlib.closing(made):
+        trust(made, keys)
+    assert [len(each) for each in {*told["set_secrets"]} - {key.secret for key in keys}] == [32, 32]
