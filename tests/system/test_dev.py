@@ -29,7 +29,9 @@ def running(*selection):
 
 
 def refusal(*arguments):
-    done = subprocess.run([*COMMAND, *map(str, arguments)], capture_output=True, text=True, timeout=60)
+    ports = [f"{option}=0" for option in ("--port", "--http-port") if option not in arguments]
+    command = [*COMMAND[: COMMAND.index("--port")], *ports, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.returncode and len(done.stderr.splitlines()) == 1, done.stderr
     return done.stderr
 

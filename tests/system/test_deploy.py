@@ -1,0 +1,289 @@
+"""The files in deploy/, and what a service manager sees of a node."""
+
+import contextlib
+import json
+import re
+import shlex
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import yaml
+
+from raftplug import Client
+from raftplug.cli.systemd import Notifier
+from raftplug.errors import Unavailable
+from support.ports import REFUSED_URL, free_ports
+from support.processes import Running, invoke, server, succeeded  # noqa: F401
+from support.waiting import wait_until
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+OLD, NEW = "o" * 32, "n" * 32
+
+
+class Manager:
+    """Receives the notifications of one process."""
+
+    def __init__(self, path):
+        self.address, self.lines = str(path), []
+        self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.socket.bind(self.address)
+        self.socket.setblocking(False)
+
+    def received(self):
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                self.lines += self.socket.recv(4096).decode().splitlines()
+        return self.lines
+
+    def expect(self, text):
+        """Wait for a line that contains `text`; consume and return the lines up to it."""
+        end = wait_until(lambda: [n for n, line in enumerate(self.received(), 1) if text in line], text)[0]
+        seen, self.lines = self.lines[:end], self.lines[end:]
+        return seen
+
+
+@pytest.fixture
+def manager(tmp_path_factory):
+    manager = Manager(tmp_path_factory.mktemp("s") / "s")
+    with manager.socket:
+        yield manager
+
+
+@pytest.fixture
+def run(tmp_path):
+    with contextlib.ExitStack() as stack:
+
+        def run(*words, **environment):
+            running = Running(tmp_path / "logs", *words, **environment)
+            stack.callback(running.end)
+            return running
+
+        yield run
+
+
+def write_secrets(directory, token):
+    """Write tokens and a certificate; returns a context that trusts only this certificate."""
+    (directory / "tokens").write_text(f"{token} write\n")
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost -addext "
+    command += "subjectAltName=IP:127.0.0.1 -keyout tls.key -out tls.crt"
+    subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
+    return ssl.create_default_context(cafile=directory / "tls.crt")
+
+
+def get(url, trust, token=""):
+    """The body of a successful response, else None."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trust))
+    opener.addheaders = [("Authorization", f"Bearer {token}")] if token else []
+    try:
+        with opener.open(url, timeout=30) as response:
+            return response.read().decode()
+    except OSError as error:
+        if isinstance(error, urllib.error.HTTPError):
+            error.close()
+        return None
+
+
+def image_command(read, arguments):
+    parts = {name: json.loads(words) for name, words in re.findall(r"(?m)^(ENTRYPOINT|CMD) (.*)", read("Dockerfile"))}
+    return parts["ENTRYPOINT"] + (arguments or parts["CMD"])
+
+
+def systemd(read, number, etc, port):
+    (etc / "raftplug.toml").write_text(read("raftplug.toml"))
+    words = shlex.split(re.search(r"(?m)^ExecStart=(.*)", read("raftplug.service"))[1])
+    return words, {"RAFTPLUG_ID": f"n{number + 1}"}, [f"http://127.0.0.1:{port}/readyz"]
+
+
+def compose(read, number, etc, port):
+    service = yaml.safe_load(read("compose.yaml"))["services"][f"n{number + 1}"]
+    probes = re.findall(r"http://[^']+", service["healthcheck"]["test"][-1])
+    return image_command(read, service["command"]), service["environment"], probes
+
+
+def kubernetes(read, number, etc, port):
+    kinds = {each["kind"]: each for each in yaml.safe_load_all(read("statefulset.yaml"))}
+    for name, text in kinds["ConfigMap"]["data"].items():
+        (etc / name).write_text(text.replace("${id}.raftplug-nodes.${POD_NAMESPACE}.svc", "127.0.0.1"))
+    [container] = kinds["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+    pod = {"metadata.name": f"{kinds['StatefulSet']['metadata']['name']}-{number}", "metadata.namespace": "test"}
+    environment = {e["name"]: e.get("value") or pod[e["valueFrom"]["fieldRef"]["fieldPath"]] for e in container["env"]}
+    probes = [each["httpGet"] for name, each in container.items() if name.endswith("Probe")]
+    urls = [f"{each['scheme'].lower()}://127.0.0.1:{port}{each['path']}" for each in probes]
+    return image_command(read, container.get("args")), environment, urls
+
+
+def host(engine, root, number, port, redis):
+    """What an engine would run on one host, with the paths below `root` and the addresses on loopback."""
+    root.mkdir()
+    (root / "cluster.key").write_text(OLD)
+    (root / "redis.url").write_text(redis)
+    local = dict.fromkeys(("/etc/raftplug", "/run/secrets", "/var/lib/raftplug"), str(root))
+    local |= {"0.0.0.0": "127.0.0.1", ":2379": f":{port}", "redis://redis:6379": redis}
+
+    def read(name):
+        return re.sub("|".join(map(re.escape, local)), lambda found: local[found[0]], (DEPLOY / name).read_text())
+
+    (program, *words), environment, probes = engine(read, number, root, port)
+    assert Path(program).name == "raftplug"
+    return SimpleNamespace(root=root, words=words, env=environment, probes=probes, trust=write_secrets(root, OLD))
+
+
+def wait_ready(*hosts):
+    wait_until(lambda: all(get(url, each.trust) for each in hosts for url in each.probes), "the probes succeed")
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.parametrize("engine", [systemd, compose, kubernetes])
+def test_one_command_line_founds_restarts_and_replaces_a_volume(engine, server, run, manager, tmp_path):  # noqa: F811
+    pytest.importorskip("raftplug_http")
+    pytest.importorskip("raftplug_primitives")
+    hosts = [host(engine, tmp_path / str(n), n, port, server.url) for n, port in enumerate(free_ports(3))]
+    first = hosts[0]
+    node = run(*first.words, **first.env, NOTIFY_SOCKET=manager.address)
+    manager.expect("READY=1")  # `systemctl start` returns before the other hosts are started.
+    manager.socket.close()
+    for each in hosts[1:]:
+        run(*each.words, **each.env)
+    wait_ready(*hosts)
+    client = [*(first.words[1:] if engine is systemd else ()), "--timeout", "60"]
+    succeeded(invoke("kv", "put", "color", "blue", *client, **first.env))
+    assert node.end(signal.SIGTERM) == 0
+    if engine is kubernetes:
+        shutil.rmtree(first.root / "data")
+    run(*first.words, **first.env)
+    wait_ready(first)
+    assert "blue" in succeeded(invoke("kv", "get", "color", *client, **first.env)).stdout
+    metrics = get(first.probes[0].rpartition("/")[0] + "/metrics", first.trust, OLD)
+    used = set(re.findall(r"raftplug_\w+", (DEPLOY / "alerts.yaml").read_text()))
+    assert used - set(re.findall(r"raftplug_\w+", metrics)) <= {"raftplug_problem"}  # Present only with a problem.
+
+
+@pytest.mark.process
+def test_sighup_reloads_secrets_and_a_bad_file_keeps_the_old(core, server, run, manager, tmp_path):  # noqa: F811
+    pytest.importorskip("raftplug_http")
+    [port] = free_ports(1)
+    own = host(kubernetes, tmp_path / "host", 0, port, server.url)
+    alone = ("--peers", "raftplug-0", "--group", "default=kv", "--core", core.name)
+    node = run(*own.words, *alone, **own.env, NOTIFY_SOCKET=manager.address, WATCHDOG_USEC="60000000")
+    manager.expect("READY=1")
+    manager.expect("WATCHDOG=1")
+    wait_ready(own)
+    url, trust = f"https://127.0.0.1:{port}/metrics", write_secrets(own.root, NEW)
+
+    def reload():
+        node.process.send_signal(signal.SIGHUP)
+        manager.expect("RELOADING=1")
+        assert manager.expect("READY=1")[0].startswith("MONOTONIC_USEC=")
+        assert get(url, trust, NEW) and not get(url, trust, OLD) and not get(url, own.trust, NEW)
+        with Client(server.url, key=NEW) as client:
+            client.propose({"op": "put", "key": "a", "value": 1}, timeout=60)
+
+    with Client(server.url, key=[OLD, NEW]) as stale:
+        stale.read({"op": "get", "key": "a"}, timeout=60)
+        (own.root / "cluster.key").write_text(NEW)
+        reload()
+        with pytest.raises(Unavailable):
+            stale.read({"op": "get", "key": "a"}, timeout=0.3)
+    for name in ("cluster.key", "tokens"):
+        (own.root / name).write_text("short")
+    reload()
+    manager.expect("reload failed")
+    assert node.stderr().count("reload failed") == 2
+    assert node.end(signal.SIGTERM) == 0
+    manager.expect("STOPPING=1")
+
+
+@pytest.mark.process
+def test_a_node_without_redis_is_alive_and_not_ready(run, manager, tmp_path):
+    pytest.importorskip("raftplug_http")
+    own = host(kubernetes, tmp_path / "host", 0, *free_ports(1), REFUSED_URL)
+    node = run(*own.words, "--group", "default=kv", **own.env, NOTIFY_SOCKET=manager.address)
+    seen = manager.expect("STATUS=waits")
+    wait_until(lambda: get(own.probes[0], own.trust), "the startup probe succeeds")
+    node.process.send_signal(signal.SIGHUP)
+    node.wait_for_line("reloaded")
+    assert [bool(get(url, own.trust)) for url in own.probes] == [True, True, False]
+    assert node.end(signal.SIGTERM) == 0
+    assert "READY=1" not in seen + manager.expect("STOPPING=1")
+
+
+def test_a_stuck_loop_does_not_feed_the_watchdog(manager, monkeypatch):
+    def stuck():
+        raise Unavailable("too busy")
+
+    monkeypatch.setenv("NOTIFY_SOCKET", manager.address)
+    monkeypatch.setenv("WATCHDOG_USEC", "1")
+    notifier = Notifier()
+    for status in (stuck, dict):
+        notifier.report(SimpleNamespace(id=1, leaders=dict, status=status), "\nWATCHDOG=1")
+        assert ("WATCHDOG=1" in manager.received()) == (status is dict)
+
+
+def tool(name, *arguments):
+    program = shutil.which(name) or shutil.which(name, path=Path(sys.executable).parent)
+    if program is None:
+        pytest.skip(f"{name} is not installed")
+    done = subprocess.run([program, *arguments], cwd=DEPLOY, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_systemd_accepts_the_unit(tmp_path):
+    unit = tmp_path / "raftplug.service"
+    unit.write_text((DEPLOY / unit.name).read_text().replace("/opt/raftplug/bin/raftplug", sys.executable))
+    assert unit.name not in tool("systemd-analyze", "verify", unit)
+
+
+@pytest.mark.slow
+def test_compose_accepts_its_file():
+    assert tool("docker-compose", "-f", "compose.yaml", "config").count("RAFTPLUG_PEERS") >= 3
+
+
+@pytest.mark.slow
+def test_the_manifests_match_the_schema_of_kubernetes():
+    assert tool("kubernetes-validate", "--strict", "statefulset.yaml").count("passed") == 5
+
+
+@pytest.mark.slow
+def test_every_alert_fires_on_its_fault_and_none_without(tmp_path):
+    series = {  # Healthy, and faulty.
+        'up{job="raftplug"}': ("1", "0"),
+        "raftplug_started": ("1", "0"),
+        "raftplug_has_leader": ("1", "0"),
+        "raftplug_is_leader": ("1", "1"),
+        "raftplug_voters": ("3", "3"),
+        "raftplug_reachable_voters": ("3", "2"),
+        'raftplug_problem{code="disk_full"}': ("_", "1"),
+        'raftplug_problem{code="slow_round_trip"}': ("_", "1"),
+        "raftplug_leader_changes_total": ("9", "0+1"),
+        "raftplug_lag": ("5", "20000"),
+        "raftplug_proposals_failed_total": ("9", "0+600"),
+        "raftplug_state_bytes": ("9", "9"),
+        "raftplug_quota_bytes": ("0", "10"),
+        'raftplug_disk_seconds_bucket{le="0.1"}': ("0+9", "0"),
+        'raftplug_disk_seconds_bucket{le="1"}': ("0+9", "0+9"),
+        'raftplug_disk_seconds_bucket{le="+Inf"}': ("0+9", "0+9"),
+    }
+    rules = int(re.search(r"(\d+) rules found", tool("promtool", "check", "rules", "alerts.yaml"))[1])
+    firing = 'count(count by (alertname) (ALERTS{alertstate="firing"})) or vector(0)'
+    tests = [
+        {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": f"{values[case]}x30"} for name, values in series.items()],
+            "promql_expr_test": [{"expr": firing, "eval_time": "25m", "exp_samples": [{"value": count}]}],
+        }
+        for case, count in enumerate((0, rules))
+    ]
+    (tmp_path / "test.yaml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yaml")], "tests": tests}))
+    assert "SUCCESS" in tool("promtool", "test", "rules", tmp_path / "test.yaml")
