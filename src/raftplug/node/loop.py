@@ -380,6 +380,7 @@ class NodeLoop:
         self._sender.key = keys[0]
         trust(self.cluster, keys)
         self._announcements.announce_at_once()
+        self._turn.arm_timers(0)
 
     def mark_ready(self, driver: Driver) -> None:
         """Mark the driver ready for this turn.  Call it from the loop's thread, before touching the driver."""
