@@ -44,6 +44,7 @@ nav:
   - Tutorial: tutorial.md
   - Deployment: deployment.md
   - Operations: operations.md
+  - Membership: membership.md
   - Security: security.md
   - Embedding: embedding.md
   - Failover: failover.md

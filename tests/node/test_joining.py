@@ -50,6 +50,7 @@ class Fleet(World):
 
     def is_in(self, id):
         """Whether the node has its final role in every group, with its present directory."""
+        assert id in self.nodes, self.stopped
         own, rafts = self.storages[id].identity.directory_id, [self.raft(id, group) for group in self.names]
         committed = [raft.configuration_at(raft.commit) for raft in rafts]
         return all(each.directory_ids.get(id) == own and not each.joining + each.outgoing for each in committed)

@@ -59,10 +59,10 @@ MUTANTS = (
     ),
     Mutant(
         "a start writes before it can be refused",
-        NODE,
-        "Node._open_storage",
-        "return DirectoryStorage(directory, self.id, begin=False)",
-        "return DirectoryStorage(directory, self.id)",
+        "node/founding.py",
+        "Founding.open",
+        ", begin=False)\n        if not is_new",
+        ")\n        if not is_new",
         tests=(_TESTS + "a_start_that_is_refused_leaves_every_byte_as_it_was",),
     ),
     Mutant(
