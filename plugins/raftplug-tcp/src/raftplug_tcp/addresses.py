@@ -1,0 +1,138 @@
+"""The URL of the transport, and the socket on which a node listens."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any, Final, NamedTuple
+
+from raftplug import urls
+from raftplug.errors import InvalidArgument, TransportError
+
+PORT: Final = 7400
+_OPTIONS: Final = ("listen", "advertise", "certificate", "key", "ca")
+_BACKLOG: Final = 2048
+_MOST_RESOLVED: Final = 32
+
+Endpoint = tuple[int, tuple[Any, ...]]
+"""An address family, and a socket address."""
+
+
+class Address(NamedTuple):
+    """A host name or IP address, and a port."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return urls.build("tcp", self.host, self.port).removeprefix("tcp://")
+
+    def ip(self) -> IPv4Address | IPv6Address | None:
+        """None for a host name."""
+        try:
+            return ip_address(self.host)
+        except ValueError:
+            return None
+
+    def is_loopback(self) -> bool:
+        """Whether only this machine can be meant."""
+        return ip.is_loopback if (ip := self.ip()) else self.host == "localhost"
+
+    def is_wildcard(self) -> bool:
+        """Whether it stands for all interfaces."""
+        return ip.is_unspecified if (ip := self.ip()) else not self.host
+
+    def resolve(self) -> list[Endpoint]:
+        """IPv4 first.  Blocks for a host name; raises OSError."""
+        try:
+            found = socket.getaddrinfo(self.host or "0.0.0.0", self.port, type=socket.SOCK_STREAM)
+        except ValueError:
+            raise OSError("invalid host name") from None
+        return sorted({(each[0], each[4]) for each in found})[:_MOST_RESOLVED]
+
+
+def parse_address(text: str, what: str, port: int = PORT) -> Address:
+    """Parse HOST[:PORT].  Raises InvalidArgument."""
+    if set(text) & set("/?@,") or text.isdigit():
+        raise InvalidArgument(f"invalid {what}: expected HOST:PORT")
+    parts = urls.parse(f"tcp://{text}", what=what)
+    return Address(parts.host, port if parts.port is None else parts.port)
+
+
+def reason_of(error: Exception) -> str:
+    """A short text for an error of a socket, of TLS, or of a peer."""
+    for name in ("verify_message", "reason", "strerror"):
+        if text := getattr(error, name, None):
+            return str(text)
+    return str(error)
+
+
+class Options:
+    """A validated URL.  Raises InvalidArgument.
+
+    Attributes:
+        seeds: the addresses before the question mark.
+        listen, advertise: None unless given; port 0 in `advertise` stands for the port that the node listens on.
+        files: for TLS, by option; empty without TLS.
+    """
+
+    def __init__(self, url: str) -> None:
+        parts = urls.parse(url, options=_OPTIONS, what="tcp:// URL", several_hosts=True)
+        given = parts.options
+        self.seeds = [Address(host, PORT if port is None else port) for host, port in parts.hosts]
+        self.listen, self.advertise = (
+            parse_address(given[name], f"option {name}", port) if given.get(name) else None
+            for name, port in (("listen", PORT), ("advertise", 0))
+        )
+        self.files = {name: given[name] for name in ("certificate", "key", "ca") if name in given}
+        public = self.advertise or self.listen
+        for is_invalid, text in (
+            (parts.username or parts.password, "it takes no user name or password; the cluster key authenticates"),
+            (parts.path.strip("/"), "it takes no path; options begin with ?, as in ?listen=HOST:PORT"),
+            (len(given) < len(parts.pairs) or not all(given.values()), "an option is empty, or given twice"),
+            (any(each.is_wildcard() or not each.port for each in self.seeds), "expected the HOST:PORT of a node"),
+            (public and public.is_wildcard(), "give advertise=HOST:PORT, the address at which others reach this node"),
+            (self.files and not {"certificate", "ca"} <= given.keys(), "TLS needs certificate=FILE and ca=FILE"),
+        ):
+            if is_invalid:
+                raise InvalidArgument(f"invalid tcp:// URL: {text}")
+
+
+def listen(options: Options) -> tuple[socket.socket, Address]:
+    """Open a node's socket; return it with the address to advertise.  Raises TransportError."""
+    candidates = [options.listen] if options.listen else list(options.seeds)
+    if not options.listen and all(each.is_loopback() for each in candidates):
+        candidates.append(Address(candidates[0].host, 0))
+    failures = []
+    for address in candidates:
+        try:
+            listener, host = _bind(address, is_seed=not options.listen)
+        except OSError as error:
+            failures.append(f"{address} ({reason_of(error).partition(' (')[0]})")
+            continue
+        host, port = options.advertise or (host, 0)
+        return listener, Address(host, port or listener.getsockname()[1])
+    hint = "" if options.listen else ": add ?listen=HOST:PORT with an address of this machine"
+    raise TransportError(f"cannot listen on {', '.join(failures)}{hint}")
+
+
+def _bind(address: Address, is_seed: bool) -> tuple[socket.socket, str]:
+    endpoints = address.resolve()
+    if address.is_loopback():
+        del endpoints[1:]  # Else two nodes could share localhost:PORT, by IPv4 and IPv6.
+    elif is_seed:  # Debian maps a machine's own name to 127.0.1.1, where no other machine reaches it.
+        endpoints = [each for each in endpoints if not ip_address(each[1][0]).is_loopback]
+    if not endpoints:
+        raise OSError("it resolves to a loopback address")
+    is_shared = len(endpoints) > len(dict(endpoints))  # One name for several nodes.
+
+    def bound(family: int, place: tuple[Any, ...]) -> tuple[socket.socket, str]:
+        listener = socket.create_server(place, family=family, backlog=_BACKLOG, dualstack_ipv6=place[0] == "::")
+        listener.setblocking(False)
+        return listener, place[0] if is_shared else address.host
+
+    for endpoint in endpoints[:-1]:
+        with suppress(OSError):
+            return bound(*endpoint)
+    return bound(*endpoints[-1])

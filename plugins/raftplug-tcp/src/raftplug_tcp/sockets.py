@@ -1,0 +1,351 @@
+"""Frames over non-blocking sockets, in the owner's thread.
+
+A frame is a 32-bit little-endian length and that many bytes: a message or, if the length's top bit is set, a note of
+the transport itself, as a JSON array.  A turn costs one poll, and one `recv` or `send` per connection with traffic.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import socket
+import ssl
+import threading
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from select import POLLIN, POLLOUT
+from struct import Struct
+from time import monotonic
+from typing import Any, Final
+from weakref import WeakSet
+
+from raftplug import Cluster
+from raftplug_tcp.dialing import Dial
+from raftplug_tcp.handshake import Handshake, Rejected
+
+QUEUE_BYTES: Final = 16 << 20
+"""Unsent on one connection; further frames are dropped."""
+TOTAL_BYTES: Final = 128 << 20
+"""Unsent or partly received on all connections; above it the one with the most is closed, clients first."""
+_UNPROVEN_BYTES: Final = 1024
+_READ_BYTES: Final = 64 << 10
+_READS: Final = 64  # Of one connection in one turn.
+_EVENTS: Final = 256
+_NOTE: Final = 1 << 31
+_NOT_YET: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_FOREIGN: Final = "the other end is not raftplug-tcp, or only one end uses TLS"
+_pack: Final = Struct("<I").pack
+_unpack: Final = Struct("<I").unpack_from
+_open: WeakSet[Sockets] = WeakSet()
+
+
+class Link:
+    """One connection; `dial` is None if it was accepted."""
+
+    def __init__(self, connection: socket.socket, handshake: Handshake, dial: Dial | None) -> None:
+        self.socket, self.fd, self.handshake, self.dial = connection, connection.fileno(), handshake, dial
+        self.out, self.partial = bytearray(), bytearray()
+        self.events = POLLOUT
+        self.is_connected = self.is_proven = self.is_closed = False
+        self.is_between_frames = False  # It is proven, and `partial` is empty.
+        self.counted = 0  # Its share of `TOTAL_BYTES`.
+        self.silence = 0  # Ticks since bytes arrived; before the proof, since it was opened.
+        self.told = 0  # `Directory.changes` when it was last sent the news.
+
+
+class _Poll:
+    """`select.poll` with the interface of `select.epoll`, for systems other than Linux."""
+
+    def __init__(self) -> None:
+        self._poll = poll = select.poll()
+        self.register, self.modify, self.unregister = poll.register, poll.modify, poll.unregister
+
+    def poll(self, timeout_s: float, most: int) -> list[tuple[int, int]]:
+        return self._poll.poll(1000 * timeout_s)
+
+    def fileno(self) -> None:
+        return None
+
+    def close(self) -> None:
+        pass
+
+
+class Sockets(Cluster, ABC):
+    """The methods of a transport that run for each message.  A subclass opens links, and fills `_routes`."""
+
+    def __init__(self, listener: socket.socket | None) -> None:
+        self._listener = listener
+        self._links: dict[int, Link] = {}
+        self._routes: dict[int | str, list[Link]] = {}
+        self._due = 0.0  # Of `_tend`.
+        self._unsent: list[Link] = []
+        self._inbox: list[bytes] = []
+        self._buffered = 0
+        self._is_woken = self._is_polling = self._is_napping = False
+        self._nap = threading.Lock()
+        self._nap.acquire()
+        self._poller = select.epoll() if hasattr(select, "epoll") else _Poll()
+        self._bell, self._ear = socket.socketpair()
+        self._bell.setblocking(False)
+        self._poller.register(self._ear, POLLIN)
+        if listener is not None:
+            self._poller.register(listener, POLLIN)
+        _open.add(self)
+
+    @abstractmethod
+    def _tend(self, now: float) -> None:
+        """Run the timers, and set `_due`."""
+
+    @abstractmethod
+    def _accept(self) -> None:
+        """The listener is readable."""
+
+    @abstractmethod
+    def _secure(self, link: Link) -> None:
+        """Continue the TLS handshake, if there is one.  Raises OSError."""
+
+    @abstractmethod
+    def _on_note(self, link: Link, note: object) -> None:
+        """A note has arrived.  Raises Rejected."""
+
+    @abstractmethod
+    def _on_closed(self, link: Link, error: Exception) -> None:
+        """A link has ended."""
+
+    @abstractmethod
+    def _on_no_route(self, id: str, message: bytes) -> None:
+        """A message is for a process without a link."""
+
+    def send_message(self, to_id: int | str, message: bytes) -> None:
+        """Queue a message until `flush` or `wait`."""
+        links, size = self._routes.get(to_id), len(message)
+        if links is None:
+            self._on_no_route(str(to_id), message)
+        elif size <= self.largest_message:
+            for link in links:
+                out = link.out
+                if not out:
+                    self._unsent.append(link)
+                elif len(out) + size > QUEUE_BYTES:
+                    continue
+                elif link.counted:  # Its socket is full: `flush` must count the growth.
+                    self._unsent.append(link)
+                out += _pack(size)
+                out += message
+
+    def receive_messages(self) -> list[bytes]:
+        """Return what `wait` has read."""
+        messages, self._inbox = self._inbox, []
+        return messages
+
+    def flush(self) -> None:
+        """Send as much as the sockets take."""
+        if self._unsent:
+            links, self._unsent = self._unsent, []
+            for link in links:
+                out = link.out
+                try:
+                    while out:
+                        del out[: link.socket.send(out)]
+                except _NOT_YET:
+                    pass
+                except OSError as error:
+                    self._read(link)  # The other end may have said why.
+                    self._drop(link, error)
+                if out or link.counted:
+                    self._account(link)
+
+    def wait(self, timeout_s: float) -> None:
+        """Send, then read whatever arrives first."""
+        if self._unsent:
+            self.flush()
+        inbox, left = self._inbox, self._due - monotonic()
+        if inbox:
+            timeout_s = 0.0
+            if sum(map(len, inbox)) + 64 * len(inbox) > TOTAL_BYTES:  # The owner does not collect them.
+                inbox.clear()
+        elif left < timeout_s:
+            timeout_s = left
+        self._is_polling = True  # Before `_is_woken` is read: a later `wake` rings.
+        ready = self._poller.poll(0.0 if self._is_woken or timeout_s < 0.0 else timeout_s, _EVENTS)
+        self._is_polling = self._is_woken = False
+        for fd, events in ready:
+            link = self._links.get(fd)
+            if link is None:
+                if fd == self._ear.fileno():
+                    self._ear.recv(256)
+                elif self._listener is not None and fd == self._listener.fileno():
+                    self._accept()
+            elif events == POLLIN and link.is_between_frames:
+                try:
+                    data = link.socket.recv(_READ_BYTES)
+                except _NOT_YET:
+                    continue
+                except OSError as error:
+                    self._drop(link, error)
+                    continue
+                size = len(data) - 4
+                if size > 0 and _unpack(data)[0] == size:  # The usual case: exactly one message.
+                    inbox.append(data[4:])
+                    link.silence = 0
+                else:
+                    self._read(link, data)
+            elif not link.is_connected:
+                self._connect(link)
+            else:
+                self._unsent.append(link)
+                self._read(link)
+        if left <= 0.0 or not self._due:
+            self._tend(monotonic())
+            self.flush()
+
+    def wait_for_wake(self, timeout_s: float) -> None:
+        """Wait on a lock, since a poll rounds its timeout up to a millisecond."""
+        self.flush()
+        self._is_napping = True
+        if not self._is_woken and timeout_s > 0.0:
+            self._nap.acquire(True, timeout_s)
+        self._is_napping = False
+        if self._is_woken or timeout_s <= 0.0:  # The owner may skip `wait` now, and must not starve the sockets.
+            self.wait(0.0)
+            self._is_woken = True
+
+    def wake(self) -> None:
+        """End the current or the next wait, with at most one system call for each."""
+        self._is_woken = True
+        try:
+            if self._is_polling:
+                self._is_polling = False
+                self._bell.send(b"\0")
+            elif self._is_napping:
+                self._is_napping = False
+                self._nap.release()
+        except (OSError, RuntimeError):  # It is closed, or another thread was faster.
+            pass
+
+    def readable_fd(self) -> int | None:
+        """Return the descriptor of the epoll."""
+        return None if self._inbox or not self._due else self._poller.fileno()
+
+    def _add(self, link: Link) -> None:
+        self._poller.register(link.fd, link.events)
+        self._links[link.fd] = link
+
+    def _remove(self, link: Link) -> None:
+        del self._links[link.fd]
+        self._poller.unregister(link.fd)
+        link.socket.close()
+
+    def _note(self, link: Link, *note: Any) -> None:
+        data = json.dumps(note).encode()
+        if len(data) <= min(self.largest_message, QUEUE_BYTES - len(link.out)) and not link.is_closed:
+            link.out += _pack(_NOTE | len(data)) + data
+            self._unsent.append(link)
+
+    def _connect(self, link: Link) -> None:
+        """Continue the handshakes of TCP and TLS."""
+        try:
+            if code := link.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                raise OSError(code, os.strerror(code))
+            if link.socket.getsockname() == link.socket.getpeername():  # The kernel chose the free port as the source.
+                raise ConnectionRefusedError("Connection refused")
+            link.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._secure(link)
+        except _NOT_YET as error:
+            self._watch(link, POLLOUT if isinstance(error, ssl.SSLWantWriteError) else POLLIN)
+        except OSError as error:
+            self._drop(link, error)
+        else:
+            link.is_connected = True
+            self._watch(link, POLLIN)
+            self._note(link, "hello", *link.handshake.hello)
+
+    def _read(self, link: Link, data: bytes | None = None) -> None:
+        """Read up to the end of a frame, if it has arrived; `data` was read already."""
+        try:
+            for _ in range(_READS):
+                data = link.socket.recv(_READ_BYTES) if data is None else data
+                if not data:
+                    raise ConnectionResetError("Connection closed")
+                link.partial += data
+                self._split(link)
+                if link.is_proven:
+                    link.silence = 0
+                if not link.partial:
+                    break
+                data = None
+        except _NOT_YET:
+            pass
+        except (OSError, Rejected) as error:
+            self._drop(link, error)
+        link.is_between_frames = link.is_proven and not link.partial
+        if link.partial or link.counted:
+            self._account(link)
+
+    def _split(self, link: Link) -> None:
+        partial = link.partial
+        while len(partial) >= 4:
+            is_note, size = divmod(_unpack(partial)[0], _NOTE)
+            if size > self.largest_message or not (link.is_proven or (is_note and size <= _UNPROVEN_BYTES)):
+                raise Rejected(_FOREIGN)
+            if len(partial) < 4 + size:
+                return
+            body = memoryview(partial)[4 : 4 + size].tobytes()
+            del partial[: 4 + size]
+            if not is_note:
+                self._inbox.append(body)
+                continue
+            try:
+                self._on_note(link, json.loads(body))
+            except (ValueError, RecursionError):
+                raise Rejected(_FOREIGN) from None
+
+    def _watch(self, link: Link, events: int) -> None:
+        if events != link.events:
+            link.events = events
+            self._poller.modify(link.fd, events)
+
+    def _account(self, link: Link) -> None:
+        """Count what a link buffers, and have the poll report when it can send again."""
+        size = len(link.out) + len(link.partial)
+        self._buffered += size - link.counted
+        link.counted = size
+        self._watch(link, POLLIN | POLLOUT if link.out else POLLIN)
+        while self._buffered > TOTAL_BYTES:
+            holders = (each for each in self._links.values() if each.counted)
+            worst = max(holders, key=lambda each: (each.handshake.peer.is_client, each.counted))
+            self._drop(worst, OSError("too much data is buffered"))
+
+    def _drop(self, link: Link, error: Exception) -> None:
+        if link.is_closed:
+            return
+        if isinstance(error, Rejected):
+            self._note(link, "rejected", str(error))
+            with suppress(OSError):
+                link.socket.send(link.out)
+        self._buffered -= link.counted
+        link.is_closed, link.counted = True, 0
+        link.out.clear()
+        link.partial.clear()
+        self._remove(link)
+        self._on_closed(link, error)
+
+    def _release(self) -> None:
+        """Close all descriptors; the listener first, so that a peer that reconnects is refused."""
+        _open.discard(self)
+        links = [link.socket for link in self._links.values()]
+        for each in (self._listener, *links, self._bell, self._ear, self._poller):
+            if each is not None:
+                with suppress(OSError):
+                    each.close()
+        self._links, self._routes, self._unsent = {}, {}, []
+
+
+def _release_in_child() -> None:
+    """A forked child would keep the port and the connections open after its parent's death."""
+    for each in list(_open):
+        each._release()
+
+
+os.register_at_fork(after_in_child=_release_in_child)

@@ -1,0 +1,375 @@
+"""Which process is behind each connection, and what it is told.
+
+Every process connects to every node that it knows of, and a connection carries messages both ways.  Two nodes thus have
+two connections.  Both send on the same one, so that TCP's acknowledgements travel with the replies.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+import os
+import resource
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from select import POLLIN
+from time import monotonic
+from typing import Any, Final
+
+from raftplug import Settings
+from raftplug.errors import InvalidArgument, TransportError
+from raftplug_tcp.addresses import Options, listen, reason_of
+from raftplug_tcp.dialing import Dial, Dialing
+from raftplug_tcp.directory import SHOWN_S, Directory
+from raftplug_tcp.handshake import Handshake, Identity, Rejected
+from raftplug_tcp.sockets import Link, Sockets
+
+_logger = logging.getLogger("raftplug.tcp")
+TICK_S: Final = 1.0
+"""Silence is counted in ticks, so that a pause of this process closes no connection."""
+_SILENT_TICKS: Final = 3
+_CLIENT_FACTOR: Final = 3  # Connections of clients are pinged so much less often, and may be silent so much longer.
+_SEARCH_S: Final = 2.0  # An address that is silent for so long no longer keeps the directory incomplete.
+_HELD_BYTES: Final = 2 << 20
+_MOST_FILES: Final = 32_768
+_ACCEPTS: Final = 16  # In one turn.
+_CLOSE_S: Final = 0.2
+
+
+class Tcp(Sockets):
+    """The transport of one node or client; see `open_tcp`."""
+
+    def __init__(
+        self, url: str, *, own_id: int | str, cluster: bytes, prefix: str, settings: Settings, **more: object
+    ) -> None:
+        self._options = options = Options(url)
+        self._own = Identity(str(own_id), cluster.hex(), os.urandom(8).hex())
+        self._prefix = prefix
+        self._certificates = None
+        if options.files:
+            from raftplug_tcp.tls import Certificates  # It imports asyncio.
+
+            self._certificates = Certificates(options.files)
+        listener, self._address = (None, None) if self._own.is_client else listen(options)
+        super().__init__(listener)
+        self._exit = ExitStack()
+        if self._certificates is not None:
+            self._exit.enter_context(self._certificates.reloadable())
+        self._patience = max(_SILENT_TICKS, math.ceil(4 * settings.election_timeout_ms / 1000))  # Ticks.
+        self._secrets: tuple[bytes, ...] = ()
+        self._members: dict[str, int | str] = {}
+        self._report: Callable[[int | str], None] = lambda id: None
+        self._directory = Directory()
+        self._record: dict[str, Any] | None = None
+        self._dialing = Dialing(bool(options.files), self._tend_soon)
+        self._unproven: dict[Link, None] = {}  # Accepted ones, oldest first.
+        self._proven: dict[str, list[Link]] = {}  # By id.
+        self._held: dict[str, list[bytes]] = {}  # For nodes that are being dialed.
+        self._held_bytes = self._ticks = self._loaded_tick = 0
+        self._tick_at = self._held_until = 0.0
+        self._search_until = math.inf
+        self._has_searched = self._has_news = False
+        self._accept_failure = ""
+
+    # -- the owner's calls ---------------------------------------------------------------------------------------------
+
+    def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
+        """Prove new keys on the open connections, and close those that have proved none of them."""
+        own = () if self._own.is_client else (self._options.listen, self._address)
+        if not secrets and not all(each.is_loopback() for each in (*self._options.seeds, *own) if each):
+            raise InvalidArgument(
+                "tcp:// beyond this machine's loopback needs a cluster key, the same for every node and client, in "
+                'RAFTPLUG_CLUSTER_KEY or key=; make one with: python -c "import secrets; print(secrets.token_hex(32))"'
+            )
+        self._secrets = secrets
+        for link in list(self._links.values()):
+            if link.is_proven or (link.dial and link.handshake.transcript):
+                try:
+                    if link.is_proven:
+                        link.handshake.verify(secrets)
+                    self._note(link, "proof", *link.handshake.proofs(secrets))
+                except Rejected as error:
+                    self._drop(link, error)
+
+    def believe(self, is_believed: Callable[[dict[str, Any]], bool]) -> None:
+        """Other records are neither kept, passed on nor dialed."""
+        self._directory.is_believed = is_believed
+
+    def set_cluster(self, cluster: bytes) -> None:
+        """Route to the nodes of this cluster."""
+        self._own = self._own._replace(cluster=cluster.hex())
+        self.set_members(frozenset(self._members.values()))
+        for id in list(self._proven):
+            self._route(id)
+
+    def set_members(self, ids: frozenset[int | str]) -> None:
+        """Keep dialing these nodes, however long they are away."""
+        self._members = {str(id): id for id in ids}
+        self._directory.members = {(self._own.cluster, id) for id in self._members}
+
+    def on_peer_gone(self, report: Callable[[int | str], None]) -> None:
+        """A member is reported when its connection has closed and a new one is refused."""
+        self._report = report
+
+    def own_address(self) -> str | None:
+        """Return the advertised HOST:PORT."""
+        return None if self._address is None else str(self._address)
+
+    def announce(self, record: dict[str, Any]) -> None:
+        """Send the record to every connected process."""
+        self._record = record
+        self._directory.write(record, 0, monotonic())
+        self._tell_all()
+
+    def directory(self) -> list[dict[str, Any]]:
+        """Return the records that have spread to this process."""
+        return self._directory.records(monotonic())
+
+    def directory_is_complete(self) -> bool:
+        """Whether every address was tried.  Nodes that reject a client hide their records from it."""
+        return self._has_searched and not (self._own.is_client and not self._proven and self._dialing.rejections())
+
+    def problems(self) -> list[str]:
+        """Misconfigured peers, and isolation.  Single nodes that are down are left to the failure detector."""
+        lines = self._dialing.rejections()
+        is_alone = all(id.startswith("~") or id == self._own.id for id in self._proven)
+        if is_alone and self._has_searched and not lines and (self._own.is_client or self._members):
+            lines.append(f"no node is reachable: {', '.join(self._dialing.failures()[:5]) or 'no address is known'}")
+        return [*lines, self._accept_failure] if self._accept_failure else lines
+
+    def examine_server(self) -> dict[str, Any] | None:
+        """For a client, connect to every node.  A node starts whether or not others run."""
+        if not self._own.is_client:
+            return None
+        began, latency = monotonic(), 0.0
+        while not self._has_searched:
+            self.wait(0.05)
+            if self._proven and not latency:
+                latency = monotonic() - began
+        if not self._proven:
+            raise TransportError("; ".join(self.problems()))
+        return {
+            "problems": [f"cannot connect to {each}" for each in self._dialing.failures()],
+            "latency_ms": 1000 * latency / 3,  # A connection takes about three round trips.
+            "server": f"{'TLS' if self._certificates else 'TCP'} to {', '.join(sorted(self._proven))}",
+            "maxmemory_policy": None,
+        }
+
+    def close(self) -> None:
+        """Withdraw the record, and send what is queued."""
+        if self._record is not None:
+            self._directory.write(self._record, SHOWN_S, monotonic())
+            self._tell_all()
+        self.flush()
+        until = monotonic() + _CLOSE_S
+        while any(link.out for link in self._links.values()) and monotonic() < until:
+            self._inbox.clear()
+            self.wait(0.01)
+        for link in self._links.values():
+            with suppress(OSError):
+                link.socket.recv(1 << 16)  # Unread data makes the close a reset, which discards what is unsent.
+        self._release()
+        self._exit.close()
+
+    # -- timers --------------------------------------------------------------------------------------------------------
+
+    def _tend_soon(self) -> None:
+        self._due = 0.0
+        self.wake()
+
+    def _tend(self, now: float) -> None:
+        if now >= self._tick_at:
+            self._tick_at = now + TICK_S
+            self._tick()
+        self._due = self._tick_at
+        if now >= self._held_until:
+            self._held, self._held_bytes = {}, 0
+        if self._has_news:
+            self._has_news = False
+            self._dialing.hurry()
+            self._tell_all()
+        wanted = (*self._options.seeds, *self._directory.addresses(now))
+        for dial in self._dialing.plan((each for each in wanted if each != self._address or not each.ip()), now):
+            if dial.due <= now:
+                self._dial(dial)
+            if dial.due < self._due:
+                self._due = dial.due
+        if not self._has_searched:
+            self._search_until = min(self._search_until, now + _SEARCH_S)
+            self._has_searched = now >= self._search_until or self._dialing.has_tried_all()
+
+    def _tick(self) -> None:
+        self._ticks += 1
+        if self._accept_failure and self._listener is not None:
+            self._accept_failure = ""
+            self._poller.modify(self._listener, POLLIN)
+        for link in list(self._links.values()):
+            is_client = self._own.is_client or link.handshake.peer.is_client
+            factor = _CLIENT_FACTOR if is_client and link.is_proven else 1
+            link.silence += 1
+            if link.silence > factor * self._patience:
+                self._drop(link, TimeoutError("no answer"))
+            elif link.is_proven and (self._ticks + link.fd) % factor == 0:
+                self._tell(link)
+
+    def _tell(self, link: Link) -> None:
+        """Send the records that changed since the last time, and a ping that marks their end."""
+        if not self._own.is_client:
+            for news in self._directory.since(link.told, monotonic()):
+                self._note(link, "record", *news)
+            link.told = self._directory.changes
+        self._note(link, "ping")
+
+    def _tell_all(self) -> None:
+        for link in self._links.values():
+            if link.is_proven and not self._own.is_client:
+                self._tell(link)
+
+    # -- connections ---------------------------------------------------------------------------------------------------
+
+    def _dial(self, dial: Dial) -> None:
+        if self._certificates and self._own.is_client and self._ticks > self._loaded_tick + 1:
+            self._loaded_tick = self._ticks
+            with suppress(InvalidArgument):  # A client gets no SIGHUP.
+                self._certificates.reload()
+        dial.due = math.inf
+        try:
+            self._open(socket.socket(dial.endpoint[0]), dial)
+        except (OSError, ValueError) as error:
+            self._on_failed(dial, error)
+
+    def _accept(self) -> None:
+        assert self._listener is not None
+        for _ in range(_ACCEPTS):
+            try:
+                connection, _ = self._listener.accept()
+            except OSError as error:
+                if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+                    self._accept_failure = f"cannot accept connections: {reason_of(error)}"
+                    self._poller.modify(self._listener, 0)  # Until the next tick; else the loop would spin.
+                return
+            with suppress(OSError):
+                self._unproven[self._open(connection, None)] = None
+            if len(self._unproven) > _files() // 16:
+                self._drop(next(iter(self._unproven)), TimeoutError("no proof"))
+
+    def _open(self, connection: socket.socket, dial: Dial | None) -> Link:
+        try:
+            connection.setblocking(False)
+            if dial is not None:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # A node may want this source port.
+                with suppress(BlockingIOError):
+                    connection.connect(dial.endpoint[1])
+            link = Link(connection, Handshake(self._own, self._prefix, dial is not None), dial)
+            self._add(link)
+        except BaseException:
+            connection.close()
+            raise
+        return link
+
+    def _secure(self, link: Link) -> None:
+        if self._certificates is not None:
+            if not isinstance(link.socket, ssl.SSLSocket):
+                # A duplicate, since a failed wrap closes its descriptor behind the poll's back.
+                with link.socket.dup() as duplicate:
+                    secured = self._certificates.wrap(duplicate, link.dial.address.host if link.dial else None)
+                self._remove(link)
+                link.socket, link.fd = secured, secured.fileno()
+                self._add(link)
+            link.socket.do_handshake()
+
+    def _on_note(self, link: Link, note: object) -> None:
+        handshake, dial = link.handshake, link.dial
+        match note:
+            case ["ping", *_] if link.is_proven:
+                if dial and dial.is_up:
+                    dial.pause = 0.0
+                elif dial:
+                    dial.is_up, dial.is_rejected, dial.reached = True, False, handshake.peer
+                    self._due = 0.0
+            case ["record", dict(record), int(number), int(age_ms), *_] if link.is_proven:
+                if self._directory.merge(record, number, age_ms, monotonic()):
+                    self._has_news, self._due = True, 0.0
+            case ["hello", *hello] if not handshake.transcript:
+                handshake.greet(hello)
+                if dial:  # The listener proves second: a stranger gets nothing to guess the key from.
+                    self._note(link, "proof", *handshake.proofs(self._secrets))
+            case ["proof", *proofs] if handshake.transcript:
+                handshake.received = proofs
+                handshake.verify(self._secrets)
+                if not link.is_proven:
+                    self._admit(link)
+            case ["rejected", str(reason), *_] if reason.isprintable():
+                raise Rejected(reason[:200])
+            case _ if not link.is_proven:  # Later versions may add notes.
+                raise Rejected("invalid handshake")
+
+    def _admit(self, link: Link) -> None:
+        peer = link.handshake.peer
+        if link.dial is None:
+            if peer.is_client and len(self._links) - len(self._unproven) >= _files() * 3 // 8:
+                raise Rejected("the node has too many clients: raise its limit of open files")
+            del self._unproven[link]
+            self._note(link, "proof", *link.handshake.proofs(self._secrets))
+        link.is_proven = True
+        self._proven.setdefault(peer.id, []).append(link)
+        self._tell(link)
+        self._route(peer.id)
+
+    def _route(self, id: str) -> None:
+        """Choose one link to each process with this id.  If there are several, the owners decide which is genuine."""
+        chosen = {}
+        for link in sorted(self._proven[id], key=lambda link: link.handshake.transcript):
+            peer = link.handshake.peer
+            if peer.process != self._own.process and (peer.is_client or peer.cluster == self._own.cluster):
+                chosen[peer.process] = link
+        forms: list[int | str] = [id, int(id)] if id.isdecimal() and str(int(id)) == id else [id]
+        for form in forms:
+            if chosen:
+                self._routes[form] = list(chosen.values())
+            else:
+                self._routes.pop(form, None)
+        if chosen:
+            for message in self._held.pop(id, ()):
+                self.send_message(id, message)
+        elif not self._proven[id]:
+            del self._proven[id]
+
+    def _on_no_route(self, id: str, message: bytes) -> None:
+        """A client learns of the leader just before it is connected to it: spare its first request a retry."""
+        size = self._held_bytes + len(message) + 64
+        if self._own.is_client and (self._own.cluster, id) in self._directory and size <= _HELD_BYTES:
+            if not self._held_bytes:
+                self._held_until = monotonic() + TICK_S
+            self._held.setdefault(id, []).append(message)
+            self._held_bytes = size
+
+    def _on_closed(self, link: Link, error: Exception) -> None:
+        self._unproven.pop(link, None)
+        if link.is_proven:
+            self._proven[link.handshake.peer.id].remove(link)
+            self._route(link.handshake.peer.id)
+        if link.dial:
+            self._on_failed(link.dial, error)
+
+    def _on_failed(self, dial: Dial, error: Exception) -> None:
+        is_tls = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
+        reason = f"TLS failed: {reason_of(error)}" if is_tls else reason_of(error)
+        if reason != dial.failure and not self._own.is_client:
+            _logger.info("%s: no connection to %s: %s", self._own.id, dial.address, reason)
+        dial.fail(reason, is_tls or isinstance(error, Rejected), monotonic())
+        self._due = 0.0
+        if isinstance(error, ConnectionRefusedError) and (peer := dial.reached):
+            dial.reached = None
+            has_moved = any(link.handshake.peer != peer for link in self._routes.get(peer.id, ()))
+            if peer.cluster == self._own.cluster and peer.id in self._members and not has_moved:
+                self._report(self._members[peer.id])
+
+
+def _files() -> int:
+    """The limit of open files.  A node's services may take half of them, and its storage needs some."""
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return _MOST_FILES if files == resource.RLIM_INFINITY else min(files, _MOST_FILES)
