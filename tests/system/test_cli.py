@@ -384,7 +384,8 @@ def test_a_load_without_standard_input_is_refused() -> None:
 # -- status ----------------------------------------------------------------------------------------------------------
 
 STATUS = ["group", "leader", "term", "machine", "machine_version", "protocol", "epoch", "quorum", "nodes"]
-NODE = ["id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version", "problems"]
+NODE = ["id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version"]
+NODE += ["liveness", "problems"]
 
 
 @pytest.mark.timeout(240)
@@ -397,7 +398,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     wait_until(healthy, "three nodes in status")
     status = json.loads(succeeded(three.run("status", "--json")).stdout)
     assert list(status) == STATUS
-    assert all(set(node) == {*NODE, "problem_details", "metrics", "sizes"} for node in status["nodes"])
+    assert all(set(node) == {*NODE, "problem_details", "metrics", "sizes", "peer_states"} for node in status["nodes"])
     assert [node["id"] for node in status["nodes"]] == list(PEERS)
     assert status["quorum"] == {"needed": 2, "reachable": 3}
     text = succeeded(three.run("status")).stdout.splitlines()
@@ -412,6 +413,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     assert "survives no more failure" in succeeded(three.run("status")).stdout
     row = next(node for node in three.status()["nodes"] if node["id"] == other)
     assert {row[name] for name in ("role", "term", "last", "commit", "applied", "lag")} == {None}
+    wait_until(lambda: three.status()["nodes"][PEERS.index(other)]["liveness"] == "dead", "the others to agree")
 
     three.kill(leader)
 

@@ -15,7 +15,7 @@ from raftplug.problems import problems_in
 if TYPE_CHECKING:
     from raftplug.client.client import Client
 
-_COLUMNS: Final = (*COLUMNS, "state", "problems")
+_COLUMNS: Final = (*COLUMNS, "liveness", "problems")
 _OF_SERVICES: Final = ("url", "state", "restarts", "error")
 _SIZES: Final = ("state", "quota", "history", "log", "snapshot", "sessions")
 _WATCH_S: Final = 1.0
@@ -29,8 +29,8 @@ def command(target: options.Target, timeout: float, as_json: bool, watch: bool) 
 
     Works without a leader. Unknown values are shown as a dash, or as null with --json. LAST, COMMIT and APPLIED are log
     indexes. LAG is the number of entries that a node is behind the leader. CONTACT_MS is the time since a follower
-    heard from the leader or, for an unresponsive node, since another node heard from it. STATE is the failure
-    detector's verdict: alive, suspect, or dead once several nodes miss it.
+    heard from the leader or, for an unresponsive node, since another node heard from it. LIVENESS is the
+    failure detector's verdict: alive, suspect, or dead once several nodes miss it.
 
     An unresponsive node is retried until --timeout, unless the other nodes have lost contact with it too. Its row shows
     "no answer here, but n1 hears it" (running, but unreachable from this client), "down" (unreachable from all

@@ -14,7 +14,7 @@ from raftplug.ids import Id
 from raftplug.problems import Problem, coded, columns, problems_in
 
 COLUMNS: Final = ("id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version")
-"""The columns of a node's row, besides "problems", "problem_details", and optional ones such as "state"."""
+"""The columns of a node's row, besides "problems", "problem_details", and optional ones such as "liveness"."""
 INFO: Final = ("machine", "machine_version", "protocol", "epoch")
 """The fields of a node's answer that describe the group; a node of release 892cfac reports none of them."""
 _FRESH_MS: Final = 5_000.0
@@ -88,7 +88,7 @@ def merge_status(
         nodes.append(shown)
     if any("peer_states" in row for row in rows.values()):  # Release 892cfac has no failure detector.
         for node in nodes:
-            node["state"] = _state(rows, node["id"])
+            node["liveness"] = _state(rows, node["id"])
     # A node that at least one other node hears counts as reachable.
     reachable = sum(id in rows or is_heard(rows, id) for id in voters) if voters or not rows else None
     return {

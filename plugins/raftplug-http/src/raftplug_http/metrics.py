@@ -80,7 +80,10 @@ class _Scrape(Collector):
 
     def __init__(self, node: Node) -> None:
         self._id = node.id
-        self._families: dict[str, Metric] = {}
+        self._families = {
+            name: Metric(f"raftplug_{name}".removesuffix("_total"), text, type_of(name))
+            for name, text in METRICS.items()
+        }
 
     def collect(self) -> Iterable[Metric]:
         """The metrics."""
@@ -95,8 +98,6 @@ class _Scrape(Collector):
 
     def add(self, group: str, name: str, value: float, suffix: str = "", /, **labels: str) -> None:
         """Add a sample."""
-        if name not in self._families:
-            self._families[name] = Metric(f"raftplug_{name}".removesuffix("_total"), METRICS[name], type_of(name))
         labels.update(group=group, node=str(self._id))
         self._families[name].add_sample(f"raftplug_{name}{suffix}", labels, value)
 

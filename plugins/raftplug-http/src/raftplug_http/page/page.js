@@ -185,7 +185,7 @@ function showNodes(now, before) {
     write(link, `${node.id}`);
     if (node.url && node.id !== now.me.id) link.href = node.url;
     const texts = [
-      node.role ?? (node.state === "dead" ? "no answer (dead)" : "no answer"),
+      node.role ?? (node.liveness === "dead" ? "no answer (dead)" : "no answer"),
       ...[node.term, node.commit, node.applied, node.lag].map(figure),
       disk(old?.metrics, node.metrics),
       sent(old?.metrics, node.metrics, now.at - (before?.at ?? 0)),
