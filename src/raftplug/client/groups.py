@@ -40,7 +40,7 @@ def served_groups(
         InvalidArgument: it is unclear which cluster is meant.
         Unavailable: no node was found.
     """
-    keys, until = cluster_keys(key), time.monotonic() + timeout
+    keys = cluster_keys(key)
     url = transport_url(url, None, None) or ""
     require_key(url, keys)
     options: dict[str, Any] = {"own_id": "~" + os.urandom(8).hex(), "prefix": prefix, "settings": settings_of(settings)}
@@ -48,6 +48,7 @@ def served_groups(
         with_defaults(default().open_cluster(url, signed=bool(keys), cluster=NO_CLUSTER, **options))
     ) as cluster:
         trust(cluster, keys)
+        until = time.monotonic() + timeout  # Loading the plugins takes long on a busy host.
         while True:
             nodes = _nodes([record for record in cluster.directory() if is_authentic(record, keys)], id)
             is_late = time.monotonic() >= until
