@@ -1,5 +1,6 @@
 """The programs that system/life_cycle.py runs under either release: a client's load, and a node of a plain machine."""
 
+import inspect
 import itertools
 import json
 import random
@@ -48,8 +49,11 @@ def work(url, name, era):
         pool = ThreadPoolExecutor()
         histories = [pool.submit(registers, store, f"{era} {name} {thread}", tolerated) for thread in range(2)]
         kv = KV(store, TIMEOUT_S)
-        shared = DistributedDict(store, f"{era}/dict/")
-        shared._kv = kv  # The old release has no argument for the timeout.
+        if "timeout" in inspect.signature(DistributedDict).parameters:
+            shared = DistributedDict(store, f"{era}/dict/", TIMEOUT_S)
+        else:
+            shared = DistributedDict(store, f"{era}/dict/")
+            shared._kv = kv
         for number in rounds(0.1):
             for history in histories:
                 if history.done():

@@ -18,6 +18,7 @@ import re
 import secrets
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -350,13 +351,13 @@ class Life(Deployment):
         revisions, holds, leases = (
             sorted(item for each in seen.values() for item in each[kind]) for kind in ("revisions", "holds", "leases")
         )
-        puts = KV(store).prefix(f"{era}/shared".encode())[0].version
+        puts = KV(store, TIMEOUT_S).prefix(f"{era}/shared".encode())[0].version
         assert len(set(revisions)) == len(revisions) == puts, "puts lost or doubled"
-        assert dict(DistributedDict(store, f"{era}/dict/")) == {"count": puts}, "dict updates lost or doubled"
+        assert dict(DistributedDict(store, f"{era}/dict/", TIMEOUT_S)) == {"count": puts}, "dict updates lost or doubled"
         assert len(set(leases)) == len(leases), "a lease id was granted twice"
         assert [count for count, _ in holds] == list(range(len(holds))), "the lock had two holders"
         assert all(one[1] < two[1] for one, two in itertools.pairwise(holds)), "a fencing token did not grow"
-        self.until("the leases to expire", lambda: not KV(store).leases())
+        self.until("the leases to expire", lambda: not KV(store, TIMEOUT_S).leases())
         self.advance(0)
 
 
@@ -370,6 +371,7 @@ def main():
     assert tuple(re.findall(r"^## (.*)", PAGE, re.MULTILINE)[: len(STEPS)]) == STEPS, "the page has other steps"
     for name in [name for name in os.environ if name.startswith("RAFTPLUG_") and name != "RAFTPLUG_CORE"]:
         del os.environ[name]  # They would override the file, and might name a real cluster.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     wanted = {"First start", *arguments.only, *(["Backup"] if "Restore" in arguments.only else [])}
     directory = Path(tempfile.mkdtemp(prefix="raftplug-life-"))
     for name in [arguments.redis] if arguments.redis else lives:
