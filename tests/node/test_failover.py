@@ -130,8 +130,9 @@ def test_a_false_report_to_one_follower_deposes_nobody(core):
     assert world.states(first, leader) == ["suspect", "alive"]
 
 
-def test_with_leases_a_report_shortens_no_wait(core):
-    world = Links(core, settings=Settings(lease_ms=400, quiesce_after_ms=0))
+@pytest.mark.parametrize("quiesce_after_ms", [0, 200])
+def test_with_leases_a_report_shortens_no_wait(core, quiesce_after_ms):
+    world = Links(core, settings=Settings(lease_ms=400, quiesce_after_ms=quiesce_after_ms))
     leader, *others = world.settled()
     world.kill(leader)
     world.run(1)
@@ -141,6 +142,18 @@ def test_with_leases_a_report_shortens_no_wait(core):
         world.raft(id).doubt_leader()
     world.run(350)
     assert [(world.raft(id).role, world.raft(id).contact, world.raft(id).deadline()) for id in others] == before
+
+
+def test_with_leases_a_successor_waits_a_timeout_after_the_groups_last_contact(core):
+    world = Links(core, settings=Settings(lease_ms=400))
+    leader, *others = world.settled()
+    world.kill(leader)
+    world.run(300)
+    for id in others:
+        world.nodes[id].call(world.driver(id), world.raft(id).unquiesce)  # A contact without a frame.
+    world.run(495)
+    assert {world.raft(id).role for id in others} == {FOLLOWER}
+    world.until(world.leader, 20)
 
 
 @pytest.mark.parametrize("age_ms", [0, 1100])

@@ -55,7 +55,8 @@ class Succession:
                 self._mark_ready(driver)
                 driver.quiescence.unquiesce()
                 driver.raft.doubt_leader()
-                self._plan_rounds(driver, at)
+                # With leases the contact stands, and installing a snapshot may have renewed it after the last frame.
+                self._plan_rounds(driver, max(at, driver.raft.contact + self._timeout_us))
 
     def due(self) -> int:
         """When `run` has something to do."""

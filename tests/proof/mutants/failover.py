@@ -11,7 +11,7 @@ MUTANTS = (
         "Succession.on_report",
         " and not self._settings.lease_ms",
         "",
-        tests=(_TEST + "with_leases_a_report_shortens_no_wait[python]",),
+        tests=(_TEST + "with_leases_a_report_shortens_no_wait",),
     ),
     Mutant(
         "a doubt shortens a voter's refusal despite leases",
@@ -19,7 +19,7 @@ MUTANTS = (
         "Raft.doubt_leader",
         "not self._lease",
         "True",
-        tests=(_TEST + "with_leases_a_report_shortens_no_wait[python]",),
+        tests=(_TEST + "with_leases_a_report_shortens_no_wait",),
     ),
     Mutant(
         "voters protect a leader that is gone",
