@@ -47,6 +47,7 @@ from raftplug.core.sessions import encode_transition as encode_transition
 from raftplug.node.admission import Admission as Admission
 from raftplug.node.admission import Process as Process
 from raftplug.node.deadlines import Agenda as Agenda
+from raftplug.node.gathering import Gathering as Gathering
 from raftplug.node.group_commit import GroupCommit as GroupCommit
 from raftplug.node.turn import Turn as Turn
 from raftplug.replica.applier import Applier as Applier

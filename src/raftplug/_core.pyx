@@ -1229,6 +1229,7 @@ include "replica/stuck.py"
 include "replica/quiescence.py"
 include "replica/driver.py"
 include "node/deadlines.py"
+include "node/gathering.py"
 include "node/group_commit.py"
 include "node/turn.py"
 

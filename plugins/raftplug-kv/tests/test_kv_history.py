@@ -26,8 +26,9 @@ class Group:
 
     def compact(self, revision):
         self.do("compact", revision=revision)
-        self.at.time_us = self.machine.due()
-        self.machine.tick(self.at)
+        while (due := self.machine.due()) is not None:
+            self.at.time_us = due
+            self.machine.tick(self.at)
 
     def restart(self):
         data, digest = b"".join(self.machine.stream_snapshot(1, 1)), self.machine.digest()

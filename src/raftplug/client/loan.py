@@ -7,9 +7,9 @@ only the reply to its own request, by `_LOAN_US` at most.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # `signal.getsignal` formats the handler, which is slow.
 import contextvars
 import select
-import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -40,10 +40,11 @@ class Loan:
         self._lock = threading.Lock()  # Held during a borrower's turn, and to change what it watches.
         self._ended: SimpleQueue[None] = SimpleQueue()  # Reentrant, as finalizers and signal handlers need.
         self._is_possible = hasattr(select, "epoll")
-        self._is_wanted = False
+        self._is_wanted = self._is_main = False
         self._borrower: Any = None
         self._candidate: Any = None
-        self._row = self._asked_at = self._until = self._thread = 0
+        self._row = self._asked_at = self._thread = 0
+        self._due = self._until = 0  # When the next turn is due, and when the thread wakes, µs.
         # The event loop watches this epoll instead of the transport's descriptor, which another thread may close.
         self._epoll: Any = None
         self._fd: int | None = None
@@ -83,11 +84,11 @@ class Loan:
         return self._thread == threading.get_ident()
 
     def lend(self, due: int) -> bool:
-        """After a turn: lend the loop, until `due` (µs) at most.  Returns whether it was; raises a turn's error."""
+        """After a turn: lend the loop, which is `due` again, µs.  Returns whether it did; raises a turn's error."""
         if not self._is_wanted:
             return False
         with self._lock:
-            self._until, self._ended = min(due, now_us() + _LOAN_US), SimpleQueue()
+            self._due, self._ended = due, SimpleQueue()
             self._borrower = self._candidate  # First: a call or an `end` from here on returns the loop.
             is_wanted, self._is_wanted = self._is_wanted, False
             try:
@@ -102,8 +103,8 @@ class Loan:
             except BaseException:
                 self._borrower = self._fd = None
                 raise
-        with suppress(Empty):
-            self._ended.get(timeout=max(0, self._until - now_us()) / 1e6)
+        while self._wait():
+            self._callbacks.tend()
         self._borrower = None
         with self._lock, suppress(OSError, ValueError):  # Either descriptor may be closed by now.
             fd, self._fd = self._fd, None
@@ -113,6 +114,19 @@ class Loan:
             raise error
         self._cluster.wait(0)
         return True
+
+    def _wait(self) -> bool:
+        """Sleep until the loan may be over.  Returns False if it is."""
+        with self._lock:
+            self._until = min(self._due, self._asked_at + _LOAN_US)
+        left_us = self._until - now_us()
+        if left_us <= 0 or (self._is_main and _may_be_interrupted()):
+            return False
+        try:
+            self._ended.get(timeout=left_us / 1e6)
+        except Empty:
+            return True
+        return False
 
     def close(self) -> None:
         """Lend no more, and release the descriptor."""
@@ -131,11 +145,12 @@ class Loan:
             self.end()
             self._dismiss()
             self._candidate = running
-        is_next = now - self._asked_at < 2 * _LOAN_US and not self._loop.has_calls()
+        is_next = now - self._asked_at < _LOAN_US and not self._loop.has_calls()
         self._row, self._asked_at = self._row + 1 if is_next else 0, now
         if self._row < _IN_A_ROW or not self._is_possible:
             return
-        if _may_be_interrupted():
+        self._is_main = threading.current_thread() is threading.main_thread()
+        if self._is_main and _may_be_interrupted():
             self._row = -100 * _IN_A_ROW
             return
         if self._epoll is None:
@@ -170,15 +185,16 @@ class Loan:
             here.may_wait, here.callbacks, self._thread = False, self._callbacks, threading.get_ident()
             if method is None:
                 cluster.wait(0)
-                due = loop.turn(now_us())
+                self._due = loop.turn(now_us())
             else:  # No whole turn: that might run callbacks while the caller holds their lock.
                 method(*arguments)
-                due = loop.send(now_us())
+                self._asked_at = now_us()
+                self._due = min(self._due, loop.send(self._asked_at))
             if loop.requester.pending():
                 cluster.flush()
-                goes_on = due >= self._until and cluster.readable_fd() == self._fd
+                goes_on = self._due >= self._until and cluster.readable_fd() == self._fd
             else:
-                goes_on = due >= self._until
+                goes_on = self._due >= self._until
         except Exception as error:
             self._error = error
         finally:
@@ -196,8 +212,6 @@ def _unwatch(running: Any, epoll: Any) -> None:
 
 def _may_be_interrupted() -> bool:
     """Whether a signal handler could raise, or call the client, in the middle of a turn.  Those of asyncio do not."""
-    if threading.current_thread() is not threading.main_thread():
-        return False
-    handlers = filter(callable, (signal.getsignal(getattr(signal, name)) for name in _SIGNALS))
+    handlers = filter(callable, (_signal.getsignal(getattr(_signal, name)) for name in _SIGNALS))
     modules = (getattr(getattr(each, "func", each), "__module__", None) for each in handlers)
     return any(each not in ("asyncio.runners", "asyncio.unix_events") for each in modules)

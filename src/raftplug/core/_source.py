@@ -27,6 +27,7 @@ SOURCES = (
     "transport/channel.pxi",
     "transport/redis_fast_path.py",
     "node/deadlines.py",
+    "node/gathering.py",
     "node/group_commit.py",
     "node/turn.py",
     "replica/applier.py",

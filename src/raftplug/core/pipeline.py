@@ -39,7 +39,7 @@ def ends_at(now: cython.longlong, timeout: Any) -> cython.longlong:
         InvalidArgument: it is no time: see `arguments`.
     """
     limit: cython.double
-    if type(timeout) is not float or not 0.0 <= timeout <= LONGEST_S:  # A quick check: this runs for each call.
+    if (type(timeout) is not float and type(timeout) is not int) or not 0.0 <= timeout <= LONGEST_S:
         timeout = seconds(timeout)
         if timeout is None:
             return NEVER

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug.constants import FRAGMENT, LEADER, NEXT_CALL_S, PIECE, RECEIPT, REPLY
+from raftplug.constants import FRAGMENT, LEADER, NEXT_CALL_S, PIECE, RECEIPT, REPLY, REQUEST
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id, Name, group_number, is_client
@@ -19,6 +19,7 @@ if not cython.compiled:
     from raftplug.core import Calls, CommitLatency, Durations, Outbox, Sender
     from raftplug.node.admission import Admission, Process
     from raftplug.node.deadlines import Agenda
+    from raftplug.node.gathering import Gathering
     from raftplug.node.group_commit import COLLECTING, IDLE, GroupCommit
     from raftplug.node.housekeeping import Housekeeping
     from raftplug.node.measurements import Measurements
@@ -65,6 +66,7 @@ class Turn:
     _admission: Admission
     _commit: GroupCommit
     _agenda: Agenda
+    _gathering: Gathering
     _durations: Durations
     _latencies: Any
     _introduced: set[Any]
@@ -98,6 +100,7 @@ class Turn:
         self.calls = core.Calls(clock, cluster.wake, self.run_all_calls)
         self.drivers, self._by_number, self.ready, self.to_self = {}, {}, {}, []
         self.now = self._arrived = self._timer_at = self._answered = 0
+        self._gathering = Gathering()
         self._answered_all = self._knows_cluster = self._is_fast = False
 
     # ---------------------------------------------------------------- groups
@@ -165,6 +168,8 @@ class Turn:
         self.now = self._clock()  # After the input: leases and logged time must not be older than a request.
         for data in frames:
             self.receive(data)
+        if self._gathering.due() <= self.now:
+            self._deliver_gathered()
         self._is_fast = bool(self.ready) or self._arrived > 0
         self._visit()
         if self._commit_here() and self.ready and not self._acknowledge():
@@ -198,8 +203,21 @@ class Turn:
         if driver is None:
             self._admission.refuse(f"a message for a group that this node does not carry, from {source!r}")
             return
+        if kind == REQUEST and self._gathering.takes(driver, source, nonce, body, directory_id, self.now):
+            return
         self.visit_soon(driver)
         driver.receive(source, nonce, kind, body, directory_id)
+
+    @cython.cfunc
+    def _deliver_gathered(self) -> None:
+        driver: Driver
+        for driver, source, nonce, body, directory_id in self._gathering.release():
+            if driver.group in self.drivers:
+                self.visit_soon(driver)
+                try:
+                    driver.receive(source, nonce, REQUEST, body, directory_id)
+                except MalformedMessage as error:
+                    self._admission.refuse(str(error))
 
     def on_progress(self, peer: Id, number: int, kind: int) -> None:
         """Bulk data of a group is moving to or from a peer: see `Lanes`."""
@@ -386,7 +404,7 @@ class Turn:
         """When the next turn is due if nothing arrives: microseconds of the clock; 0 is at once."""
         if len(self.calls) or self.to_self or self.ready:
             return 0
-        return min(self._agenda.due_at, self._timer_at, self._commit.retry_at)
+        return min(self._agenda.due_at, self._timer_at, self._commit.retry_at, self._gathering.due())
 
     def sleep(self) -> None:
         """Wait until there is something to do."""

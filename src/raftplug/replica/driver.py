@@ -150,6 +150,7 @@ class Driver:
     _on_event: Callable[..., None]
     _nonce_of: Callable[[Id], int]
     _pinned: cython.bint
+    _round_end: cython.longlong
     _others_due: cython.longlong
     _writes_more: cython.bint
     _closed: cython.bint
@@ -197,6 +198,7 @@ class Driver:
         self._decode = self.core.Message.decode
         self._role_term = (0, 0)
         self._repairing = 0
+        self._round_end = 0  # The last index at the last turn.
         self._configuration = None
         self.applier = Applier(
             group=group,
@@ -408,6 +410,7 @@ class Driver:
             self._tend(now)
         self.pass_time()
         ready: Ready = raft.ready(may_write)
+        self._round_end = raft.log.last_index
         if ready.truncated:
             self.states.note_truncated(ready.truncated)
             self.proposals.truncate(ready.truncated)
@@ -439,6 +442,11 @@ class Driver:
     def time_due(self) -> cython.longlong:
         """When `pass_time` has something to do, µs."""
         return NEVER if self.ticks is None else min(self.ticks.deadline(), self.versions.deadline())
+
+    @cython.ccall
+    def awaits_quorum(self) -> cython.bint:
+        """Whether this replica leads, and entries of its earlier turns are not committed yet."""
+        return self.raft.role == LEADER and self.raft.commit < self._round_end
 
     @cython.ccall
     def take_news(self) -> cython.bint:

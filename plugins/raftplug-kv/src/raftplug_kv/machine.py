@@ -35,7 +35,7 @@ _PROGRESS: Final = 1_000  # After so many revisions a watch gets another cursor,
 # A running watch is a round trip behind the writers.  This much compacted history stays for it, for this long.
 _GRACE_BYTES: Final = 1 << 20
 _GRACE_US: Final = 10_000_000
-_SWEEP_KEYS: Final = 2_000  # Whose compacted versions one step frees.
+_SWEEP_KEYS: Final = 200  # Whose compacted versions one step frees.  More would count as a slow entry.
 _SWEEP_US: Final = 5_000  # Between two steps.
 _MOST_TOPICS: Final = 1_000  # A revision with more keys wakes all watches instead.
 _MOST_VISITS: Final = 100_000  # Keys that the ranges and compares of a request may look at, beside one scan.
@@ -184,8 +184,8 @@ class Machine(StateMachine):
         self._store.forget(self._store.compacted, spare_bytes)
         self._sweep(at)
 
-    def _sweep(self, at: ApplyContext) -> None:
-        self._store.sweep(_SWEEP_KEYS)
+    def _sweep(self, at: ApplyContext, keys: int = 0) -> None:
+        self._store.sweep(max(keys, _SWEEP_KEYS))
         self._sweep_at = at.time_us + _SWEEP_US
         if not self._store.unswept:
             self._formats.prune(self._store)
@@ -344,7 +344,9 @@ class Machine(StateMachine):
         changed = store.end()
         at.touch(*(changed if len(changed) <= _MOST_TOPICS else [_COMPACTION]))
         if store.unswept and changed and not store.revision % max(1, _SWEEP_KEYS // 2 // len(changed)):
-            self._sweep(at)  # Keeps pace with the writes, however rare ticks are.
+            self._sweep(
+                at, min(2 * len(changed), 10 * _SWEEP_KEYS)
+            )  # Keeps pace with the writes, however rare ticks are.
         if 0 < at.history_bytes * 9 // 8 < store.history and self._version >= 2:
             oldest = store.keeping(at.history_bytes)
             if oldest > max(store.compacted, store.first):

@@ -341,7 +341,8 @@ class Store:
         while self.unswept and len(keys) < most:
             group = self.unswept.popleft()
             keys += group[:most]
-            self.unswept.extendleft(group[start : start + most] for start in range(most, len(group), most)[::-1])
+            if len(group) > most:
+                self.unswept.extendleft(group[start : start + most] for start in range(most, len(group), most)[::-1])
         if traces := [(key, hidden) for key in dict.fromkeys(keys) if (hidden := self._sweep(key))]:
             self.traces.add(traces)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import pairwise
+from operator import itemgetter
 from os.path import commonprefix
 from typing import Any, Final
 
@@ -29,12 +30,17 @@ class Traces:
 
     def add(self, changes: Iterable[tuple[bytes, int]]) -> None:
         """Record keys with the revisions at which they changed."""
-        spans: list[list[Any]] = []
-        for span in sorted([*self.spans, *([key[:_KEY_BYTES]] * 2 + [revision] for key, revision in changes)]):
-            _append(spans, span, bool(spans) and span[0] <= spans[-1][1])
-        if len(spans) > _MOST_SPANS:
+        spans = list(self.spans)
+        for whole, revision in changes:
+            key = whole[:_KEY_BYTES]
+            place = bisect_left(spans, key, key=itemgetter(1))
+            if place < len(spans) and spans[place][0] <= key:
+                spans[place] = [*spans[place][:2], max(spans[place][2], revision)]
+            else:
+                spans.insert(place, [key, key, revision])
+        if len(spans) > _MOST_SPANS:  # Merging visits all spans, so it leaves room for the next calls.
             shared = [-1, *(len(commonprefix([a[1], b[0]])) for a, b in pairwise(spans))]  # noqa: RUF071
-            starts = set(sorted(range(len(spans)), key=shared.__getitem__)[:_MOST_SPANS])
+            starts = set(sorted(range(len(spans)), key=shared.__getitem__)[: _MOST_SPANS - _MOST_SPANS // 4])
             fine, spans = spans, []
             for place, span in enumerate(fine):
                 _append(spans, span, place not in starts)
