@@ -1,6 +1,6 @@
 """raftplug-kv beside etcd under the loads of a deployment.  Needs raftplug-kv, aetcd and etcd.
 
-    python benchmarks/fleet.py LOAD --json FILE
+    python benchmarks/fleet.py LOAD [--transport redis] [--transport tcp] --json FILE
 
     lone       one client process, one put at a time
     fleet      32 client processes, one request at a time each, half puts and half linearizable gets
@@ -18,6 +18,7 @@ import importlib
 import json
 import os
 import random
+import socket
 import subprocess
 import sys
 import tempfile
@@ -43,6 +44,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 VALUE = os.urandom(1024)
 PATIENCE_S = 60
 BATCH = 100
+TRANSPORTS = {"redis": "Redis", "tcp": "TCP"}
 
 
 @dataclass(frozen=True)
@@ -174,13 +176,23 @@ class System:
 
 
 class Raftplug(System):
-    def __init__(self, stack: ExitStack, directory: Path, ids: Sequence[str] = ("n1", "n2", "n3")) -> None:
-        self._url = stack.enter_context(EmbeddedServer(real=True)).url
+    def __init__(
+        self, stack: ExitStack, directory: Path, ids: Sequence[str] = ("n1", "n2", "n3"), transport: str = "redis"
+    ) -> None:
+        if transport == "tcp":
+            with ExitStack() as probes:
+                free = {id: probes.enter_context(socket.create_server(("127.0.0.1", 0))) for id in ids}
+                addresses = {id: f"127.0.0.1:{each.getsockname()[1]}" for id, each in free.items()}
+            self._url = "tcp://" + ",".join(addresses.values())
+            urls, pids = {id: f"{self._url}?listen={own}" for id, own in addresses.items()}, []
+        else:
+            self._url = stack.enter_context(EmbeddedServer(real=True)).url
+            with redis.Redis.from_url(self._url) as server:
+                urls, pids = dict.fromkeys(ids, self._url), [int(server.info("server")["process_id"])]
         self._client = stack.enter_context(Client(self._url))
         node = [sys.executable, "-m", "raftplug", "node", "--peers=" + ",".join(ids), "--bootstrap", "--machine=kv"]
-        commands = {id: [*node, f"--url={self._url}", f"--id={id}", f"--data-dir={directory / id}"] for id in ids}
-        with redis.Redis.from_url(self._url) as server:
-            super().__init__(stack, commands, int(server.info("server")["process_id"]))
+        commands = {id: [*node, f"--url={urls[id]}", f"--id={id}", f"--data-dir={directory / id}"] for id in ids}
+        super().__init__(stack, commands, *pids)
 
     def find_leader(self) -> str | None:
         leader: str | None = self._client.status()["leader"]
@@ -211,13 +223,14 @@ def ask(clients: list[Any], order: dict[str, Any], meanwhile: Callable[[], None]
     return sorted(took for each in clients for took in json.loads(each.stdout.readline()))
 
 
-def measure(load: Load, runs: int) -> dict[str, dict[str, list[float]]]:
-    """The figures of "raftplug" and "etcd", and their ratios as "over_etcd"."""
+def measure(load: Load, runs: int, transports: Sequence[str] = ("redis",)) -> dict[str, dict[str, list[float]]]:
+    """The figures of each transport and of "etcd", and their ratios as "TRANSPORT_over_etcd"."""
     timers = ["--election-timeout=500", "--heartbeat-interval=100"] if load.kills else []
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         etcd = Etcd(stack, {url: command + timers for url, command in etcd_commands(directory).items()})
-        systems = {"raftplug": Raftplug(stack, directory), "etcd": etcd}
+        systems: dict[str, System] = {each: Raftplug(stack, directory / each, transport=each) for each in transports}
+        systems["etcd"] = etcd
         for system in systems.values():
             system.connect(load.clients, system.leader())
             ask(system.clients[:1], {"fill": load.keys})
@@ -227,19 +240,21 @@ def measure(load: Load, runs: int) -> dict[str, dict[str, list[float]]]:
                 time.sleep(load.pause_s)
                 rows[name].append(system.fail_over(load) if load.kills else system.run(load))
     comparable = [what for what in rows["etcd"][0] if all(row[what] for row in rows["etcd"])]
-    pairs = zip(rows["raftplug"], rows["etcd"], strict=True)
-    rows["over_etcd"] = [{what: ours[what] / theirs[what] for what in comparable} for ours, theirs in pairs]
+    for each in transports:
+        pairs = zip(rows[each], rows["etcd"], strict=True)
+        rows[f"{each}_over_etcd"] = [{what: ours[what] / theirs[what] for what in comparable} for ours, theirs in pairs]
     return {name: {what: spread([row[what] for row in found]) for what in found[0]} for name, found in rows.items()}
 
 
 @click.command()
 @click.argument("name", type=click.Choice(list(LOADS)))
+@click.option("--transport", type=click.Choice(list(TRANSPORTS)), multiple=True, default=["redis"], help="Repeatable.")
 @click.option("--runs", default=5, show_default=True)
 @click.option("--seconds", type=float, help="Duration of each run, instead of the load's own.")
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
-def main(name: str, runs: int, seconds: float | None, file: Path | None) -> None:
+def main(name: str, transport: Sequence[str], runs: int, seconds: float | None, file: Path | None) -> None:
     """Measure one load on raftplug and etcd."""
-    figures = measure(replace(LOADS[name], seconds=seconds or LOADS[name].seconds), runs)
+    figures = measure(replace(LOADS[name], seconds=seconds or LOADS[name].seconds), runs, transport)
     click.echo(json.dumps(figures))
     write(file, figures)
 

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -142,10 +143,11 @@ def gateway(smoke: bool) -> Section:
 
 def deployment(name: str, smoke: bool) -> Section:
     load = fleet.LOADS[name]
+    names = {each: label for each, label in fleet.TRANSPORTS.items() if each == "redis" or find_spec("raftplug_tcp")}
     found = (
-        fleet.measure(replace(load, clients=1, keys=100, seconds=0.3, pause_s=0), 1)
+        fleet.measure(replace(load, clients=1, keys=100, seconds=0.3, pause_s=0), 1, [*names])
         if smoke
-        else fleet.measure(load, 3)
+        else fleet.measure(load, 3, [*names])
     )
     labels = {
         "per_s": "requests per second",
@@ -156,13 +158,20 @@ def deployment(name: str, smoke: bool) -> Section:
         "written_kb": "written to disk per request, KB",
         "resident_mb": "memory of all servers, MB",
     }
-    ours, theirs, over = found["raftplug"], found["etcd"], found["over_etcd"]
-    rows = [[labels[what], cell(ours[what]), cell(theirs[what]), cell(over.get(what), 2)] for what in ours]
+    rows = [
+        [labels[what]]
+        + [cell(found[each][what]) for each in (*names, "etcd")]
+        + [cell(found[f"{each}_over_etcd"].get(what), 2) for each in names]
+        for what in found["etcd"]
+    ]
     if load.kills:
-        headline = f"{number(ours['max_ms'][1])} ms (etcd: {number(theirs['max_ms'][1])} ms)"
+        gaps = (f"{number(found[each]['max_ms'][1])} ms over {names[each]}" for each in names)
+        headline = f"{', '.join(gaps)} (etcd: {number(found['etcd']['max_ms'][1])} ms)"
     else:
-        headline = f"{times(over['per_s'])} etcd's throughput"
-    return Section(table(["", "raftplug", "etcd", "raftplug / etcd"], rows), headline)
+        ratios = (f"{times(found[f'{each}_over_etcd']['per_s'])} over {names[each]}" for each in names)
+        headline = f"throughput against etcd: {', '.join(ratios)}"
+    head = ["", *(f"over {each}" for each in names.values()), "etcd", *(f"{each} / etcd" for each in names.values())]
+    return Section(table(head, rows), headline)
 
 
 def scaling(smoke: bool) -> Section:

@@ -97,9 +97,10 @@ def test_a_transport_error_in_a_borrowed_turn_ends_only_the_pending_request(clie
 
     async def main():
         total = await borrow(client)
-        with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown, match="broken"):
+        with monkeypatch.context() as patch:
             patch.setattr(client._loop.cluster, "send_message", fail)
-            await add(client)
+            with pytest.raises(OutcomeUnknown, match="broken"):
+                await add(client)
         assert await add(client) == total + 1
 
     run(main())

@@ -284,6 +284,14 @@ MUTANTS = (
         ),
     ),
     Mutant(
+        "gathered requests wait for a round that never ends",
+        "node/gathering.py",
+        "Gathering.due",
+        "return self._until if",
+        "return NEVER if",
+        tests=("tests/node/test_gathering.py::test_requests_do_not_wait_long_for_a_round_that_never_ends",),
+    ),
+    Mutant(
         "what a follower puts off is not executed in a whole turn",
         "replica/execution.py",
         "Execution.turn",
