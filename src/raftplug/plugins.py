@@ -29,6 +29,7 @@ from raftplug.foreign import described, is_interrupt, log_raised, short, trace_o
 from raftplug.forks import follow
 from raftplug.settings import Settings
 from raftplug.transport.cluster import room_in_messages
+from raftplug.transport.redundant import Redundant
 from raftplug.version import VERSION
 
 if TYPE_CHECKING:
@@ -260,6 +261,8 @@ class Plugins:
             InvalidArgument: no plugin, or two, have that scheme, or `url` is no URL.
             TransportError: the transport does not open with this configuration.
         """
+        if isinstance(url, urls.Several):
+            return Redundant(self.open_cluster(each, signed=signed, **options) for each in url.urls)
         scheme = urls.scheme_of(url)
         if not scheme:  # The text may contain a password: the error does not repeat it.
             raise InvalidArgument("invalid transport URL: expected a URL such as redis://localhost:6379")

@@ -169,5 +169,4 @@ def test_a_client_that_holds_a_lock_costs_at_most_three_commands_per_second(pair
         ask(pair[0], "CONFIG", "RESETSTAT")
         time.sleep(10)
         commands = ask(pair[0], "INFO")["total_commands_processed"]  # The node's are included.
-        print("RATE", commands / 10 / (time.monotonic() - began))
         assert commands / 10 / (time.monotonic() - began) <= 3

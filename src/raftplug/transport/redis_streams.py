@@ -761,6 +761,7 @@ class RedisStreams(RedisFastPath, Cluster):
         self._look_at = 0.0
         inbox.cursor.id = channel.cursor
         inbox.untrimmed += channel.received
+        inbox.has_sent |= channel.packed > 0
         if self._only is not None:
             self._only[0].unanswered += channel.packed
         if channel.asked:
