@@ -45,6 +45,7 @@ nav:
   - Deployment: deployment.md
   - Operations: operations.md
   - Membership: membership.md
+  - Redis: redis.md
   - Security: security.md
   - Embedding: embedding.md
   - Failover: failover.md

@@ -208,6 +208,14 @@ def rolling(smoke: bool) -> Section:
     return Section(table(["restarts", "median pause, ms", "longest pause, ms", "client errors"], [row]))
 
 
+def redundancy(smoke: bool) -> Section:
+    found = script("redundancy.py", rounds=1 if smoke else 3, seconds=0.1 if smoke else 1)
+    rates = [[window, cell(one), cell(two), times(ratios(two, one))] for window, (one, two) in found["rates"].items()]
+    losses = [[name, *row] for name, row in found["lost"].items()]
+    first = table(["1 KB puts in flight", "one server, per second", "two servers", "ratio"], rates)
+    return Section(first + "\n\n" + table(["one of two is", "slowest write, ms", "elections", "errors"], losses))
+
+
 def locking(smoke: bool) -> Section:
     with EmbeddedServer(real=True) as server, locks.three_nodes(server.url) as (applied, client):
         free = locks.free_lock(applied, client, {"redis": locks.redis_lock(server.url)})["ms"]
@@ -265,6 +273,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "scale": scaling,
     "peers": libraries,
     "rolling": rolling,
+    "redundancy": redundancy,
     "locks": locking,
     "memory": memory,
     "journal": journal,

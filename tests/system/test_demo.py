@@ -591,3 +591,11 @@ def test_what_cannot_be_is_refused_in_one_line(demo: Demo, arguments: tuple[str,
     assert (returned, out) == (code, "")
     assert re.fullmatch(rf"Error: .*{re.escape(text)}.*\n", errors)
     assert (demo.processes(), demo.files()) == ([], [])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+def test_the_demo_goes_on_without_one_of_two_servers(demo: Demo) -> None:
+    result = demo.run("--seconds", "5", "--servers", "2")
+    assert (result["lost"], result["replicas_equal"], result["server_loss_ms"] > 0) == (0, True, True)
+    assert (demo.processes(), demo.files()) == ([], [])

@@ -38,7 +38,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         parsed_url: a URL of raftplug after `raftplug+`.
         options: the parts of the URL's query.  `group` is raftplug's group, which runs the state machine "primitives".
             `timeout` is the number of seconds after which a member without a heartbeat has left its groups.  `prefix`
-            is that of `Client`.  The others remain in the URL.
+            is that of `Client`.  Each `also` is the URL of a further, independent server.  The others remain in the URL.
 
     Raises:
         ToozError: the timeout is invalid.
@@ -54,7 +54,9 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
     def __init__(self, member_id: bytes, parsed_url: SplitResult, options: dict[str, Any]) -> None:
         super().__init__(_text(member_id).encode(), parsed_url, options)
-        options = utils.collapse(options)
+        options = utils.collapse(options, exclude=frozenset(["also"]))
+        also = options.pop("also", [])
+        self._also = [also] if isinstance(also, str) else list(also)
         self.timeout = _seconds(options.pop("timeout", _TIMEOUT_S))
         self._client_options = {name: options.pop(name) for name in ("group", "prefix") if name in options}
         query = f"?{urlencode(options)}" if options else ""
@@ -78,7 +80,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
     def _start(self) -> None:
         try:
-            self._client = Client(self._url, **self._client_options)
+            self._client = Client([self._url, *self._also], **self._client_options)
         except RaftplugError as error:  # tooz expects this error for an unusable URL, too.
             raise coordination.ToozConnectionError(str(error)) from error
         try:

@@ -32,7 +32,15 @@ _DARK_S: Final = 0.5  # Between the server's kill and its restart.
     "--url",
     "redis",
     metavar="URL",
+    multiple=True,
     help="Use this Redis server, under a unique key prefix, and do not kill it. Default: start a temporary server.",
+)
+@click.option(
+    "--servers",
+    type=click.IntRange(1, 3),
+    default=1,
+    show_default=True,
+    help="Number of independent temporary servers. With two, killing one causes no pause.",
 )
 @click.option(
     "--seconds",
@@ -49,7 +57,7 @@ _DARK_S: Final = 0.5  # Between the server's kill and its restart.
 )
 @click.option("--web", is_flag=True, help="Also serve the status page. Requires raftplug-http.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object, as the last line of stdout.")
-def command(redis: str | None, seconds: float, core: str | None, web: bool, as_json: bool) -> None:
+def command(redis: tuple[str, ...], servers: int, seconds: float, core: str | None, web: bool, as_json: bool) -> None:
     """Demonstrate failover of a replicated key-value store.
 
     Three node processes, each with its own data directory, replicate the kv plugin through a temporary Valkey or Redis
@@ -62,6 +70,7 @@ def command(redis: str | None, seconds: float, core: str | None, web: bool, as_j
     \b
     Examples:
       raftplug demo
+      raftplug demo --servers 2
       raftplug demo --seconds 60 --core python --json
       raftplug demo --seconds 120 --web
     """
@@ -69,7 +78,9 @@ def command(redis: str | None, seconds: float, core: str | None, web: bool, as_j
         raise InvalidArgument(
             f"--seconds must be from {_LEAST_S:.0f} to 86400: the kills and recoveries need that long"
         )
-    stage = Stage(redis, core, Screen(to_stderr=as_json), page_urls(NODES) if web else {})
+    if redis and servers > 1:
+        raise InvalidArgument("--servers starts temporary servers: to use several of your own, repeat --redis")
+    stage = Stage(redis, core, Screen(to_stderr=as_json), page_urls(NODES) if web else {}, servers)
     with _signals_end(stage):
         try:
             result, in_words = _play(stage, seconds)
@@ -127,16 +138,7 @@ def _play(stage: Stage, seconds: float) -> tuple[dict[str, Any], str]:
     failover_ms = recovery.seconds * 1000.0
     stage.say(f"the others go on: a write was acknowledged {failover_ms:,.0f} ms after the kill")
     until(0.5, 0.05 * seconds)
-    if stage.server is not None:
-        stage.say(f"the server ({stage.server_name}) is killed with SIGKILL")
-        origin = time.monotonic()
-        stage.server.kill()
-        stage.pause(_DARK_S)
-        stage.server.start()
-        recovery = history.recovery(origin)
-        stage.say("the server is back, empty, at the same address")
-        stage.wait(recovery.done.is_set, RECOVER_S, "no write was acknowledged after the server had been killed")
-        stage.say(f"the nodes go on by themselves, {recovery.seconds * 1000.0:,.0f} ms after the kill")
+    outage = _kill_server(stage, history)
     until(0.7, 0.05 * seconds)
     stage.say(f"{leader} is started again, on its data directory")
     stage.run(leader)
@@ -164,8 +166,28 @@ def _play(stage: Stage, seconds: float) -> tuple[dict[str, Any], str]:
         "throughput_per_s": round(load.done() / load.seconds(), 1),
         "latency_ms": {"p50": _rounded(p50), "p99": _rounded(p99)},
         "replicas_equal": verdict.equal,
+        **outage,
     }
     return result, _in_words(result, history, verdict, len(states[NODES[0]]))
+
+
+def _kill_server(stage: Stage, history: History) -> dict[str, float]:
+    """Kill a server of the demo's own.  Only the last one is started again.  Returns: more fields for the result."""
+    if stage.server is None:
+        return {}
+    is_last = stage.servers == 1
+    stage.say(f"{'the server' if is_last else 'one of the servers'} ({stage.server_name}) is killed with SIGKILL")
+    origin = time.monotonic()
+    stage.server.kill()
+    if is_last:
+        stage.pause(_DARK_S)
+        stage.server.start()
+    recovery = history.recovery(origin)
+    stage.say("the server is back, empty, at the same address" if is_last else "it stays down")
+    stage.wait(recovery.done.is_set, RECOVER_S, "no write was acknowledged after the server had been killed")
+    how = "the nodes go on by themselves," if is_last else "a new write was acknowledged"
+    stage.say(f"{how} {recovery.seconds * 1000.0:,.0f} ms after the kill")
+    return {} if is_last else {"server_loss_ms": round(recovery.seconds * 1000.0, 1)}
 
 
 def _rounded(value: float | None) -> float | None:
@@ -176,13 +198,15 @@ def _in_words(result: dict[str, Any], history: History, verdict: Verdict, keys: 
     """The result as text."""
     equal = "hold exactly the same" if verdict.equal else "DIFFER in their"
     latency = result["latency_ms"]
+    server = "The server was killed, too, and came back empty." if result["server_kills"] else "Your server was not."
+    if "server_loss_ms" in result:
+        server = f"A server was killed for good: the next write took {result['server_loss_ms']:,.0f} ms."
     lines = [
         "",
         f"{result['acknowledged']:,} writes acknowledged, {result['lost']:,} lost, {result['duplicated']:,} executed "
         f"twice; {result['reads']:,} reads, {result['stale_reads']:,} stale; "
         f"the {result['nodes']} nodes {equal} {keys:,} keys.",
-        f"The leader was killed: writes went on after {result['failover_ms'][0]:,.0f} ms. "
-        + ("The server was killed, too, and came back empty." if result["server_kills"] else "Your server was not."),
+        f"The leader was killed: writes went on after {result['failover_ms'][0]:,.0f} ms. {server}",
         f"{result['throughput_per_s']:,.0f} operations a second, outages included, on the {result['core']} core over "
         f"{result['server']}; p50 {latency['p50']} ms, p99 {latency['p99']} ms.",
     ]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import secrets
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -24,7 +25,7 @@ from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
 from raftplug.ids import names_digest
 from raftplug.plugins import default
 from raftplug.settings import Settings
-from raftplug.transport.cluster import with_defaults
+from raftplug.transport.cluster import transport_url, with_defaults
 
 if TYPE_CHECKING:
     from raftplug.transport.embedded_server import EmbeddedServer
@@ -66,20 +67,25 @@ class Stage:
     """Server, nodes and clients, and their removal.
 
     Args:
-        url: of the user's server; None starts one.
+        urls: of the user's servers.
+        servers: how many to start if there are no `urls`; the first is `server`.
         core: of the nodes; None uses the environment.
         screen: shows the progress.
         pages: the URL at which each node serves its page; {} serves none.
     """
 
-    def __init__(self, url: str | None, core: str | None, screen: Screen, pages: Mapping[str, str]) -> None:
+    def __init__(
+        self, urls: Sequence[str], core: str | None, screen: Screen, pages: Mapping[str, str], servers: int = 1
+    ) -> None:
         self.pages = pages
         self._said = 0
         self.server: EmbeddedServer | None = None
         self.server_name = ""
         self.load: Load | None = None
-        self._url = url or ""
-        self._embedded = url is None
+        self.servers = servers
+        self._running = contextlib.ExitStack()
+        self._urls = list(urls or ())
+        self._embedded = not urls
         self._core = core
         self._screen = screen
         self._prefix = f"raftplug-demo-{secrets.token_hex(8)}"
@@ -107,17 +113,17 @@ class Stage:
         if self._embedded:
             from raftplug.transport.embedded_server import EmbeddedServer
 
-            self.server = EmbeddedServer()
-            self.server.start()
-            self._url, self.server_name = self.server.unix_url, self.server.version  # It costs less CPU than TCP.
+            started = [self._running.enter_context(EmbeddedServer()) for _ in range(self.servers)]
+            self.server, self.server_name = started[0], started[0].version
+            self._urls = [each.unix_url for each in started]  # It costs less CPU than TCP.
         else:
             self.server_name = self._look_at_server()
-        self.say(f"server: {self.server_name} at {_without_password(self._url)}")
+        self.say(f"server: {self.server_name} at {' and '.join(map(_without_password, self._urls))}")
         self.say(f"three nodes: {', '.join(NODES)}")
         for node in NODES:
             self.run(node, "--bootstrap")
         for _ in range(_CLIENTS):
-            client = Client(self._url, _GROUP, prefix=self._prefix, key=self._key)
+            client = Client(self._urls, _GROUP, prefix=self._prefix, key=self._key)
             self._clients.append(client)
         self._observer = threading.Thread(target=self._observe, daemon=True)
         self._observer.start()
@@ -144,8 +150,7 @@ class Stage:
             self.load.join(_STOP_S)
         if not self._embedded and self._nodes.started:
             self._remove_keys()
-        if self.server is not None:
-            self.server.stop()
+        self._running.close()
         self._screen.close()
 
     # ----------------------------------------------------------------- nodes
@@ -158,7 +163,7 @@ class Stage:
         if self._core is not None:
             environment["RAFTPLUG_CORE"] = self._core
         # The URL may hold a password, and all users can read the arguments of a process.
-        environment["RAFTPLUG_REDIS"] = self._url
+        environment["RAFTPLUG_REDIS"] = " ".join(self._urls)
         environment["RAFTPLUG_CLUSTER_KEY"] = self._key
         arguments = {
             "--peers": ",".join(NODES),
@@ -289,26 +294,26 @@ class Stage:
 
     def _look_at_server(self) -> str:
         """The version of the user's server.  Raises TransportError or InvalidArgument if it is not usable."""
-        cluster = self._transport("~demo")
+        cluster = self._transport(transport_url(self._urls, None, None) or "", "~demo")
         try:
             found = cluster.examine_server() or {}
         finally:
             cluster.close()
         for problem in found.get("problems", []):
             self.say(problem)
-        return str(found.get("server") or self._url.partition(":")[0])
+        return str(found.get("server") or self._urls[0].partition(":")[0])
 
-    def _transport(self, own_id: str) -> Any:
+    def _transport(self, url: str, own_id: str) -> Any:
         uuid = names_digest(_GROUP, NODES)
         return with_defaults(
-            default().open_cluster(self._url, own_id=own_id, cluster=uuid, prefix=self._prefix, settings=Settings())
+            default().open_cluster(url, own_id=own_id, cluster=uuid, prefix=self._prefix, settings=Settings())
         )
 
     def _remove_keys(self) -> None:
         """Remove each node's keys in its name, since killed nodes leave them.  The last one removes the directory."""
-        for node in NODES:
+        for url, node in itertools.product(self._urls, NODES):
             with contextlib.suppress(RaftplugError):
-                cluster = self._transport(node)
+                cluster = self._transport(url, node)
                 cluster.announce({"id": node, "cluster": names_digest(_GROUP, NODES).hex()})
                 deadline = time.monotonic() + 2.0
                 while time.monotonic() < deadline:
