@@ -68,6 +68,7 @@ from raftplug.version import VERSION
 _logger = logging.getLogger("raftplug")
 _FRAME_BYTES: Final = 512 << 10
 _VERIFY_US: Final = 500_000  # The time between two checks that the data directory's files are still there.
+_FEW_GROUPS: Final = 100  # More must quiesce despite long round trips, which their own heartbeats may cause.
 _DISK_FULL: Final = "disk full: this node acknowledges nothing until there is space"
 
 
@@ -284,7 +285,7 @@ class NodeLoop:
             nonce_of=self._nonce_of,
             heard_at=self._peers.heard_at,
             is_lost=self._peers.lost.__contains__,
-            is_distant=self._probes.is_distant,
+            is_distant=lambda id: len(machines) <= _FEW_GROUPS and self._probes.is_distant(id),
             election_spread_us=self._campaigns.spread_us,
             protocol_of=self.releases.protocol_of,
             alone_us=lambda id: self._claims.alone_us(id, self.now),

@@ -30,8 +30,8 @@ async def statuses(node: Node) -> dict[str, dict[str, Any]]:
     """The node's row of each group.  Raises Unavailable if the node does not answer."""
     groups, rows = list(node.leaders()), {}
     try:
-        async with asyncio.timeout(_STATUS_S):
-            for first in range(0, len(groups), _BATCH):
+        for first in range(0, len(groups), _BATCH):
+            async with asyncio.timeout(_STATUS_S):
                 asked = {}
                 for group in groups[first : first + _BATCH]:
                     with suppress(InvalidArgument):  # The node was removed from it.
