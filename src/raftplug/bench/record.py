@@ -23,7 +23,7 @@ class Record:
     """One figure: `value` is the median of `runs`, in `unit`.
 
     Attributes:
-        suite: the level: "core", "parts", "e2e", "peers" or "growth".
+        suite: the level: "core", "parts", "e2e", "transports", "peers" or "growth".
         name: of the measurement.
         core: "cython" or "python"; None if the figure does not depend on it.
         payload_bytes: of one encoded transition; None without transitions.

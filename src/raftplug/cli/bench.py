@@ -18,7 +18,7 @@ from raftplug.errors import RaftplugError, Unavailable
 if TYPE_CHECKING:
     from raftplug.bench.record import Report
 
-_SUITES: Final = ("core", "parts", "e2e", "peers")
+_SUITES: Final = ("core", "parts", "e2e", "transports", "peers")
 _NO_PEERS: Final = "level peers is measured only in a checkout of raftplug's repository: run `raftplug bench` there"
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
@@ -27,7 +27,7 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 @click.option(
     "--quick",
     is_flag=True,
-    help="Run only the main benchmarks, in about a minute. Skips `peers` unless --only names it.",
+    help="Run only the main benchmarks, in about a minute. Skips `transports` and `peers` unless --only names them.",
 )
 @click.option("--only", type=click.Choice(_SUITES), multiple=True, help="Run only this level. Repeatable.")
 @click.option(
@@ -44,8 +44,14 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
     "--directory",
     type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
     metavar="DIR",
-    help="Parent of the data directories of `e2e` and `peers`, on the disk to be measured. Default: the temporary "
-    "directory.",
+    help="Parent of the data directories, on the disk to be measured. Default: the temporary directory.",
+)
+@click.option(
+    "--url",
+    "urls",
+    metavar="URL",
+    multiple=True,
+    help="Measure this transport instead of the local ones. Repeatable. Implies --only transports.",
 )
 def command(
     quick: bool,
@@ -54,13 +60,15 @@ def command(
     json_file: Path | None,
     plot_file: Path | None,
     directory: Path | None,
+    urls: tuple[str, ...],
 ) -> None:
     """Measure throughput and latency.
 
-    There are four levels. `core` runs three voters in one process, on the Cython and the Python core. `parts` times the
+    There are five levels. `core` runs three voters in one process, on the Cython and the Python core. `parts` times the
     cores' components in nanoseconds. `e2e` runs three durable node processes over an embedded server, and compares them
-    with the floor: the same network hops and disk sync without raftplug. `peers` compares raftplug with PySyncObj, etcd
-    and etcd's raft library, where installed; it requires a source checkout.
+    with the floor: the same network hops and disk sync without raftplug. `transports` runs such nodes on both cores
+    over one Redis, two Redis servers and each installed transport. `peers` compares raftplug with PySyncObj, etcd and
+    etcd's raft library, where installed; it requires a source checkout.
 
     Compared runs are interleaved. Each result is a median with its range.
 
@@ -69,7 +77,7 @@ def command(
       raftplug bench --quick
       raftplug bench --json bench.json --plot bench.svg
     """
-    from raftplug.bench import core, e2e, parts, plot
+    from raftplug.bench import core, e2e, parts, plot, transports
     from raftplug.bench.record import Report
 
     if plot_file is not None and plot_file.suffix != ".svg":
@@ -80,8 +88,9 @@ def command(
     if plot_file is not None:
         plot.check_installed()
     report = Report()
-    suites: dict[str, Any] = {"core": core, "parts": parts, "e2e": e2e, "peers": None}
-    chosen = [name for name in _SUITES if name in (only or (_SUITES[:-1] if quick else _SUITES))]
+    suites: dict[str, Any] = {"core": core, "parts": parts, "e2e": e2e, "transports": transports, "peers": None}
+    only += ("transports",) if urls else ()
+    chosen = [name for name in _SUITES if name in (only or (_SUITES[:-2] if quick else _SUITES))]
     if "peers" in chosen:
         suites["peers"] = _peers()
         if suites["peers"] is None:
@@ -94,7 +103,9 @@ def command(
     with click.progressbar(length=total, file=sys.stderr, hidden=hidden, label="bench", item_show_func=_name_of) as bar:
         for name in chosen:
             bar.update(0, name)
-            more = {"directory": directory} if name in ("e2e", "peers") else {}
+            more: dict[str, Any] = {} if name in ("core", "parts") else {"directory": directory}
+            if name == "transports":
+                more["urls"] = urls
             try:
                 suites[name].measure(report, quick=quick, seconds=seconds, step=partial(bar.update, 1), **more)
             except RaftplugError as error:  # The figures of other levels are still valid.
