@@ -352,6 +352,8 @@ class Tcp(Sockets):
         if link.is_proven:
             self._proven[link.handshake.peer.id].remove(link)
             self._route(link.handshake.peer.id)
+        elif link.is_connected and not link.handshake.transcript and isinstance(error, ConnectionError):
+            error = ConnectionResetError("closed without a greeting; do both ends have the same TLS options?")
         if link.dial:
             self._on_failed(link.dial, error)
 

@@ -1,0 +1,119 @@
+"""Nodes, clients and commands over TCP."""
+
+import ast
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from support.ports import free_ports
+from support.processes import invoke, server, succeeded  # noqa: F401
+from support.waiting import PATIENCE_S, wait_until
+
+from raftplug import Client, Node
+from raftplug.errors import TransportError
+from raftplug.plugins import default
+
+PACKAGE, IDS, KEY = Path(__file__).parents[1], ("n1", "n2", "n3"), "k" * 32
+
+
+@pytest.fixture
+def url(monkeypatch):
+    monkeypatch.setenv("RAFTPLUG_CLUSTER_KEY", KEY)
+    return "tcp://" + ",".join(f"127.0.0.1:{port}" for port in free_ports(3))
+
+
+@pytest.fixture
+def start(tmp_path):
+    def start(id, url, **more):
+        options = {"peers": IDS, "data_dir": tmp_path / id, "bootstrap": True, "auto_join": True, **more}
+        return stack.enter_context(Node(id, url=url, state_machine=default().machine("kv"), **options))
+
+    with ExitStack() as stack:
+        yield start
+
+
+def append(url, **options):
+    with Client(url, **options) as client:
+        return len(client.propose({"op": "append", "key": "k", "value": "x"}, timeout=PATIENCE_S))
+
+
+def read(node):
+    return len(node.read({"op": "get", "key": "k"}, timeout=PATIENCE_S))
+
+
+def test_commands_work_and_the_key_rotates(url, start, tmp_path):
+    nodes = [start(id, url) for id in IDS]
+    assert append(url) == 1
+    for command in ("kv put a b", "kv get a", "members list", "snapshot", f"backup {tmp_path}/backup"):
+        succeeded(invoke(*command.split(), "--url", url))
+    wait_until(lambda: invoke("status", "--url", url).returncode == 0, "a healthy status")
+    assert "TCP to n1, n2, n3" in invoke("doctor", "--url", url).stdout
+    for keys in ([KEY, "n" * 32], ["n" * 32, KEY], ["n" * 32]):
+        for node in nodes:
+            node.rotate_key(keys)
+        count = append(url, key=keys)
+        assert list(map(read, nodes)) == [count] * 3
+    assert "share no cluster key" in invoke("doctor", "--url", url).stdout
+    with pytest.raises(TransportError, match="share no cluster key"):
+        start("n4", url)
+
+
+def test_with_one_seed_a_new_node_joins_and_the_seed_survives_a_lost_volume(url, start, tmp_path):
+    seed = url.partition(",")[0]
+    nodes = [start(id, seed) for id in IDS]
+    assert append(seed) == 1
+    with Client(seed) as client:
+        start("n4", seed)
+        wait_until(lambda: "n4" in client.members(timeout=PATIENCE_S)["voters"], "n4 votes")
+    nodes[0].stop()
+    shutil.rmtree(tmp_path / "n1")
+    assert read(start("n1", seed)) == 1
+
+
+@pytest.mark.slow
+def test_a_cluster_moves_from_redis_one_node_at_a_time(url, start, server):  # noqa: F811
+    nodes, counts = {id: start(id, server.url) for id in IDS}, []
+    for of_nodes, of_clients in (([server.url, url], server.url), (url, url)):
+        for id in IDS:
+            counts.append(append(of_clients))
+            assert [read(node) for node in nodes.values()] == [len(counts)] * 3
+            nodes[id].stop()
+            nodes[id] = start(id, of_nodes)
+    assert append(url) == 7
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_the_quick_start_runs_as_written(url, tmp_path):
+    text = re.sub(r"tcp://[0-9.:,]+", url, (PACKAGE / "README.md").read_text())
+    shell, python = re.findall(r"```\w+\n(?:pip .*?\n)?(.*?)```", text, re.DOTALL)
+    script = f"trap 'kill $(jobs -p); wait' EXIT\n{shell}python3 - <<'END'\n{python}END"
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    options = {"cwd": tmp_path, "env": environment, "stdout": subprocess.PIPE, "start_new_session": True}
+    with subprocess.Popen(["bash", "-c", script], text=True, **options) as process:
+        try:
+            assert process.communicate(timeout=100)[0].split()[-2:] == ["green", "green"]
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_the_bench_measures_each_core_over_it(url):
+    from raftplug.bench.record import present_cores
+
+    printed = succeeded(invoke("bench", "--quick", "--seconds", "0.01", "--url", url)).stdout
+    assert re.findall(r"tcp#1\.throughput +(\w+) +16 +1,?024 +[1-9]", printed) == present_cores()
+
+
+def test_only_public_names_are_imported():
+    nodes = [node for path in PACKAGE.glob("src/*/*.py") for node in ast.walk(ast.parse(path.read_text()))]
+    modules = {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
+    assert {each for each in modules if each.startswith("raftplug.")} == {"raftplug.errors", "raftplug.kit.listener"}
