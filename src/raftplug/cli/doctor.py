@@ -21,9 +21,9 @@ import click
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError
 from raftplug.syncs import sync_data
-from raftplug.transport.cluster import transport_url, with_defaults
-from raftplug.transport.cluster_key import VARIABLE
-from raftplug.urls import each_of
+from raftplug.transport.cluster import transport_url, trust, with_defaults
+from raftplug.transport.cluster_key import VARIABLE, cluster_keys
+from raftplug.urls import REDIS_SCHEMES, each_of, scheme_of
 
 _OK: Final = "ok"
 _NOTE: Final = "note"  # About speed, or unknown: needs no action.
@@ -110,22 +110,32 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
             settings=Settings(),
         )
     )
+    is_redis = scheme_of(url) in REDIS_SCHEMES
     try:
         try:
+            if not is_redis:
+                trust(cluster, cluster_keys(key))
             seen = cluster.examine_server()
             if seen is None:
                 yield _Check("transport", _OK, "opened; it has no check of its own")
                 return
-        except TransportError as error:
-            yield _Check("redis", _FAIL, str(error), "start it, or correct --redis: nodes need one working server")
+        except (TransportError, InvalidArgument) as error:
+            if is_redis:
+                yield _Check("redis", _FAIL, str(error), "start it, or correct --redis: nodes need one working server")
+            else:
+                yield _Check("transport", _FAIL, output.with_options(str(error)), "check --url, and what runs there")
             return
     finally:
         cluster.close()
-    yield from _seen(seen)
+    if is_redis:
+        yield from _seen(seen)
+    else:
+        yield _Check("transport", _OK, seen.get("server") or "reachable")
+        yield from (_Check("transport", _WARN, problem) for problem in seen.get("problems", ()))
 
 
 def _key(url: str | None, given: options.KeyOption) -> _Check:
-    from raftplug.transport.cluster_key import cluster_keys, require_key, unsigned
+    from raftplug.transport.cluster_key import require_key, unsigned
 
     try:
         keys = cluster_keys(given)
