@@ -62,7 +62,7 @@ MUTANTS = (
         "Replacement._vacate",
         '"vacate"',
         '"pin"',
-        faults=("auto_join",),
+        tests=(_TESTS + "a_lost_volume_and_a_new_node_join_all_groups_as_learners_first[python]",),
     ),
     Mutant(
         "a removed node joins automatically",
