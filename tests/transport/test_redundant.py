@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from raftplug import Client, Node, Settings
 from raftplug.cli import doctor, status
 from raftplug.errors import InvalidArgument, TransportError
+from raftplug.problems import Problem
 from raftplug.testing.kits import FAILED, run, transport
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -143,6 +144,14 @@ def test_copies_are_dropped_and_the_newest_believed_record_wins():
         all_three.believe(lambda record: record["at"] < 3)
         assert [each["at"] for each in all_three.directory()] == [2]
         assert all_three.receive_messages() == [b"common", b"1", b"2", b"3"]
+
+
+def test_a_server_known_to_be_unreachable_is_not_examined_while_another_is_usable():
+    frozen = Cluster()
+    frozen.problems = lambda: [Problem("redis_unreachable", "no answer")]
+    frozen.examine_server = lambda: pytest.fail("this would block")
+    with contextlib.closing(Redundant([frozen, Cluster()])) as both:
+        assert both.examine_server() == {"problems": ["no answer"]}
 
 
 def test_a_client_that_gets_no_answer_restores_its_inbox(pair):

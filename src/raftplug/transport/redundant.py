@@ -171,8 +171,12 @@ class Redundant(Cluster):
 
     def examine_server(self) -> dict[str, Any]:
         """Return the result of the first usable server, with the problems of all.  Raises only if none is usable."""
-        usable, errors = [], []
-        for part in self._parts:
+        usable: list[dict[str, Any]] = []
+        errors: list[TransportError] = []
+        for part in sorted(self._parts, key=_is_cut_off):
+            if usable and _is_cut_off(part):  # Each look at a frozen server takes a second.
+                errors += map(TransportError, part.problems())
+                continue
             try:
                 usable.append(part.examine_server() or {})
             except TransportError as error:

@@ -38,7 +38,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         parsed_url: a URL of raftplug after `raftplug+`.
         options: the parts of the URL's query.  `group` is raftplug's group, which runs the state machine "primitives".
             `timeout` is the number of seconds after which a member without a heartbeat has left its groups.  `prefix`
-            is that of `Client`.  Each `also` is the URL of a further, independent server.  The others remain in the URL.
+            is that of `Client`.  Each `also` is the URL of another independent server.  The others remain in the URL.
 
     Raises:
         ToozError: the timeout is invalid.
