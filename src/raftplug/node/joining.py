@@ -64,7 +64,7 @@ class Claims:
 class _Application:
     """The request to be admitted to one group."""
 
-    reason: str = _NO_LEADER
+    reason: str = "it looks for the leader"
     answer: Future | None = None
     ask_at: int = 0
     taken: int = 0
@@ -237,7 +237,7 @@ class Joining:
                 self._take(driver.group, application, answer)
             return
         nodes = [id for id, groups in self._recorded.items() if driver.group in groups] or self._identity.founded()
-        if now >= application.ask_at:
+        if now >= application.ask_at and (self._identity.id or self._identity.founded()):  # Else none believes it yet.
             self._mark_ready(driver)
             driver.requester.set_nodes(nodes or driver.requester.nodes)
             application.answer, application.ask_at = Future(), now + self._timeout_us // 2
