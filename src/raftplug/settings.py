@@ -54,7 +54,7 @@ class Settings:
     """
 
     election_timeout_ms: int = 500
-    """A follower that hears no leader starts an election after a random time between one and two election timeouts.
+    """Followers start an election once the leader's node has been silent for this long; see docs/failover.md.
     Raise it for slow networks or disks; failover takes correspondingly longer."""
     heartbeat_ms: int = 100
     """Interval between the heartbeats of an idle leader. At most half of `election_timeout_ms`."""

@@ -74,7 +74,7 @@ class _Service:
         for group, machine in groups.items():
             if machine is None and group not in groups.names:
                 return group  # The program's own factory has not been called yet.
-        names = " or ".join(getattr(kind, "__name__", kind) for kind in kinds)
+        names = " or ".join(kind if isinstance(kind, str) else kind.__name__ for kind in kinds)
         raise InvalidArgument(
             f"{scheme}://… needs a group with the state machine {names}: add one, or choose among {listed(groups)} "
             "with ?group=NAME"
