@@ -11,13 +11,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.ports import free_ports
-from support.processes import invoke, server, succeeded  # noqa: F401
-from support.waiting import PATIENCE_S, wait_until
 
 from raftplug import Client, Node
 from raftplug.errors import TransportError
 from raftplug.plugins import default
+from support.ports import free_ports
+from support.processes import invoke, server, succeeded  # noqa: F401
+from support.waiting import PATIENCE_S, wait_until
 
 PACKAGE, IDS, KEY = Path(__file__).parents[1], ("n1", "n2", "n3"), "k" * 32
 

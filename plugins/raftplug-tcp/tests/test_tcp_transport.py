@@ -11,17 +11,17 @@ import subprocess
 from contextlib import ExitStack, suppress
 
 import pytest
-from support.ports import REFUSED, free_ports
-from support.waiting import wait_until
+from raftplug_tcp import open_tcp, sockets, transport
+from raftplug_tcp.addresses import Options, parse_address
+from raftplug_tcp.directory import Directory
+from raftplug_tcp.handshake import Handshake, Identity, Rejected
 
 from raftplug import Settings
 from raftplug.errors import InvalidArgument, TransportError
 from raftplug.kit.listener import reload_all
 from raftplug.testing.kits import transport as kit
-from raftplug_tcp import open_tcp, sockets, transport
-from raftplug_tcp.addresses import Options, parse_address
-from raftplug_tcp.directory import Directory
-from raftplug_tcp.handshake import Handshake, Identity, Rejected
+from support.ports import REFUSED, free_ports
+from support.waiting import wait_until
 
 CLUSTER, OLD, NEW = b"c" * 16, b"o" * 32, b"n" * 32
 
