@@ -27,7 +27,8 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [src, plugins/raftplug-http/src, plugins/raftplug-kv/src, plugins/raftplug-primitives/src]
+          paths: [src, plugins/raftplug-tcp/src,
+                  plugins/raftplug-http/src, plugins/raftplug-kv/src, plugins/raftplug-primitives/src]
           options:
             show_root_heading: true
             show_root_full_path: false
@@ -55,6 +56,7 @@ nav:
       - raftplug-kv: kv.md
       - raftplug-primitives: primitives.md
       - raftplug-http: http.md
+      - raftplug-tcp: tcp.md
   - Writing plugins:
       - plugins/index.md
       - plugins/machines.md

@@ -79,3 +79,15 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | response to another range, txn or `prev_kv` | 8 MiB | 429 |
 | gauges of a state machine | 1,000 per group; 200 on the page | omitted |
 | nesting of a txn | 48 levels | refused |
+
+## raftplug-tcp
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| connections of a node | 12,288, and 3/8 of `ulimit -n` | clients are refused, nodes are not |
+| connections that have not proved the key | 2,048, and 1/16 of `ulimit -n` | the oldest is closed |
+| frame before that proof | 1 KiB | the connection is closed |
+| unsent data per connection | 16 MiB | messages are dropped, and sent again later |
+| unsent and partly received data per process | 128 MiB | the largest holder is disconnected, clients first |
+| node records | 1,000, 32 MiB | the oldest is forgotten, members last |
+| addresses of one host name | 32 | ignored |
