@@ -823,3 +823,16 @@ def test_a_repair_ends_with_an_entry_of_a_later_term_where_the_bound_is_never_re
         net.heartbeat(1)
         net.deliver()
     assert net.rafts[1].commit == 3 and net.rafts[2].repairing == 0
+
+
+def test_a_member_that_learns_of_its_committed_removal_stops_without_another_message(core: Any) -> None:
+    """It campaigns no more, so a later leader would never tell it."""
+    net = Net(core, 3)
+    leader, leaving = net.elect(1), net.rafts[3]
+    net.deliver()
+    leader.change(core.Configuration((1, 2)))
+    for _ in range(3):
+        _proposed(net, leader, 1)
+        net.deliver(lambda source, target, message: source != 3)
+    assert leaving.configuration.members() == [1, 2] and leaving.commit >= leaving.configuration_index
+    assert leaving.removed

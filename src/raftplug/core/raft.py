@@ -1190,7 +1190,7 @@ class Raft:
             self._send_snapshot(progress)
             return False
         end: cython.longlong = min(self.log._fit(progress.next, self._max_append_bytes), last + 1)
-        self._send_append(progress, progress.next - 1, previous_term, False, False, self.log._slice(progress.next, end))
+        self._send_append(progress, progress.next - 1, previous_term, False, end, self.log._slice(progress.next, end))
         if progress.state == REPLICATE:
             progress._advance(end)
         return True
@@ -1208,9 +1208,7 @@ class Raft:
         if previous_term < 0:
             self._send_snapshot(progress)
             return
-        removed: cython.bint = self._unsettled and progress.match >= self.configuration_index
-        removed = removed and progress.peer not in self.configuration.members()
-        self._send_append(progress, previous, previous_term, notice, removed, b"")
+        self._send_append(progress, previous, previous_term, notice, previous + 1, b"")
 
     @cython.cfunc
     def _send_append(
@@ -1219,10 +1217,13 @@ class Raft:
         previous: cython.longlong,
         previous_term: cython.longlong,
         notice: cython.bint,
-        removed: cython.bint,
+        end: cython.longlong,
         block: bytes,
     ) -> None:
-        """Send an append; each carries the commit index and asks for the newest read round."""
+        """Send an append of the entries before `end`; each carries the commit index and asks for the read round."""
+        # Every append that can commit a removal says so: its receiver campaigns no more, and no later leader tells it.
+        removed: cython.bint = self._unsettled and min(end - 1, self.commit) >= self.configuration_index
+        removed = removed and progress.peer not in self.configuration.members()
         progress.commit = self.commit
         progress.asked = self._round
         message: Message = new_message(
