@@ -275,7 +275,7 @@ class Life(Deployment):
             assert self.running.pop(id).wait(TIMEOUT_S) == 0, self.log(id)
 
     def redis_failover(self):
-        assert self.redis.primary.ask("DBSIZE"), "the server that fails carries nothing"
+        assert "keys=" in self.redis.primary.says("INFO", "keyspace"), "the server that fails carries nothing"
         self.redis.failover()
 
     def backup(self):
@@ -353,7 +353,9 @@ class Life(Deployment):
         )
         puts = KV(store, TIMEOUT_S).prefix(f"{era}/shared".encode())[0].version
         assert len(set(revisions)) == len(revisions) == puts, "puts lost or doubled"
-        assert dict(DistributedDict(store, f"{era}/dict/", TIMEOUT_S)) == {"count": puts}, "dict updates lost or doubled"
+        assert dict(DistributedDict(store, f"{era}/dict/", TIMEOUT_S)) == {"count": puts}, (
+            "dict updates lost or doubled"
+        )
         assert len(set(leases)) == len(leases), "a lease id was granted twice"
         assert [count for count, _ in holds] == list(range(len(holds))), "the lock had two holders"
         assert all(one[1] < two[1] for one, two in itertools.pairwise(holds)), "a fencing token did not grow"

@@ -271,8 +271,9 @@ Use the node with the longest log: compare them with `raftplug verify` or `raftp
 
 
 @command.command("recover")
-@click.option("--id", type=options.NODE_ID, required=True, metavar="ID", help="ID of the surviving node.")
-@click.option(
+@options.configured("id", "--id", type=options.NODE_ID, required=True, metavar="ID", help="ID of the surviving node.")
+@options.configured(
+    "data_dir",
     "--data-dir",
     type=options.NamedPath(exists=True, file_okay=False, path_type=Path),
     required=True,
