@@ -127,6 +127,8 @@ class Directory:
             if self._far.holds(reply):
                 self.recreate(link, now)
         elif kind == Reply.LISTED:
+            if self._checked_at == _LONG_AGO:  # A stream that was never read cannot have fallen behind.
+                self._checked_at = now
             self._is_asked = False
             entries = entries_of(reply)
             is_all = len(entries) < _READ_ENTRIES
