@@ -182,7 +182,9 @@ class Deployment:
         print(f"        {id} restarts with the {release} release, and gets snapshots from {leader}", flush=True)
         self.stop(id)
         self.lead(leader)
-        self.advance(3 * SNAPSHOT_ENTRIES)
+        since = len(self.log(leader))  # Entries do not tell: a leader may put off snapshots after a backup.
+        made = [f"group {group}: snapshot made" for group in GROUPS]
+        self.until("snapshots", lambda: min(map(self.log(leader)[since:].count, made)) >= 3)
         before = len(self.log(id))
         self.start(id, release)
         self.advance(SNAPSHOT_ENTRIES)

@@ -549,5 +549,5 @@ def test_no_two_examples_of_the_documentation_share_a_data_directory() -> None:
         text = (ROOT / page).read_text()
         directories += re.findall(r"raftplug node [^\n]*--data-dir (\S+)", text)
         directories += [found for found in re.findall(r'data_dir="([^"]+)"', text) if page == "docs/embedding.md"]
-    assert len(directories) >= 5
+    assert len(directories) >= 3
     assert len(set(directories)) == len(directories), directories

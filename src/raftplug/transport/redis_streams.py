@@ -680,9 +680,10 @@ class RedisStreams(RedisFastPath, Cluster):
             self._route.failed(link.address)
             self._lose(link, line.partition(": ")[2], now)
             self._lose(self._reader, line.partition(": ")[2], now)
+            self._inbox.state = _UNKNOWN
         elif key == self._inbox.key:
             self._inbox.refused(kind, link, now)
-        elif kind == Reply.LISTED:
+        if kind == Reply.LISTED:  # Also after CLUSTERDOWN: the next server to ask may need no new connection.
             self._directory.unanswered()
 
     # ------------------------------------------------------------------------ wait

@@ -1,0 +1,23 @@
+"""A client that starts while a Redis Cluster is down."""
+
+from contextlib import closing
+
+import pytest
+
+from raftplug.transport.redis_link import Reply
+from raftplug.transport.redis_streams import RedisStreams
+from support import shapes
+from support.waiting import wait_until
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shapes.BINARY is None, reason="needs a real server")
+def test_a_refused_read_of_the_directory_is_repeated_over_a_connection_that_is_open_already(tmp_path):
+    with shapes.Cluster(tmp_path) as shape, closing(RedisStreams(shape.url, own_id="~c", cluster=bytes(16))) as client:
+        wait_until(lambda: client.directory() or client.wait(0.01) or client.directory_is_complete(), "it is read")
+        directory, later = client._directory, client._clock() + 1
+        link = client._writer(directory.key)
+        directory._ask(link, later)
+        link.expected.clear()  # As `_read` has done when it finds the error.
+        client._refused(link, Reply.LISTED, directory.key, "CLUSTERDOWN The cluster is down", later)
+        assert not directory._is_asked, "only a new connection would ask again"
