@@ -53,6 +53,12 @@ _POLL_S: Final = 0.1
     help="The HTTP port of n1, if raftplug-http is installed; the other nodes use the next ports. 0 picks free ones.",
 )
 @click.option(
+    "--serve",
+    multiple=True,
+    metavar="URL",
+    help="A further service of n1, such as beanstalkd://127.0.0.1:11300; repeatable.",
+)
+@click.option(
     "--restart-after",
     type=options.SECONDS,
     default=10,
@@ -62,7 +68,13 @@ _POLL_S: Final = 0.1
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object when the cluster is ready.")
 def command(
-    directory: Path | None, nodes: int | None, port: int, http_port: int, restart_after: float, as_json: bool
+    directory: Path | None,
+    nodes: int | None,
+    port: int,
+    http_port: int,
+    serve: tuple[str, ...],
+    restart_after: float,
+    as_json: bool,
 ) -> None:
     """Run a local cluster for development.
 
@@ -83,7 +95,7 @@ def command(
     with contextlib.ExitStack() as stack:
         server = EmbeddedServer()
         server.port = port
-        cluster = _Cluster(server, processes, groups, pages)
+        cluster = _Cluster(server, processes, groups, pages, serve)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Respects nohup.
                 signal.signal(number, cluster.interrupt)
@@ -106,15 +118,22 @@ class _Cluster:
         processes: runs them.
         groups: the state machine of each group.
         pages: the HTTP URL of each node, or None.
+        services: further URLs that n1 serves.
     """
 
     def __init__(
-        self, server: EmbeddedServer, processes: NodeProcesses, groups: dict[str, str], pages: dict[str, str | None]
+        self,
+        server: EmbeddedServer,
+        processes: NodeProcesses,
+        groups: dict[str, str],
+        pages: dict[str, str | None],
+        services: Iterable[str] = (),
     ) -> None:
         self._server = server
         self._processes = processes
         self._groups = groups
         self._pages = pages
+        self._services = services
         self._is_interrupted = False
 
     def interrupt(self, *_: object) -> None:
@@ -155,6 +174,8 @@ class _Cluster:
             arguments += ["--bootstrap", "--peers", ",".join(self._pages)]
         if url := self._pages[node]:
             arguments += ["--serve", url]
+        if node == "n1":
+            arguments += [f"--serve={url}" for url in self._services]
         self._processes.start(node, arguments, {**os.environ, "RAFTPLUG_REDIS": self._server.url})
 
     def _leader(self, group: str) -> Any:
