@@ -42,6 +42,8 @@ class FakeClient(Client):
         function(*first, future, ends_at(self.now_us(), timeout), *others)
         return future
 
+    _request = _submit
+
     def turn(self) -> None:
         FakeClient.present = self
         self._loop.turn(self.now_us())
