@@ -152,6 +152,9 @@ class Run:
             assert not [host for host, each in self.processes.items() if each.poll() is not None], "a process ended"
             assert not [each.result() for each in self.workers if each.done()]
             with suppress(RaftplugError):
+                members = self.observer.members(timeout=2)
+                if len(members["voters"]) < len(NODES) or members["outgoing"]:
+                    continue  # While a node rejoins, three of the five may be no quorum.
                 status = self.observer.status(timeout=2)
                 applied = [node.get("applied") or 0 for node in status["nodes"]]
                 roles = Counter(node.get("role") for node in status["nodes"])

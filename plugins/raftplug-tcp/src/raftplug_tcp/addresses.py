@@ -49,7 +49,8 @@ class Address(NamedTuple):
             found = socket.getaddrinfo(self.host or "0.0.0.0", self.port, type=socket.SOCK_STREAM)
         except ValueError:
             raise OSError("invalid host name") from None
-        return sorted({(each[0], each[4]) for each in found})[:_MOST_RESOLVED]
+        endpoints: set[Endpoint] = {(each[0], each[4]) for each in found}
+        return sorted(endpoints)[:_MOST_RESOLVED]
 
 
 def parse_address(text: str, what: str, port: int = PORT) -> Address:
@@ -85,7 +86,7 @@ class Options:
             parse_address(given[name], f"option {name}", port) if given.get(name) else None
             for name, port in (("listen", PORT), ("advertise", 0))
         )
-        self.files = {name: given[name] for name in ("certificate", "key", "ca") if name in given}
+        self.files: dict[str, str] = {name: given[name] for name in ("certificate", "key", "ca") if name in given}
         public = self.advertise or self.listen
         for is_invalid, text in (
             (parts.username or parts.password, "it takes no user name or password; the cluster key authenticates"),

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raftplug import Settings
 from raftplug.errors import InvalidArgument, TransportError
-from raftplug_tcp.addresses import Options, listen, reason_of
+from raftplug_tcp.addresses import Address, Options, listen, reason_of
 from raftplug_tcp.dialing import Dial, Dialing
 from raftplug_tcp.directory import SHOWN_S, Directory
 from raftplug_tcp.handshake import Handshake, Identity, Rejected
@@ -53,6 +53,7 @@ class Tcp(Sockets):
             from raftplug_tcp.tls import Certificates  # It imports asyncio.
 
             self._certificates = Certificates(options.files)
+        self._address: Address | None
         listener, self._address = (None, None) if self._own.is_client else listen(options)
         super().__init__(listener)
         self._exit = ExitStack()

@@ -26,6 +26,7 @@ from raftplug.ids import names_digest
 from raftplug.plugins import default
 from raftplug.settings import Settings
 from raftplug.transport.cluster import transport_url, with_defaults
+from raftplug.urls import REDIS_SCHEMES, scheme_of
 
 if TYPE_CHECKING:
     from raftplug.transport.embedded_server import EmbeddedServer
@@ -294,6 +295,9 @@ class Stage:
 
     def _look_at_server(self) -> str:
         """The version of the user's server.  Raises TransportError or InvalidArgument if it is not usable."""
+        if not any(scheme_of(url) in REDIS_SCHEMES for url in self._urls) and all(map(scheme_of, self._urls)):
+            self._transport(self._urls[0], "~demo").close()  # It may have no server: nothing answers before the nodes.
+            return scheme_of(self._urls[0])
         cluster = self._transport(transport_url(self._urls, None, None) or "", "~demo")
         try:
             found = cluster.examine_server() or {}
