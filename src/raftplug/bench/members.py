@@ -14,6 +14,7 @@ from typing import IO, Any, Final, Self
 
 from raftplug.bench.floor import server_cpu_s
 from raftplug.errors import Unavailable
+from raftplug.urls import each_of
 
 GROUP: Final = "bench"
 _IDS: Final = ("n1", "n2", "n3")
@@ -126,7 +127,7 @@ class Members(Processes):
             options = {
                 "id": id,
                 "peers": _IDS,
-                "redis": url,
+                "redis": list(each_of(url)),
                 "group": GROUP,
                 "prefix": self.prefix,
                 "data_dir": str(directory / id),
