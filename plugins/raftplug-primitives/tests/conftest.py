@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from raftplug_primitives import Primitives
+from raftplug_primitives import Primitives, Queue
 
 from raftplug import Client
 from raftplug.testing import ThreeNodes
@@ -15,6 +15,7 @@ from raftplug.testing import ThreeNodes
 def three() -> Iterator[ThreeNodes]:
     """Three nodes that run the state machine "primitives"."""
     with ThreeNodes(Primitives) as three:
+        assert len(Queue(three.client, "elected")) == 0  # The first test must not spend its timeouts on the election.
         yield three
 
 
