@@ -55,6 +55,7 @@ nav:
   - Plugin packages:
       - raftplug-kv: kv.md
       - raftplug-primitives: primitives.md
+      - raftplug-queue: queue.md
       - raftplug-http: http.md
       - raftplug-tcp: tcp.md
   - Writing plugins:

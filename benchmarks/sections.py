@@ -229,6 +229,22 @@ def locking(smoke: bool) -> Section:
     return Section(table(["", "ms"], rows))
 
 
+def work_queue(smoke: bool) -> Section:
+    found = script("jobs.py", scale=0.02 if smoke else 1)
+    pairs = {
+        "beanstalkd, all connections to the leader": ("leader", "beanstalkd"),
+        "beanstalkd, connections to all nodes": ("all_nodes", "beanstalkd"),
+        "Celery, from a backlog": ("celery_backlog", "celery_redis_backlog"),
+        "Celery, from one producer": ("celery", "celery_redis"),
+    }
+    rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
+    return Section(
+        table(["jobs per second", "raftplug", "peer", "ratio"], rows)
+        + f"\n\nWith 1,000,000 waiting jobs, each takes {cell(found['bytes'])} bytes beside its body.\n"
+        f"The state machine then needs {times(ratios(found['large_us'], found['small_us']))} its time at 100,000."
+    )
+
+
 def memory(smoke: bool) -> Section:
     found = script("kv.py", only="memory", keys=1000 if smoke else 100_000)["memory"]
     rows = [
@@ -275,6 +291,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "rolling": rolling,
     "redundancy": redundancy,
     "locks": locking,
+    "queue": work_queue,
     "memory": memory,
     "journal": journal,
     "groups": many_groups,

@@ -65,6 +65,21 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | listing of a map, set, members or locks | none | pages of 512 KiB or 4,000 rows |
 | unfinished listings per node | 256, 64 MiB | the least recently read restarts |
 
+## raftplug-queue
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| job | `max_transition_bytes`, at most 4 MiB | refused |
+| all jobs | `max_state_bytes`; an eighth more for Celery's control messages and events | `QuotaExceeded` |
+| name of a tube; deduplication key | 255 characters | refused |
+| tubes; tubes of one `reserve` | 10,000; 1,000 | refused |
+| leases, and the tubes that they wait for or keep | 100,000 together | `QuotaExceeded` |
+| bindings; those that one message is compared with | 30,000; 2,000 | `QuotaExceeded` |
+| unread control messages or events per queue | 10,000 | the oldest are dropped |
+| tubes with gauges | the 190 fullest | omitted |
+| beanstalkd: bodies above 16 KiB being received | 64 MiB per node; 60 s each | `OUT_OF_MEMORY`; disconnected |
+| beanstalkd: reserved jobs per connection | 100,000 | `OUT_OF_MEMORY` |
+
 ## raftplug-http
 
 | limit | value | beyond it |

@@ -1,0 +1,95 @@
+"""What all clients of the state machine share: sending requests, and reading their outcomes."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final, TypeVar
+
+from raftplug import Client, Future
+from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed
+from raftplug.facade import Steps
+from raftplug.kit.batching import RETRY
+from raftplug.kit.ops import short
+from raftplug_queue.errors import Draining, LeaseExpired
+from raftplug_queue.machine.requests import MAX_COUNT, MAX_U32, SECOND
+
+T = TypeVar("T")
+Seconds = float | timedelta
+Request = dict[str, Any]
+PAUSE_S: Final = 0.2
+"""Before a request is repeated that the cluster did not answer."""
+WAIT_S: Final = 30.0
+"""A waiting query is renewed this often."""
+_REFUSALS: Final = {each.__name__: each for each in (Draining, LeaseExpired, QuotaExceeded)}
+
+
+def microseconds(value: Seconds, what: str, least: int = 0, most: int = MAX_U32) -> int:
+    """Validate a duration."""
+    number = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(number, bool) or not isinstance(number, int | float) or not least <= number <= most:
+        raise InvalidArgument(f"{what} must be from {least} to {most:,} seconds, not {short(value)}")
+    return round(number * SECOND)
+
+
+def new_lease_id() -> int:
+    """An id that no other client has."""
+    return secrets.randbits(62) + 1
+
+
+def chunks(items: list[T], size: int = MAX_COUNT) -> Iterator[list[T]]:
+    """Consecutive parts of a list."""
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def cancel(lease: int, tickets: list[int], unused: bool = True) -> Request:
+    """The request that ends tickets."""
+    return {"op": "cancel", "lease": lease, "tickets": tickets, "unused": unused}
+
+
+def batch(requests: list[Request]) -> Request:
+    """One request for several."""
+    return {"op": "batch", "requests": requests}
+
+
+def refusal(kind: str, message: str) -> Exception:
+    """The error for a request that the state machine refused."""
+    return _REFUSALS.get(kind, InvalidArgument)(message)
+
+
+def outcome(item: list[Any]) -> Any:
+    """The result or error of one request of a batch, or RETRY."""
+    return item[0] if len(item) == 1 else refusal(*item) if item else RETRY
+
+
+def answered(client: Client, request: Future) -> Steps[Any]:
+    """The result of a request.  If the group refused it because it runs another state machine, the error says so."""
+    try:
+        return (yield request)
+    except (TransitionFailed, QueryFailed) as error:
+        if error.kind not in _REFUSALS:
+            with suppress(ClusterError):
+                name = (yield client.info_async(2.0))["machine"]
+                if name is not None and "queue" not in name.lower():
+                    text = f"the group runs the state machine {name!r}, not 'queue': choose another group"
+                    raise InvalidArgument(text) from None
+        raise refusal(error.kind, error.message) from None
+
+
+def proposed(client: Client, request: Request, timeout: float | None) -> Steps[Any]:
+    """The result of a transition."""
+    return answered(client, client.propose_async(request, timeout))
+
+
+def insist(client: Client, request: Request, timeout: float = 10.0) -> Future:
+    """Repeat an idempotent transition until it is answered or the client is closed.  Returns the first attempt."""
+
+    def ended(attempt: Future) -> None:
+        if isinstance(attempt.exception(), ClusterError):
+            client.sleep_async(PAUSE_S).when_done(lambda pause: pause.exception() or insist(client, request))
+
+    first = client.propose_async(request, timeout)
+    first.when_done(ended)
+    return first

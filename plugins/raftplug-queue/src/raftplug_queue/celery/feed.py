@@ -1,0 +1,205 @@
+"""`Feed`: prefetches and acknowledges the jobs of one channel, without blocking it."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from typing import Any, Final, NamedTuple
+
+from raftplug import Client, Future
+from raftplug.errors import Unavailable
+from raftplug.kit.batching import RETRY
+from raftplug_queue import calls
+from raftplug_queue.calls import Request
+from raftplug_queue.errors import LeaseExpired
+from raftplug_queue.lease import Lease
+from raftplug_queue.machine.requests import MAX_BATCH, MAX_COUNT
+
+_logger = logging.getLogger("raftplug.queue")
+_LINGER_S: Final = 0.01  # A worker that keeps up with a stream of jobs fetches them this often, in place of one by one.
+
+
+class Delivery(NamedTuple):
+    """A reserved job."""
+
+    ticket: int
+    id: int
+    body: bytes
+    ttr: int
+    tube: str
+    priority: int
+    attempt: int
+
+
+class Feed:
+    """Keeps one transition in flight: the acknowledgements since the last one, and a `reserve` for the room they made.
+
+    It repeats requests through an outage of any length, and fails only when the group has ended the lease.  Any thread
+    may call it; answers arrive in the client's thread, which calls `wake`.
+    """
+
+    def __init__(self, client: Client, lease: Lease, wake: Callable[[], None]) -> None:
+        self.lease = lease
+        self.prefetch = 0
+        self.is_wanted = False  # Whether the consumer has asked for jobs since the last ones arrived.
+        self.arrived: deque[Delivery] = deque()
+        self.pid = os.getpid()
+        self._client, self._wake = client, wake
+        self._changed = threading.Condition()
+        self._tubes: list[str] = []
+        self._held: set[tuple[int, int]] = set()  # Ticket and id, including those in `arrived`.
+        self._outbox: deque[Request] = deque()
+        self._ticket = 0  # Of the `reserve` that is in flight or in line.
+        self._is_sending = self._is_failing = self._is_lingering = False
+        self._room = 0  # What that `reserve` asked for.
+        self._arrived_at = 0.0
+        self._error: Exception | None = None
+
+    def check(self) -> None:
+        """Raise a connection error if the reservations are lost, so that Celery drops its copies of them."""
+        if self._error is not None or self.lease.has_ended():
+            raise Unavailable(str(self._error or "the worker's lease has expired, and its tasks were requeued"))
+
+    def watch(self, tubes: list[str]) -> None:
+        """Change the tubes to fetch from."""
+        with self._changed:
+            self._tubes = tubes
+            self._withdraw()
+            for job in [job for job in self.arrived if job.tube not in tubes]:
+                self.arrived.remove(job)
+                self.settle(job.ticket, job.id, "release", unused=True)
+
+    def hold(self, job: Delivery) -> None:
+        """Take charge of a reservation."""
+        with self._changed:
+            self._held.add((job.ticket, job.id))
+
+    def settle(self, ticket: int, id: int, op: str, **fields: Any) -> None:
+        """Delete or release a job with the next `pump`."""
+        with self._changed:
+            self._held.discard((ticket, id))
+            self.post({"op": op, "id": id, "ticket": ticket, **fields})
+
+    def post(self, request: Request) -> None:
+        """Send an idempotent request under the lease with the next `pump`."""
+        with self._changed:
+            self._outbox.append({"lease": self.lease.id, **request})
+
+    def requeue(self) -> None:
+        """Return all unacknowledged jobs with the next `pump`."""
+        with self._changed:
+            self._withdraw()
+            tickets = sorted({ticket for ticket, _ in self._held})
+            self._outbox.extend(calls.cancel(self.lease.id, part) for part in calls.chunks(tickets))
+            self._held.clear()
+            self.arrived.clear()
+
+    def flush(self, timeout: float) -> None:
+        """Wait for the acknowledgements so far.  After the timeout they continue in the background."""
+        self.pump()
+        with self._changed:
+            self._changed.wait_for(lambda: not (self._outbox or self._is_sending), timeout)
+
+    def close(self, timeout: float) -> None:
+        """Stop fetching, and return all unacknowledged jobs."""
+        self.watch([])
+        self.requeue()
+        self.flush(timeout)
+
+    def _withdraw(self) -> None:
+        if self._ticket:
+            self._outbox.append(calls.cancel(self.lease.id, [self._ticket]))
+            self._ticket = 0
+
+    def pump(self) -> None:
+        """Send what is due, unless a transition is in flight."""
+        with self._changed:
+            if self._is_sending or self._is_lingering:
+                return
+            requests = [self._outbox.popleft() for _ in range(min(len(self._outbox), MAX_BATCH - 1))]
+            room = min(self.prefetch - len(self._held), MAX_COUNT) if self.prefetch else MAX_COUNT
+            is_blocked = self._ticket or self.arrived or self._error or self.lease.has_ended()
+            if room > 0 and self._tubes and self.is_wanted and not is_blocked:
+                self._ticket, self._room = next(self.lease.tickets), room
+                options = {"tubes": self._tubes, "count": room, "wait": True, "untimed": True, "fair": True}
+                requests.append({"op": "reserve", "lease": self.lease.id, "ticket": self._ticket, **options})
+            if not requests:
+                return
+            self._is_sending = True
+        self._client.propose_async(calls.batch(requests)).when_done(partial(self._answered, requests))
+
+    def _answered(self, requests: list[Request], future: Future) -> None:
+        error = future.exception()
+        if self._is_failing != bool(error):
+            self._is_failing = bool(error)
+            _logger.warning("the queue %s", f"does not answer; retrying: {error}" if error else "answers again")
+        outcomes = [RETRY] * len(requests) if error else list(map(calls.outcome, future.result()))
+        if requests[-1]["op"] == "reserve":
+            ticket, outcome = requests.pop()["ticket"], outcomes.pop()
+            if outcome == []:
+                self._wait(ticket)
+            else:
+                self._receive(ticket, outcome)
+        with self._changed:
+            again = [request for request, outcome in zip(requests, outcomes, strict=True) if outcome is RETRY]
+            self._outbox.extendleft(reversed(again))
+        if error:
+            self._later(self._resume)
+        else:
+            self._resume()
+
+    def _resume(self) -> None:
+        with self._changed:
+            self._is_sending = False
+            self._changed.notify_all()
+        self.pump()
+
+    def _later(self, call: Callable[[], object]) -> None:
+        self._client.sleep_async(calls.PAUSE_S).when_done(lambda pause: pause.exception() or call())
+
+    def _wait(self, ticket: int) -> None:
+        def ended(future: Future) -> None:
+            if future.exception():
+                self._later(partial(self._wait, ticket))
+            elif future.result() is None:
+                self._wait(ticket)
+            else:
+                self._receive(ticket, future.result())
+                self.pump()
+
+        if ticket == self._ticket:
+            query = {"op": "granted", "lease": self.lease.id, "ticket": ticket}
+            self._client.wait_async(query, calls.WAIT_S).when_done(ended)
+
+    def _receive(self, ticket: int, outcome: Any) -> None:
+        lingers, now = False, monotonic()
+        with self._changed:
+            if ticket != self._ticket:
+                return
+            if outcome is RETRY:
+                self._withdraw()
+            elif isinstance(outcome, LeaseExpired):
+                self.lease.is_refused = True
+            elif isinstance(outcome, Exception):
+                self._error = outcome
+            elif outcome:
+                for job in (Delivery(ticket, *each) for each in outcome):
+                    self.hold(job)
+                    self.arrived.append(job)
+                after = self._tubes.index(job.tube) + 1  # Queues take turns.
+                self._tubes = self._tubes[after:] + self._tubes[:after]
+                lingers = self._is_lingering = len(outcome) < self._room and now - self._arrived_at < 3 * _LINGER_S
+                self._arrived_at, self.is_wanted = now, False
+            self._ticket = 0
+        if lingers:
+            self._client.sleep_async(_LINGER_S).when_done(self._lingered)
+        self._wake()
+
+    def _lingered(self, _: Future) -> None:
+        self._is_lingering = False
+        self.pump()

@@ -1,0 +1,134 @@
+"""`Transport`: kombu's connections and event loops."""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import sys
+import weakref
+from contextlib import suppress
+from time import monotonic
+from typing import Any, Final
+
+from kombu.transport import virtual
+
+import raftplug
+from raftplug import urls
+from raftplug.errors import ClusterError
+from raftplug_queue.celery.broker import broker_of, options_of
+from raftplug_queue.celery.channel import Channel, Declared
+
+_TURN_S: Final = 0.005  # Of deliveries, before the event loop may send acknowledgements and run its timers.
+_CHECK_S: Final = 1.0  # Between looks at the lease; they send nothing.
+
+
+class _Bell:
+    """Wakes the consuming thread from the client's thread."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        for end in (self.reader, self._writer):
+            weakref.finalize(self, end.close)
+
+    def ring(self) -> None:
+        with suppress(OSError):
+            self._writer.send(b"!")
+
+    def wait(self, timeout: float) -> None:
+        self.reader.settimeout(timeout)
+        with suppress(TimeoutError, BlockingIOError):
+            self.reader.recv(4096)
+
+
+class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no types.
+    """A kombu transport over a raftplug group that runs the state machine `queue`."""
+
+    Channel = Channel
+    can_parse_url = True
+    driver_type = driver_name = "raftplug"
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(("direct", "topic", "fanout"))
+    )
+    connection_errors = recoverable_connection_errors = (*virtual.Transport.connection_errors, ClusterError)
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self.options = options_of(client)
+        self.declared: dict[str, Declared] = {}
+        self.hub: Any = None
+        self._bell: _Bell | None = None
+        self._turn = 0
+        # A new worker asks the others for revoked tasks only if Celery lists the transport.
+        if mingle := getattr(sys.modules.get("celery.worker.consumer"), "Mingle", None):
+            mingle.compatible_transports = {*mingle.compatible_transports, self.driver_type}
+
+    def driver_version(self) -> str:
+        return str(raftplug.__version__)
+
+    @property
+    def default_connection_params(self) -> dict[str, Any]:
+        return {}
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        """For logs.  It has no options, since they may hold passwords too."""
+        url = self.options["url"]
+        first = str(url[0] if isinstance(url, list | tuple) else url)
+        place = first.partition("://")[2].partition("?")[0].rpartition("@")[2]
+        return first if include_password else f"raftplug+{urls.scheme_of(first)}://{place}"
+
+    def establish_connection(self) -> Any:
+        broker_of(self.options).read({"op": "tube", "tube": "default"}, self.client.connect_timeout)
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        self.unregister_from_event_loop(connection, self.hub)
+        super().close_connection(connection)
+
+    def bell(self) -> _Bell:
+        """Rings when a message has arrived."""
+        if self._bell is None or self._bell.pid != os.getpid():
+            self._bell, self.hub = _Bell(), None  # A forked child shares its parent's poller.
+        return self._bell
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        loop.add_reader(self.bell().reader, self._on_readable)
+        loop.on_tick.add(self._pump)
+        self.hub = loop
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        if self.hub is not None and self._bell is not None and self._bell.pid == os.getpid():
+            self.hub.on_tick.discard(self._pump)
+            self.hub.remove(self._bell.reader)
+        self.hub = None
+
+    def _pump(self) -> None:
+        for channel in self.channels:
+            channel.pump()
+
+    def _deliver_one(self) -> bool:
+        for _ in self.channels:
+            self._turn += 1
+            if self.channels[self._turn % len(self.channels)].deliver():
+                return True
+        return False
+
+    def _on_readable(self) -> None:
+        self.bell().wait(0)
+        until = monotonic() + _TURN_S
+        while self._deliver_one():
+            if monotonic() > until:
+                self.bell().ring()
+                return
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        until = math.inf if timeout is None else monotonic() + timeout
+        while not self._deliver_one():
+            self._pump()
+            if (left := until - monotonic()) <= 0:
+                raise TimeoutError
+            self.bell().wait(min(left, _CHECK_S))
+        if self.hub is not None:
+            self.bell().ring()  # More may have arrived.

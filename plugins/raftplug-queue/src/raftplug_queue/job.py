@@ -1,0 +1,131 @@
+"""`Job` and `AsyncJob`: a reserved job."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, NamedTuple, Self
+
+from raftplug import Client
+from raftplug.errors import ClusterError, InvalidArgument, InvalidTransition
+from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.keepalive import Hold, clock
+from raftplug_queue.calls import Request, Seconds, answered, insist, microseconds, proposed
+from raftplug_queue.errors import JobLost
+from raftplug_queue.lease import Lease
+from raftplug_queue.machine.requests import SECOND
+
+_logger = logging.getLogger("raftplug.queue")
+
+
+class Grant(NamedTuple):
+    """A reservation.  Its time to run began after `since`, of `clock`."""
+
+    lease: Lease
+    ticket: int
+    since: float
+    delivery: list[Any]
+
+
+class _Job:
+    id: int
+    body: bytes
+    tube: str
+    priority: int
+    attempt: int
+
+    def __init__(self, client: Client, grant: Grant, timeout: float, retry_delay_us: int) -> None:
+        self.id, self.body, ttr, self.tube, self.priority, self.attempt = grant.delivery
+        self._client, self._timeout, self._retry_delay_us = client, timeout, retry_delay_us
+        self._lease, self._since = grant.lease, grant.since
+        self._hold = Hold(grant.ticket, ttr / SECOND)
+        self._hold.renewed(grant.since)
+        self._is_settled = False
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id} of {self.tube!r}, {len(self.body)} bytes>"
+
+    @property
+    def text(self) -> str:
+        """The body, decoded as UTF-8."""
+        return self.body.decode()
+
+    def is_held(self) -> bool:
+        """Whether the job is certainly still reserved.  It is False during a long outage, and may be True after it."""
+        has_ended = self._is_settled or self._lease.has_ended() or self._hold.lost.done()
+        return not has_ended and clock() < min(self._lease.deadline, self._hold.deadline)
+
+    def _delete(self) -> Steps[None]:
+        """Remove the finished job.  Raises JobLost if another worker has got it."""
+        yield from self._settle(self._request("delete"))
+
+    def _release(self, *, delay: Seconds = 0, priority: int | None = None) -> Steps[None]:
+        """Return the job to its tube, or bury it if this was its last attempt.  Raises JobLost."""
+        yield from self._settle(self._request("release", delay=microseconds(delay, "delay"), priority=priority))
+
+    def _bury(self, *, priority: int | None = None) -> Steps[None]:
+        """Set the job aside until it is kicked.  Raises JobLost."""
+        yield from self._settle(self._request("bury", priority=priority))
+
+    def _touch(self) -> Steps[None]:
+        """Restart the time to run, as a `with` block does by itself.  Raises JobLost."""
+        request, sent = {"op": "touch", "lease": self._lease.id, "tickets": [self._hold.id]}, clock()
+        if (yield from proposed(self._client, request, self._timeout)):
+            raise self._lost()
+        self._hold.renewed(sent)
+
+    def _request(self, op: str, **fields: Any) -> Request:
+        return {"op": op, "id": self.id, "lease": self._lease.id, "ticket": self._hold.id, **fields}
+
+    def _lost(self) -> JobLost:
+        return JobLost(f"job {self.id} is no longer reserved by this worker, and may run elsewhere")
+
+    def _settle(self, request: Request) -> Steps[None]:
+        was_settled, self._is_settled = self._is_settled, True
+        try:
+            if not (yield from answered(self._client, insist(self._client, request, self._timeout))):
+                raise self._lost()
+        except (InvalidArgument, InvalidTransition):
+            self._is_settled = was_settled
+            raise
+
+    def _enter(self) -> Self:
+        self._lease.touches.add(self._hold, self._since)
+        return self
+
+    def _exit(self, kind: object, error: object, traceback: object) -> Steps[None]:
+        self._lease.touches.remove(self._hold)
+        if self._is_settled:
+            return
+        self._is_settled = True
+        request = self._request("release", delay=self._retry_delay_us) if kind else self._request("delete")
+        try:
+            if not (yield insist(self._client, request, self._timeout)) and not kind:
+                raise self._lost()
+        except ClusterError as failure:
+            _logger.warning("job %d: its %s is retried in the background: %s", self.id, request["op"], failure)
+
+
+class Job(_Job):
+    """A reserved job.  A `with` block keeps it reserved, deletes it on success, and releases it on an exception.
+
+    Attributes:
+        id, body, tube, priority: as it was put.
+        attempt: 1 at the first delivery since it was put or kicked.
+    """
+
+    delete, release, bury, touch = sync(_Job._delete), sync(_Job._release), sync(_Job._bury), sync(_Job._touch)
+    __exit__ = sync(_Job._exit)
+
+    def __enter__(self) -> Self:
+        return self._enter()
+
+
+class AsyncJob(_Job):
+    """`Job` for asyncio."""
+
+    delete, release = coroutine(_Job._delete), coroutine(_Job._release)
+    bury, touch = coroutine(_Job._bury), coroutine(_Job._touch)
+    __aexit__ = coroutine(_Job._exit)
+
+    async def __aenter__(self) -> Self:
+        return self._enter()

@@ -1,0 +1,246 @@
+"""`Jobs` and `AsyncJobs`: the Python client of a tube."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Coroutine, Generator, Iterable
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+from raftplug import Client
+from raftplug.errors import ClusterError, InvalidArgument
+from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.keepalive import clock
+from raftplug_queue.calls import PAUSE_S, WAIT_S, Request, Seconds, answered, cancel, insist, microseconds, proposed
+from raftplug_queue.errors import LeaseExpired, NoJob
+from raftplug_queue.job import AsyncJob, Grant, Job
+from raftplug_queue.lease import Lease, lease_of
+from raftplug_queue.machine.requests import MAX_TTL_S, PRIORITY, SECOND, TTR_S
+from raftplug_queue.stats import JobInfo, TubeStats, job_info, tube_stats
+
+_TRY_S: Final = 2.0  # The least time that a request gets: enough for an election.
+
+
+class _Jobs:
+    def __init__(
+        self,
+        client: Client,
+        tube: str = "default",
+        *,
+        ttl: Seconds = 10,
+        retry_delay: Seconds = 0,
+        timeout: Seconds = 10,
+    ) -> None:
+        self.tube = tube
+        self._client = client
+        self._ttl_us = microseconds(ttl, "ttl", 1, MAX_TTL_S)
+        self._retry_delay_us = microseconds(retry_delay, "retry_delay")
+        self._timeout = microseconds(timeout, "timeout") / SECOND
+
+    def _propose(self, op: str, **fields: Any) -> Steps[Any]:
+        return proposed(self._client, {"op": op, **fields}, self._timeout)
+
+    def _read(self, op: str, **fields: Any) -> Steps[Any]:
+        return answered(self._client, self._client.read_async({"op": op, **fields}, self._timeout))
+
+    def _put(
+        self,
+        body: bytes | str,
+        *,
+        priority: int = PRIORITY,
+        delay: Seconds = 0,
+        ttr: Seconds = TTR_S,
+        attempts: int | None = None,
+        key: str | None = None,
+    ) -> Steps[int]:
+        """Add a job, and return its id once it is committed.
+
+        Args:
+            body: text is stored as UTF-8.
+            priority: from 0, the most urgent, to 2^32 - 1.
+            delay: until the job is ready.
+            ttr: the time to run: a reservation ends this long after it was made or last touched.
+            attempts: the job is buried after so many reservations that did not delete it.
+            key: while the tube has a job with this key, return that job's id and add nothing.
+
+        Raises:
+            QuotaExceeded, Draining, TooLarge, InvalidArgument: the job was refused.
+            ClusterError: as `Client.propose`.
+        """
+        try:
+            data = body.encode() if isinstance(body, str) else bytes(memoryview(body))
+        except (TypeError, UnicodeError):
+            raise InvalidArgument(
+                "a job's body must be bytes or valid text: serialize it, as with json.dumps"
+            ) from None
+        times = {"delay": microseconds(delay, "delay"), "ttr": microseconds(ttr, "ttr", 1)}
+        fields = {"tube": self.tube, "body": data, "priority": priority, "attempts": attempts or 0, "key": key}
+        return int((yield from self._propose("put", **fields, **times)))
+
+    def _reserve(self, timeout: Seconds | None, tubes: Iterable[str] | None) -> Steps[Grant]:
+        names = [self.tube] if tubes is None else [tubes] if isinstance(tubes, str) else list(tubes)
+        if not names:
+            raise InvalidArgument("tubes must name at least one tube")
+        until = math.inf if timeout in (None, math.inf) else clock() + microseconds(timeout or 0, "timeout") / SECOND
+        while True:
+            limit = min(self._timeout, max(until - clock(), _TRY_S))
+            try:
+                lease = yield from lease_of(self._client, self._ttl_us, limit)
+                if grant := (yield from self._try(lease, names, until, limit)):
+                    return grant
+            except LeaseExpired:
+                lease.is_refused = True
+            except ClusterError:
+                if clock() >= until:
+                    raise
+                yield self._client.sleep_async(PAUSE_S)  # Raises if the client is closed.
+
+    def _try(self, lease: Lease, tubes: list[str], until: float, limit: float) -> Steps[Grant | None]:
+        """Reserve with one ticket; None if another one is needed."""
+        client, ticket, since = self._client, next(lease.tickets), clock()
+        holder, waits = {"lease": lease.id, "ticket": ticket}, since < until
+        try:
+            jobs = yield from proposed(client, {"op": "reserve", **holder, "tubes": tubes, "wait": waits}, limit)
+            if jobs == [] and waits:
+                while (left := until - clock()) > 0:
+                    if (jobs := (yield client.wait_async({"op": "granted", **holder}, min(left, WAIT_S)))) is not None:
+                        break
+                else:
+                    raise NoJob("no job became ready in time")
+                if jobs and clock() - since > jobs[0][2] / SECOND / 3:  # Much of its time to run may have passed.
+                    since = clock()
+                    if (yield client.propose_async({"op": "touch", "lease": lease.id, "tickets": [ticket]}, limit)):
+                        return None
+        except BaseException as error:
+            cancelled = insist(client, cancel(lease.id, [ticket]), _TRY_S)
+            if not isinstance(error, ClusterError | GeneratorExit):  # The process may be about to exit.
+                with suppress(ClusterError):
+                    yield cancelled
+            raise
+        if jobs == [] and not waits:
+            raise NoJob("no job is ready")
+        return Grant(lease, ticket, since, jobs[0]) if jobs else None
+
+    def _peek(self, which: int | Literal["ready", "delayed", "buried"] = "ready") -> Steps[JobInfo | None]:
+        """The job with an id, or the tube's next job in a state, without reserving it."""
+        query = (
+            self._read("first", tube=self.tube, state=which) if isinstance(which, str) else self._read("job", id=which)
+        )
+        answer = yield from query
+        return job_info(answer) if answer else None
+
+    def _stats(self) -> Steps[TubeStats]:
+        """The counters of the tube."""
+        answer = yield from self._read("tube", tube=self.tube)
+        return tube_stats(answer) if answer else TubeStats(self.tube)
+
+    def _tubes(self) -> Steps[list[TubeStats]]:
+        """The counters of all tubes."""
+        return list(map(tube_stats, (yield from self._read("tubes"))))
+
+    def _delete(self, id: int) -> Steps[bool]:
+        """Remove a job; False if it is reserved or does not exist."""
+        return bool((yield from self._propose("delete", id=id)))
+
+    def _kick(self, count: int | None = None, *, delayed: bool = False) -> Steps[int]:
+        """Make the buried jobs ready, or the delayed ones, or the first `count` of them.  Returns their number."""
+        if count is not None and (type(count) is not int or count < 0):
+            raise InvalidArgument("count must be a whole number, or None for all jobs")
+        state = "delayed" if delayed else "buried"
+        present = getattr((yield from self._stats()), state)
+        return (
+            yield from self._repeat({"op": "kick", "state": state}, present if count is None else min(count, present))
+        )
+
+    def _kick_job(self, id: int) -> Steps[bool]:
+        """Make one job ready; False unless it was buried or delayed."""
+        return bool((yield from self._propose("kick_job", id=id)))
+
+    def _purge(self) -> Steps[int]:
+        """Delete the tube's jobs, except reserved ones.  Returns their number."""
+        stats = yield from self._stats()
+        return (yield from self._repeat({"op": "purge"}, stats.ready + stats.delayed + stats.buried))
+
+    def _repeat(self, request: Request, count: int) -> Steps[int]:
+        done = 0
+        while done < count and (step := (yield from self._propose(**request, tube=self.tube, count=count - done))):
+            done += step
+        return done
+
+    def _pause(self, duration: Seconds) -> Steps[None]:
+        """Hand out no job of the tube for a time; 0 ends a pause."""
+        yield from self._propose("pause", tube=self.tube, delay=microseconds(duration, "duration"), keep=True)
+
+    def _drain(self, on: bool = True) -> Steps[None]:
+        """Refuse new jobs in all tubes, or accept them again."""
+        yield from self._propose("drain", on=on)
+
+
+class Jobs(_Jobs):
+    """A tube of a group that runs the state machine `queue`.  Any thread may use it.
+
+    Args:
+        client: of the group.
+        tube: its name.
+        ttl: the jobs of a process that dies are ready again after at most so many seconds.
+        retry_delay: for a job that a `with` block releases.
+        timeout: of each request.
+    """
+
+    put, peek, stats, tubes = sync(_Jobs._put), sync(_Jobs._peek), sync(_Jobs._stats), sync(_Jobs._tubes)
+    delete, kick, kick_job = sync(_Jobs._delete), sync(_Jobs._kick), sync(_Jobs._kick_job)
+    purge, pause, drain = sync(_Jobs._purge), sync(_Jobs._pause), sync(_Jobs._drain)
+    _granted = sync(_Jobs._reserve)
+
+    def reserve(self, timeout: Seconds | None = None, *, tubes: Iterable[str] | None = None) -> Job:
+        """Wait for the most urgent job of this tube, or of `tubes`.  Without a timeout it also waits out an outage.
+
+        Raises:
+            NoJob: the timeout has passed.
+            ClusterError: the group did not answer in time, or the client was closed.
+        """
+        return Job(self._client, self._granted(timeout, tubes), self._timeout, self._retry_delay_us)
+
+
+class Reserving(Coroutine[Any, Any, AsyncJob]):
+    """The result of `AsyncJobs.reserve`: a coroutine that can also be used in `async with`."""
+
+    def __init__(self, running: Coroutine[Any, Any, AsyncJob]) -> None:
+        self._running = running
+
+    def send(self, value: Any) -> Any:
+        return self._running.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._running.throw(*error)
+
+    def close(self) -> None:
+        self._running.close()
+
+    def __await__(self) -> Generator[Any, None, AsyncJob]:
+        return self._running.__await__()
+
+    async def __aenter__(self) -> AsyncJob:
+        self._job = await self._running
+        return await self._job.__aenter__()
+
+    async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+        await self._job.__aexit__(kind, error, traceback)
+
+
+class AsyncJobs(_Jobs):
+    """`Jobs` for asyncio."""
+
+    put, peek = coroutine(_Jobs._put), coroutine(_Jobs._peek)
+    stats, tubes = coroutine(_Jobs._stats), coroutine(_Jobs._tubes)
+    delete, kick, kick_job = coroutine(_Jobs._delete), coroutine(_Jobs._kick), coroutine(_Jobs._kick_job)
+    purge, pause, drain = coroutine(_Jobs._purge), coroutine(_Jobs._pause), coroutine(_Jobs._drain)
+    _granted = coroutine(_Jobs._reserve)
+
+    def reserve(self, timeout: Seconds | None = None, *, tubes: Iterable[str] | None = None) -> Reserving:
+        """As `Jobs.reserve`: `async with jobs.reserve() as job`, or `job = await jobs.reserve()`."""
+
+        async def reserve() -> AsyncJob:
+            return AsyncJob(self._client, await self._granted(timeout, tubes), self._timeout, self._retry_delay_us)
+
+        return Reserving(reserve())

@@ -1,0 +1,62 @@
+"""The lease under which a client holds its reservations."""
+
+from __future__ import annotations
+
+import itertools
+from weakref import WeakKeyDictionary
+
+from raftplug import Client
+from raftplug.facade import Steps
+from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
+from raftplug_queue.calls import chunks, new_lease_id, proposed
+from raftplug_queue.machine.requests import SECOND
+
+
+class Lease(Hold):
+    """Renewed until the group reports it as expired: logged time stops in an outage, so it can outlast a long one.
+
+    Attributes:
+        tickets: numbers for `reserve`.
+        touches: restarts the time to run of reservations; the id of a hold is their ticket.
+        is_refused: whether a request has found it expired.
+    """
+
+    def __init__(self, client: Client, ttl: float) -> None:
+        super().__init__(new_lease_id(), ttl)
+        self.tickets = itertools.count(1)
+        self.touches = Keepalive(client, self._touch)
+        self.is_refused = False
+
+    def has_ended(self) -> bool:
+        """Whether it is known to have expired."""
+        return self.is_refused or self.lost.done()
+
+    def _touch(self, client: Client, tickets: list[int], timeout: float) -> Steps[list[int]]:
+        requests = [{"op": "touch", "lease": self.id, "tickets": part} for part in chunks(tickets)]
+        ended = []
+        for future in [client.propose_async(request, timeout) for request in requests]:
+            ended += yield future
+        return ended
+
+
+def _renew(client: Client, ids: list[int], timeout: float) -> Steps[list[int]]:
+    ended = []
+    for id in ids:
+        if not (yield client.propose_async({"op": "renew", "lease": id}, timeout)):
+            ended.append(id)
+    return ended
+
+
+_leases: WeakKeyDictionary[Client, dict[int, Lease]] = WeakKeyDictionary()
+
+
+def lease_of(client: Client, ttl_us: int, timeout: float | None) -> Steps[Lease]:
+    """The client's lease with this TTL, granted if necessary."""
+    known = _leases.setdefault(client, {})
+    if ttl_us not in known or known[ttl_us].has_ended():
+        lease, sent = Lease(client, ttl_us / SECOND), clock()
+        yield from proposed(client, {"op": "grant", "lease": lease.id, "ttl": ttl_us}, timeout)
+        if ttl_us not in known or known[ttl_us].has_ended():  # Otherwise a concurrent call won, and this one expires.
+            keepalive(client, _renew).add(lease, sent)
+            known[ttl_us] = lease
+    return known[ttl_us]

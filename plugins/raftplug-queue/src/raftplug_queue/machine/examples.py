@@ -1,0 +1,61 @@
+"""Random requests for the contract kit, mostly about jobs and leases that exist."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+from raftplug_queue.machine.requests import SECOND
+
+if TYPE_CHECKING:
+    from raftplug_queue.machine.queue import WorkQueue
+
+
+def transition(queue: WorkQueue, random: Random) -> dict[str, Any]:
+    """A transition, which may be refused."""
+    pick = random.choice
+    if random.random() < 0.1:
+        return {"op": "batch", "requests": [transition(queue, random) for _ in range(3)]}
+    tube, delay, id = pick("abc"), pick((0, 0, 0, SECOND)), max(0, queue.last_id - random.randrange(5))
+    lease, ticket, job = pick([*queue.holders.by_lease, 1]), queue.total + random.randrange(9), queue.store.get(id)
+    held = {"id": id, "lease": job.lease if job else lease, "ticket": job.ticket if job else ticket}
+    tickets = {"lease": held["lease"], "tickets": [held["ticket"], ticket]}
+    new = {"body": random.randbytes(4), "priority": pick((0, 2000)), "attempts": pick((0, 1, 2))}
+    binding = {"tube": tube, "exchange": "x", "kind": pick(("direct", "topic", "fanout")), "pattern": pick("a#")}
+    options = {"count": pick((1, 3)), **{flag: random.random() < 0.5 for flag in ("wait", "untimed", "fair")}}
+    requests: dict[str, dict[str, Any]] = {
+        "put": {"tube": tube, **new, "delay": delay, "ttr": pick((1, 60)) * SECOND, "key": pick((None, None, "k"))},
+        "reserve": {"lease": lease, "ticket": ticket, "tubes": [tube, pick("abc")], **options},
+        "reserve_job": {"id": id, "lease": lease, "ticket": ticket},
+        "delete": held,
+        "release": {**held, "delay": delay},
+        "bury": held,
+        "touch": tickets,
+        "cancel": {**tickets, "unused": pick((True, False))},
+        "kick": {"tube": tube, "state": pick(("buried", "delayed")), "count": 2},
+        "kick_job": {"id": id},
+        "purge": {"tube": tube, "count": 5},
+        "pause": {"tube": tube, "delay": delay, "keep": pick((True, False))},
+        "drain": {"on": random.random() < 0.1},
+        "grant": {"lease": random.randrange(5), "ttl": pick((2, 100)) * SECOND},
+        "renew": {"lease": lease},
+        "revoke": {"lease": lease},
+        "pin": {"lease": lease, pick(("add", "drop")): [tube]},
+        "bind": {**binding, "lease": pick((0, lease)), "limit": pick((0, 2))},
+        "unbind": binding,
+        "unbind_all": {"tube": tube},
+        "publish": {"exchange": pick(("", "x")), "routing_key": tube, **new, "transient": pick((True, False))},
+    }
+    op = pick([*requests, *["put", "reserve", "reserve", "grant"] * 3])
+    return {"op": op, **requests[op]}
+
+
+def query(queue: WorkQueue, random: Random) -> dict[str, Any]:
+    """A query."""
+    lease, ticket = random.choice([*queue.holders.waiters, (1, 1)])
+    queries: list[dict[str, Any]] = [
+        *[{"op": "granted", "lease": lease, "ticket": ticket}] * 3,
+        {"op": "first", "tube": random.choice("abc"), "state": random.choice(("ready", "delayed", "buried"))},
+        {"op": random.choice(("tubes", "names", "totals"))},
+    ]
+    return random.choice(queries)

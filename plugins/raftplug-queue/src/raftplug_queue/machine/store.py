@@ -1,0 +1,156 @@
+"""Jobs and tubes, with their indexes.
+
+A stored job is an immutable tuple of bytes and text: it is small, the garbage collector ignores it, and a snapshot can
+share it.  To change one, `get` it, `unlink` it, set its fields, and `link` it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, fields
+from itertools import chain
+from operator import attrgetter
+from struct import Struct
+from typing import Any, Final
+from zlib import crc32
+
+from sortedcontainers import SortedList
+
+from raftplug_queue.machine.requests import BURIED, READY, RESERVED
+
+ID_BITS: Final = 53
+"""An index entry is one int: the sort key, then the job's id in this many bits."""
+ID_MASK: Final = (1 << ID_BITS) - 1
+_JOB_BYTES: Final = 400  # What the quota charges beside the body.
+_KEY_BYTES: Final = 150
+_PAGE: Final = 256  # Jobs per dict.  Resizing a single dict of millions would stall the node.
+_Stored = tuple[bytes, str, bytes, str | None]
+
+
+@dataclass(slots=True)
+class Record:
+    """A working copy of a job."""
+
+    tube: str
+    body: bytes
+    key: str | None
+    id: int
+    created: int  # Wall clock.
+    delay: int
+    ttr: int
+    priority: int
+    attempts: int  # The limit; 0 is none.
+    checksum: int  # Of tube, body and key.
+    state: int = READY
+    until: int = 0  # The logged time at which the state ends, if any; of a buried job, its position.
+    lease: int = 0
+    ticket: int = 0
+    tries: int = 0  # Attempts since it was put or kicked.
+    reserves: int = 0
+    timeouts: int = 0
+    releases: int = 0
+    buries: int = 0
+    kicks: int = 0
+
+
+_ROW: Final = Struct("<4Q3IB3Q6I")  # Stored without trailing zeros: half the row of a new job.
+_numbers: Final = attrgetter(*(each.name for each in fields(Record)[3:]))
+
+
+def cost(body: bytes, key: str | None) -> int:
+    """The bytes of the quota that a job takes."""
+    return _JOB_BYTES + len(body) + (0 if key is None else _KEY_BYTES + len(key.encode()))
+
+
+class Tube:
+    """The indexes and counters of one tube."""
+
+    SAVED: Final = ("total", "deletes", "pauses", "pause", "paused_until", "is_kept")
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.ready, self.delayed, self.buried = self.indexes = SortedList(), SortedList(), SortedList()
+        self.ready_ids = SortedList()
+        self.keys: dict[str, int] = {}
+        self.jobs = self.total = self.deletes = self.pauses = self.pause = self.paused_until = 0
+        self.is_kept = False  # Until its pause ends, even if it is empty.
+
+
+class Store:
+    """All jobs."""
+
+    def __init__(self) -> None:
+        self.tubes = {"default": Tube("default")}
+        self.timers = SortedList()  # Of delayed and reserved jobs.
+        self.size = self.checksum = 0
+        self._pages: dict[int, dict[int, _Stored]] = {}
+
+    def tube(self, name: str) -> Tube:
+        """Find or create a tube."""
+        return self.tubes.get(name) or self.tubes.setdefault(name, Tube(name))
+
+    def get(self, id: int) -> Record | None:
+        """A job, if it exists."""
+        return self.at(id) if id % _PAGE in self._pages.get(id // _PAGE, ()) else None
+
+    def at(self, entry: int) -> Record:
+        """The job of an index entry, or of an id that is known to exist."""
+        id = entry & ID_MASK
+        row, tube, body, key = self._pages[id // _PAGE][id % _PAGE]
+        return Record(tube, body, key, *_ROW.unpack(row.ljust(_ROW.size, b"\0")))
+
+    def add(self, job: Record) -> None:
+        """Account for a new job, before its first `link`."""
+        tube = self.tube(job.tube)
+        tube.jobs += 1
+        self.size += cost(job.body, job.key)
+        self._pages.setdefault(job.id // _PAGE, {})
+        if job.key is not None:
+            tube.keys[job.key] = job.id
+
+    def remove(self, job: Record) -> None:
+        """Forget a job, after its last `unlink`."""
+        tube, page = self.tubes[job.tube], self._pages[job.id // _PAGE]
+        tube.jobs -= 1
+        self.size -= cost(job.body, job.key)
+        if job.key is not None:
+            del tube.keys[job.key]
+        del page[job.id % _PAGE]
+        if not page:
+            del self._pages[job.id // _PAGE]
+        elif len(page) in (4, 32):  # A dict never shrinks by itself.
+            self._pages[job.id // _PAGE] = dict(page.items())
+
+    def link(self, job: Record) -> None:
+        """Store a job, and enter it in the indexes of its state."""
+        row, tube = _ROW.pack(*_numbers(job)).rstrip(b"\0"), self.tubes[job.tube]
+        self._pages[job.id // _PAGE][job.id % _PAGE] = row, tube.name, job.body, job.key
+        self.checksum += crc32(row)
+        self._index(job, tube, SortedList.add)
+
+    def unlink(self, job: Record) -> None:
+        """Take a job out of the indexes of its state."""
+        self.checksum -= crc32(self._pages[job.id // _PAGE][job.id % _PAGE][0])
+        self._index(job, self.tubes[job.tube], SortedList.remove)
+
+    def _index(self, job: Record, tube: Tube, change: Any) -> None:
+        if job.state == READY:
+            change(tube.ready, job.priority << ID_BITS | job.id)
+            change(tube.ready_ids, job.id)
+            return
+        entry = job.until << ID_BITS | job.id
+        if job.state != RESERVED:
+            change(tube.indexes[job.state], entry)
+        if job.state != BURIED and job.until:
+            change(self.timers, entry)
+
+    def capture(self) -> Iterator[_Stored]:
+        """The present jobs in the order of their ids, unaffected by later changes."""
+        return chain.from_iterable([tuple(page.values()) for page in self._pages.values()])
+
+    def load(self, row: bytes, tube: str, body: bytes, key: str | None) -> Record:
+        """Add a job of `capture`."""
+        job = Record(tube, body, key, *_ROW.unpack(row.ljust(_ROW.size, b"\0")))
+        self.add(job)
+        self.link(job)
+        return job

@@ -1,0 +1,43 @@
+"""A Celery application whose tasks record their runs in a file."""
+
+import json
+import os
+import time
+from pathlib import Path
+
+from celery import Celery
+
+TRANSPORT = "raftplug_queue.celery:Transport"
+
+
+def runs(directory):
+    """The label and the worker of each run so far."""
+    file = Path(directory, "runs")
+    return [tuple(line.split()) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+
+def make(directory, url, **settings):
+    app = Celery("tasks", broker=url, set_as_current=False)
+    app.conf.update({"broker_transport": TRANSPORT, "broker_connection_retry_on_startup": True, **settings})
+    app.recipe = json.dumps({"directory": str(directory), "url": url, **settings})
+
+    @app.task(name="note", bind=True, shared=False)
+    def note(self, label, seconds=0, until=None, retries=0):
+        with open(Path(directory, "runs"), "a") as file:
+            file.write(f"{label} {self.request.hostname.partition('@')[0]}\n")
+        time.sleep(seconds)
+        while until and not Path(directory, until).exists():
+            time.sleep(0.02)
+        if self.request.retries < retries:
+            raise self.retry(countdown=0.01)
+        return label
+
+    @app.task(name="total", shared=False)
+    def total(numbers=()):
+        return sum(numbers)
+
+    return app
+
+
+if "QUEUE_TASKS" in os.environ:
+    app = make(**json.loads(os.environ["QUEUE_TASKS"]))

@@ -1,0 +1,152 @@
+"""The kombu transport, alone and under real Celery workers."""
+
+import os
+import signal
+import time
+from uuid import uuid4
+
+import pytest
+import queue_tasks
+from celery import chord
+from kombu import Connection, Exchange, Queue
+from kombu.common import Broadcast
+from queue_cluster import Processes, kill
+from raftplug_queue import Jobs
+from raftplug_queue.celery.broker import _brokers
+
+from raftplug.errors import InvalidArgument, OutcomeUnknown
+from raftplug.transport.embedded_server import EmbeddedServer
+from support.waiting import wait_until
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with EmbeddedServer() as server, Processes(tmp_path_factory.mktemp("nodes")) as cluster:
+        cluster.server, cluster.client = server, cluster.cluster(server.url, 1)
+        yield cluster
+        while _brokers:
+            _brokers.popitem()[1].close()
+
+
+@pytest.fixture
+def jobs(cluster):
+    return Jobs(cluster.client, f"q{uuid4()}", timeout=60)
+
+
+@pytest.fixture
+def workers(tmp_path):
+    with Processes(tmp_path) as workers:
+        yield workers
+    print(*(log.read_text() for log in tmp_path.glob("*.log")))
+
+
+def connect(cluster, **options):
+    return Connection(cluster.url, transport=queue_tasks.TRANSPORT, transport_options=options)
+
+
+def test_priorities_prefetch_and_requeueing(cluster, jobs):
+    jobs.put("no message", priority=0)
+    with connect(cluster) as connection, connection.SimpleQueue(jobs.tube) as queue:
+        for priority in (5, 9, 0, 7):
+            queue.put(bytes([priority, 10, 255]), priority=priority)
+        queue.get_nowait().requeue()
+        queue.consumer.qos(prefetch_count=2)
+        first, second = queue.get(timeout=60), queue.get(timeout=60)
+        assert (first.body, first.delivery_info["redelivered"], second.body[0]) == (b"\0\n\xff", True, 5)
+        with pytest.raises(queue.Empty):
+            queue.get(timeout=0.1)
+        first.ack()
+        assert queue.get(timeout=60).body[0] == 7
+    stats = jobs.stats()
+    assert (stats.ready, stats.reserved, stats.buried, stats.waiting) == (3, 0, 1, 0)
+
+
+def test_bindings_route_the_messages_of_other_connections(cluster):
+    topic = Exchange("news", "topic")
+    queues = Queue("all", topic, "a.#"), Queue("one", topic, "*.b"), Broadcast("cast")
+    with connect(cluster) as consumer, connect(cluster) as producer:
+        for queue in queues:
+            queue(consumer).declare()
+        for exchange, key in (("news", "a"), ("news", "a.b"), ("news", "c"), ("cast", "any")):
+            producer.Producer().publish(1, key, exchange=exchange)
+        with pytest.raises(InvalidArgument, match="no queue is bound"):
+            producer.Producer().publish(1, "c", exchange=topic, headers={"task": "t"})
+        assert [queue(consumer).purge() for queue in queues] == [2, 1, 1]
+
+
+def test_a_task_that_is_published_again_after_a_timeout_is_stored_once(cluster, jobs):
+    with connect(cluster, timeout=3) as connection:
+        producer = connection.Producer()
+        producer.publish(0, jobs.tube)
+        cluster.server.pause()
+        try:
+            with pytest.raises(OutcomeUnknown):
+                producer.publish(1, jobs.tube, headers={"task": "t"})
+        finally:
+            cluster.server.resume()
+        producer.publish(1, jobs.tube, headers={"task": "t"}, retry=True)
+    assert jobs.stats().ready == 2
+
+
+def test_options_are_checked_and_passwords_hidden(cluster):
+    with pytest.raises(InvalidArgument, match="did you mean 'group'"):
+        connect(cluster, grup="x").connect()
+    assert "secret" not in connect(cluster, url=[cluster.url.replace("//", "//:secret@")]).as_uri()
+
+
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(each, marks=pytest.mark.slow) for each in ("threads", "solo"))]
+)
+def test_a_worker_runs_canvases_answers_control_and_sends_events(cluster, jobs, workers, tmp_path, pool):
+    app = queue_tasks.make(tmp_path, cluster.url, task_default_queue=jobs.tube, result_backend=f"file://{tmp_path}")
+    note, total = app.tasks["note"], app.tasks["total"]
+    worker = workers.worker(app, pool, "-c2", "-E", "-P", pool, "--max-tasks-per-child=3")
+    assert note.delay("again", retries=2).get(60) == "again"
+    assert len(queue_tasks.runs(tmp_path)) == 3
+    assert chord([total.s([1, 2]), total.s([3])], total.s(), app=app).delay().get(60) == 6
+    for _ in range(2):
+        assert app.control.ping([f"{pool}@test"], timeout=60) == [{f"{pool}@test": {"ok": "pong"}}]
+    events = []
+    with app.connection() as connection:
+        app.events.Receiver(connection, {"*": events.append}, routing_key="worker.#").capture(limit=1, timeout=60)
+    assert events[0]["hostname"] == f"{pool}@test"
+    worker.terminate()
+    assert worker.wait(60) == 0 and "Traceback" not in (tmp_path / f"{pool}.log").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_rest(cluster, jobs, workers, tmp_path, pool):
+    app = queue_tasks.make(
+        tmp_path, cluster.url, task_default_queue=jobs.tube, task_acks_late=True, result_backend="rpc://"
+    )
+    worker = workers.worker(app, "warm", "-c1", "-P", pool, "--without-mingle")
+    assert [app.tasks["total"].delay([number]).get(60) for number in (1, 2)] == [1, 2]
+    app.tasks["note"].apply_async(["later"], countdown=3600)
+    running = app.tasks["note"].delay("running", until="go")
+    wait_until(lambda: queue_tasks.runs(tmp_path), "the task")
+    worker.terminate()
+    wait_until(lambda: not jobs.stats().waiting or "Warm" in (tmp_path / "warm.log").read_text(), "the shutdown")
+    time.sleep(2)
+    (tmp_path / "go").touch()
+    assert worker.wait(60) == 0 and running.get(60) == "running"
+    assert (jobs.stats().reserved, app.control.purge()) == (0, 1)
+
+
+@pytest.mark.slow
+def test_tasks_stay_with_a_worker_exactly_while_it_lives(cluster, jobs, workers, tmp_path):
+    app = queue_tasks.make(tmp_path, cluster.url, task_default_queue=jobs.tube, broker_transport_options={"ttl": 4})
+    app.tasks["note"].apply_async(["later"], countdown=3600)
+    id, worker = jobs.peek().id, workers.worker(app, "lives", "-c1", "--without-mingle")
+    wait_until(lambda: jobs.stats().reserved, "the prefetch")
+    time.sleep(6)
+    assert (jobs.peek(id).state, jobs.peek(id).reserves) == ("reserved", 1)
+    os.kill(worker.pid, signal.SIGSTOP)
+    wait_until(lambda: jobs.stats().ready, "the end of the lease")
+    os.kill(worker.pid, signal.SIGCONT)
+    wait_until(lambda: jobs.stats().reserved, "a new lease")
+    assert app.control.ping(["lives@test"], timeout=60)
+    kill(worker)
+    wait_until(lambda: jobs.stats().ready, "the end of the second lease")

@@ -1,0 +1,99 @@
+"""The Python client, on three nodes."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from uuid import uuid4
+
+import pytest
+from raftplug_queue import AsyncJobs, JobLost, Jobs, NoJob
+
+from raftplug import Client
+from raftplug.errors import ClusterError, InvalidArgument
+from raftplug.testing import ThreeNodes
+from support.waiting import wait_until
+
+
+@pytest.fixture(scope="module")
+def three():
+    with ThreeNodes("queue") as three:
+        yield three
+
+
+@pytest.fixture
+def jobs(three):
+    return Jobs(three.client, str(uuid4()), ttl=60, timeout=60)
+
+
+def test_a_block_deletes_on_success_and_releases_on_an_exception(jobs):
+    id = jobs.put("é", attempts=2)
+    for attempt, state in enumerate(("ready", "buried"), 1):
+        with pytest.raises(KeyError), jobs.reserve() as job:
+            raise KeyError
+        assert (job.text, job.attempt, jobs.peek(id).state) == ("é", attempt, state)
+    assert jobs.kick() == 1
+    with jobs.reserve() as job:
+        assert job.is_held()
+    assert jobs.peek(id) is None and not job.is_held()
+    with pytest.raises(NoJob):
+        jobs.reserve(0.05)
+    wait_until(lambda: not jobs.stats().waiting, "no waiter")
+
+
+def test_only_a_block_outlasts_the_time_to_run(jobs):
+    jobs.put("kept", ttr=4)
+    jobs.put("dropped", ttr=5)
+    with jobs.reserve() as kept:
+        dropped = jobs.reserve()
+        with jobs.reserve() as again:
+            assert (again.id, jobs.peek(kept.id).timeouts) == (dropped.id, 0)
+            with pytest.raises(JobLost):
+                dropped.delete()
+
+
+def test_a_closed_client_stops_waiting_and_its_jobs_return(three, jobs):
+    id = jobs.put("x", ttr=3600)
+    with ThreadPoolExecutor() as pool, Client(three.url) as client:
+        Jobs(client, jobs.tube, ttl=1).reserve()
+        waiting = pool.submit(Jobs(client, "empty").reserve)
+    assert isinstance(waiting.exception(), ClusterError)
+    assert jobs.reserve().id == id
+
+
+def test_waiting_threads_get_each_job_once_across_a_failover(three, jobs):
+    def work(_):
+        with jobs.reserve(60) as job:
+            return job.id
+
+    with ThreadPoolExecutor(8) as pool:
+        done = pool.map(work, range(40))
+        wait_until(lambda: jobs.stats().waiting == 8, "waiters")
+        three.restart(wait_until(lambda: three.client.status()["leader"], "a leader"))
+        assert [jobs.put("x") for _ in range(40)] == sorted(done)
+
+
+def test_a_cancelled_reserve_takes_no_job(three, jobs):
+    async def main(tube):
+        waiting = asyncio.create_task(tube.reserve())
+        while not (await tube.stats()).waiting:
+            await asyncio.sleep(0.01)
+        waiting.cancel()
+        id = await tube.put(b"x", attempts=1)
+        async with tube.reserve(60) as job:
+            assert (job.id, job.attempt) == (id, 1)
+        assert await tube.peek(id) is None
+
+    asyncio.run(main(AsyncJobs(three.client, jobs.tube)))
+
+
+def test_kick_and_purge_cover_more_than_one_step(three, jobs):
+    three.client.propose_many([{"op": "put", "tube": jobs.tube, "body": b"", "delay": 10**10}] * 1100, 60)
+    assert (jobs.kick(), jobs.kick(1000, delayed=True), jobs.purge()) == (0, 1000, 1100)
+
+
+@pytest.mark.parametrize(
+    "bad", [{"body": 5}, {"body": "\ud800"}, {"priority": -1}, {"ttr": 0}, {"delay": float("nan")}, {"key": 1}]
+)
+def test_an_invalid_argument_is_named(jobs, bad):
+    with pytest.raises(InvalidArgument, match=next(iter(bad))):
+        jobs.put(**{"body": b"", **bad})
+    assert jobs.peek() is None
