@@ -254,7 +254,7 @@ def main():
         run.stopped.set()
         run.observer.close()
         run.kill(*run.processes)
-    run.judge()
+        run.judge()  # Safety also counts when progress failed.
     shutil.rmtree(directory)
 
 
