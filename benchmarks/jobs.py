@@ -3,7 +3,7 @@
 python benchmarks/jobs.py [--only beanstalkd|celery|depth]
 
 beanstalkd  jobs per second that 64 connections put, reserve and delete; both systems sync each write
-celery      no-op tasks per second, from one producer to one prefork worker with four processes; and from a backlog
+celery      no-op tasks per second of one prefork worker: from one producer, ten producer threads, and a backlog
 depth       CPU time of put, reserve and delete in the state machine, and its memory per job beside the body
 """
 
@@ -17,7 +17,9 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -74,13 +76,17 @@ def celery(processes: Any, found: Figures, scale: float) -> None:
         for name, transport in (("celery_redis", "redis"), ("celery", tasks.TRANSPORT))
     }
 
-    def rate(app: Any, count: int, backlog: bool = False) -> float:
+    def produce(app: Any, count: int) -> None:
+        for _ in range(count):
+            app.tasks["total"].delay()
+
+    def rate(app: Any, count: int, backlog: bool = False, producers: int = 1) -> float:
         if backlog:
             app.control.cancel_consumer("celery", reply=True, limit=1, timeout=30)
         marks, began = len(tasks.runs(directory)), time.monotonic()
         app.tasks["note"].delay("first")
-        for _ in range(count):
-            app.tasks["total"].delay()
+        with ThreadPoolExecutor(producers) as pool:
+            list(pool.map(partial(produce, app), [count // producers] * producers))
         app.tasks["note"].delay("last")
         if backlog:
             app.control.add_consumer("celery")
@@ -95,11 +101,12 @@ def celery(processes: Any, found: Figures, scale: float) -> None:
     for name, app in apps.items():
         processes.worker(app, name, "-c4", "--without-mingle")
     for app in apps.values():
-        rate(app, 20)
+        rate(app, 40, producers=10)
     for _ in range(3):
         for name, app in apps.items():
             found[name].append(rate(app, int(1000 * scale)))
             found[f"{name}_backlog"].append(rate(app, int(1000 * scale), backlog=True))
+            found[f"{name}_threads"].append(rate(app, int(1000 * scale), producers=10))
 
 
 def resident() -> int:

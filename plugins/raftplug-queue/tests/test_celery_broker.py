@@ -90,6 +90,13 @@ def test_a_task_that_is_published_again_after_a_timeout_is_stored_once(cluster, 
     assert jobs.stats().ready == 2
 
 
+def test_greenlets_need_the_python_core(cluster, monkeypatch):
+    monkeypatch.setattr("raftplug_queue.celery.broker.detect_environment", lambda: "gevent")
+    monkeypatch.delenv("RAFTPLUG_CORE", raising=False)
+    with pytest.raises(InvalidArgument, match="RAFTPLUG_CORE=python"):
+        connect(cluster).connect()
+
+
 def test_options_are_checked_and_passwords_hidden(cluster):
     with pytest.raises(InvalidArgument, match="did you mean 'group'"):
         connect(cluster, grup="x").connect()

@@ -9,6 +9,8 @@ from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakSet
 
+from kombu.utils.compat import detect_environment
+
 from raftplug import Client, Future, Settings, reading
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, Unavailable
 from raftplug.facade import sync
@@ -54,6 +56,8 @@ def options_of(connection: Any) -> dict[str, Any]:
         raise InvalidArgument(f"unknown broker transport option {name!r}; {reading.suggestion(name, _DEFAULTS)}")
     if len(connection.alt) > 1:  # kombu would fail over to its own Redis transport.
         raise InvalidArgument('give several servers as broker_transport_options = {"url": [...]}, not in broker_url')
+    if (green := detect_environment()) != "default" and os.environ.get("RAFTPLUG_CORE") != "python":
+        raise InvalidArgument(f"with {green}, set RAFTPLUG_CORE=python: the compiled core would block all greenlets")
     if connection.ssl:
         raise InvalidArgument("broker_use_ssl has no effect on raftplug: use a rediss:// URL with its options")
     options: dict[str, Any] = {**_DEFAULTS, **given}
