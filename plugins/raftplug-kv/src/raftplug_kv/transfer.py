@@ -295,6 +295,7 @@ def _progress(what: str, total: int | None) -> Iterator[Advance]:
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
     console = Console(stderr=True)
+    console.quiet = not console.is_terminal  # rich 13 prints a blank line even for a disabled bar.
     columns: Any = (TextColumn(what), BarColumn(), MofNCompleteColumn(), TextColumn("keys"), TimeRemainingColumn())
     with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
         task = progress.add_task(what, total=total)
