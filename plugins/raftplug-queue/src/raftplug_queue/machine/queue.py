@@ -54,7 +54,7 @@ class WorkQueue(StateMachine):
         return result
 
     def _apply(self, fields: dict[str, Any], at: ApplyContext) -> Any:
-        result = getattr(self, "_on_" + fields.pop("op"))(at, **fields)
+        result = _HANDLERS[fields.pop("op")](self, at, **fields)
         if self._stirred:
             self._serve(at)
         return result
@@ -516,3 +516,6 @@ class WorkQueue(StateMachine):
 
     def example_query(self, random: Random) -> Any:
         return examples.query(self, random)
+
+
+_HANDLERS: Final = {name[4:]: method for name, method in vars(WorkQueue).items() if name.startswith("_on_")}

@@ -59,9 +59,9 @@ def _list(item: Check, most: int) -> Check:
     return check
 
 
-_U32, _ID, _TIME = _between(0, MAX_U32), _between(0, (1 << 64) - 1), _between(0, MAX_U32 * SECOND)
+_U32, _ID, _TIME = _between(0, MAX_U32), of_type(int), _between(0, MAX_U32 * SECOND)
 _FLAG, _NAMES = optional(of_type(bool), False), _list(_name, MAX_WATCHED)
-_HOLDER: Final = {"lease": whole, "ticket": whole}
+_HOLDER: Final = {"lease": _ID, "ticket": _ID}
 _TICKETS: Final = {"lease": whole, "tickets": _list(whole, MAX_COUNT)}
 _NEW: Final[dict[str, Check]] = {"body": _body, "priority": optional(_U32, PRIORITY), "attempts": optional(_U32, 0)}
 _RETURN: Final[dict[str, Check]] = {"id": _ID, **_HOLDER, "priority": optional(or_none(_U32), None)}
@@ -83,7 +83,7 @@ _BATCHED: Final[dict[str, dict[str, Check]]] = {
         "fair": _FLAG,
     },
     "reserve_job": {"id": _ID, **_HOLDER},
-    "delete": {"id": _ID, "lease": optional(whole, 0), "ticket": optional(whole, 0)},
+    "delete": {"id": _ID, "lease": optional(_ID, 0), "ticket": optional(_ID, 0)},
     "release": {**_RETURN, "delay": optional(_TIME, 0), "unused": _FLAG},
     "bury": _RETURN,
     "touch": _TICKETS,
