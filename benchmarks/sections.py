@@ -235,6 +235,7 @@ def work_queue(smoke: bool) -> Section:
         "beanstalkd, all connections to the leader": ("leader", "beanstalkd"),
         "beanstalkd, connections to all nodes": ("all_nodes", "beanstalkd"),
         "Celery, from a backlog": ("celery_backlog", "celery_redis_backlog"),
+        "Celery, from ten producer threads": ("celery_threads", "celery_redis_threads"),
         "Celery, from one producer": ("celery", "celery_redis"),
     }
     rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
