@@ -110,8 +110,9 @@ def test_a_worker_runs_canvases_answers_control_and_sends_events(cluster, jobs, 
     app = queue_tasks.make(tmp_path, cluster.url, task_default_queue=jobs.tube, result_backend=f"file://{tmp_path}")
     note, total = app.tasks["note"], app.tasks["total"]
     worker = workers.worker(app, pool, "-c2", "-E", "-P", pool, "--max-tasks-per-child=3")
-    assert note.delay("again", retries=2).get(60) == "again"
-    assert len(queue_tasks.runs(tmp_path)) == 3
+    # The result comes from a linked task: Celery stores RETRY after publishing, which can overwrite a quick SUCCESS.
+    assert (note.s("again", retries=2) | note.s()).delay().get(60) == "again"
+    assert len(queue_tasks.runs(tmp_path)) == 4
     assert chord([total.s([1, 2]), total.s([3])], total.s(), app=app).delay().get(60) == 6
     for _ in range(2):
         assert app.control.ping([f"{pool}@test"], timeout=60) == [{f"{pool}@test": {"ok": "pong"}}]
