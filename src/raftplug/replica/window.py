@@ -6,7 +6,6 @@ from typing import Final
 
 from raftplug.constants import NEVER
 
-FIRST_BYTES: Final = 16 << 10
 LEAST_BYTES: Final = 4 << 10
 _GROWTH: Final = 4
 
@@ -23,7 +22,7 @@ class Window:
     """
 
     def __init__(self, most: int, timeout_us: int) -> None:
-        self.size = min(most, FIRST_BYTES)
+        self.size = min(most, LEAST_BYTES)  # The first bursts to all peers and servers share one uplink.
         self._most = most
         self._queueing_us = timeout_us // 5
         self._shortest_us = NEVER
