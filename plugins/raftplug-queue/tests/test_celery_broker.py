@@ -90,10 +90,9 @@ def test_a_task_that_is_published_again_after_a_timeout_is_stored_once(cluster, 
     assert jobs.stats().ready == 2
 
 
-def test_greenlets_need_the_python_core(cluster, monkeypatch):
-    monkeypatch.setattr("raftplug_queue.celery.broker.detect_environment", lambda: "gevent")
-    monkeypatch.delenv("RAFTPLUG_CORE", raising=False)
-    with pytest.raises(InvalidArgument, match="RAFTPLUG_CORE=python"):
+def test_eventlet_is_refused_by_name(cluster, monkeypatch):
+    monkeypatch.setattr("raftplug_queue.celery.broker.detect_environment", lambda: "eventlet")
+    with pytest.raises(InvalidArgument, match="eventlet"):
         connect(cluster).connect()
 
 

@@ -34,6 +34,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
+from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 import hiredis
@@ -725,6 +726,8 @@ class RedisStreams(RedisFastPath, Cluster):
     def _begin_usual(self, now: float) -> None:
         """Leave the traffic to a channel, unless something else than frames is under way."""
         reader, inbox = self._reader, self._inbox
+        if not isinstance(select.poll, BuiltinFunctionType):  # gevent replaced it: a channel would block all greenlets.
+            return
         if core.channel is None or self._only is None or reader.wire is None or inbox.state is not _READY:
             return
         (writer, out), into = self._only, reader.wire

@@ -56,8 +56,8 @@ def options_of(connection: Any) -> dict[str, Any]:
         raise InvalidArgument(f"unknown broker transport option {name!r}; {reading.suggestion(name, _DEFAULTS)}")
     if len(connection.alt) > 1:  # kombu would fail over to its own Redis transport.
         raise InvalidArgument('give several servers as broker_transport_options = {"url": [...]}, not in broker_url')
-    if (green := detect_environment()) != "default" and os.environ.get("RAFTPLUG_CORE") != "python":
-        raise InvalidArgument(f"with {green}, set RAFTPLUG_CORE=python: the compiled core would block all greenlets")
+    if detect_environment() == "eventlet":
+        raise InvalidArgument("eventlet removes select.poll, which raftplug needs: use gevent, threads or prefork")
     if connection.ssl:
         raise InvalidArgument("broker_use_ssl has no effect on raftplug: use a rediss:// URL with its options")
     options: dict[str, Any] = {**_DEFAULTS, **given}
