@@ -1,0 +1,29 @@
+"""Replicated SQLite with transactions.  The package has the names of `raftplug_sqlite.dbapi`, a DB-API 2.0 module."""
+
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftplug import hookimpl
+
+if TYPE_CHECKING:
+    from raftplug_sqlite.dbapi import connect as connect
+
+
+def __getattr__(name: str) -> Any:
+    # Every raftplug process imports this module, so the rest is loaded on demand.
+    if name[:1].isupper() or name in ("connect", "apilevel", "paramstyle", "threadsafety"):
+        return getattr(import_module("raftplug_sqlite.dbapi"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def _machine(directory: Path, node_id: Any, options: dict[str, Any]) -> Any:
+    """An SQLite database with transactions."""
+    from raftplug_sqlite.machine import Machine
+
+    return Machine(directory, node_id, options)
+
+
+@hookimpl
+def raftplug_state_machines() -> dict[str, Any]:
+    return {"sqlite": _machine}

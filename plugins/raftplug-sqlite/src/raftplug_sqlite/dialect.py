@@ -1,0 +1,50 @@
+"""The SQLAlchemy dialect: `sqlite+raftplug://HOST:PORT/GROUP` for a Redis, or `sqlite+raftplug:///GROUP?url=URL`."""
+
+from typing import Any
+
+from sqlalchemy import URL, exc, util
+from sqlalchemy.dialects.sqlite.base import SQLiteDialect
+
+from raftplug_sqlite import dbapi
+
+_OPTIONS: dict[str, Any] = {"url": str, "prefix": str, "timeout": float, "steps": int, "foreign_keys": util.asbool}
+
+
+class Dialect(SQLiteDialect):
+    driver = "raftplug"
+    supports_statement_cache = True
+    returns_native_bytes = True
+
+    @classmethod
+    def import_dbapi(cls) -> Any:
+        return dbapi
+
+    def create_connect_args(self, url: URL) -> Any:
+        if unknown := url.query.keys() - _OPTIONS.keys():
+            raise exc.ArgumentError(f"unknown option {min(unknown)!r} in the URL: use {', '.join(_OPTIONS)}")
+        redis = URL.create("redis", url.username, url.password, url.host or "127.0.0.1", url.port)
+        options = {name: _OPTIONS[name](value) for name, value in url.query.items()}
+        return [], {"url": redis.render_as_string(hide_password=False), "group": url.database or "default", **options}
+
+    def _get_server_version_info(self, connection: Any) -> Any:
+        return dbapi.sqlite_version_info
+
+    def get_schema_names(self, connection: Any, **options: Any) -> list[str]:
+        return ["main"]
+
+    def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
+        return ["SERIALIZABLE", "READ COMMITTED", "AUTOCOMMIT"]
+
+    def get_isolation_level(self, dbapi_connection: Any) -> Any:
+        return "SERIALIZABLE" if dbapi_connection.serializable else "READ COMMITTED"
+
+    def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
+        connection = getattr(dbapi_connection, "dbapi_connection", dbapi_connection)
+        connection.autocommit = level == "AUTOCOMMIT"
+        connection.serializable = level != "READ COMMITTED"
+
+    def detect_autocommit_setting(self, dbapi_conn: Any) -> bool:
+        return bool(dbapi_conn.autocommit)
+
+    def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
+        return isinstance(e, dbapi.ProgrammingError) and "closed database" in str(e)

@@ -1,0 +1,107 @@
+"""The machine's files, and SQLite's view of them and of the clock."""
+
+import os
+import tempfile
+import uuid
+import weakref
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import apsw
+
+PIECE_BYTES = 60_000
+MAX_TEMPORARY_BYTES = 4 << 30
+_UNIX_EPOCH_MS = 210_866_760_000_000
+_TEMPORARY = apsw.SQLITE_OPEN_TRANSIENT_DB | apsw.SQLITE_OPEN_TEMP_JOURNAL | apsw.SQLITE_OPEN_TEMP_DB
+
+
+class Host(apsw.VFS):
+    """The default file system with a clock that is set by hand.
+
+    A full disk is reported as an I/O error, so SQLITE_FULL always means a limit that all replicas share.
+    """
+
+    def __init__(self) -> None:
+        self.name, self.wall_us = uuid.uuid4().hex, 0
+        super().__init__(self.name, "")
+
+    def xCurrentTimeInt64(self) -> int:
+        return _UNIX_EPOCH_MS + self.wall_us // 1000
+
+    def xOpen(self, name: Any, flags: Any) -> apsw.VFSFile:
+        return _File(name, flags)
+
+
+class _File(apsw.VFSFile):
+    def __init__(self, name: Any, flags: Any) -> None:
+        self._temporary = flags[0] & _TEMPORARY
+        super().__init__("", name, flags)
+
+    def xWrite(self, data: Any, offset: int) -> None:
+        if self._temporary and offset > MAX_TEMPORARY_BYTES:
+            raise apsw.FullError("the statement needs too much temporary space")
+        try:
+            super().xWrite(data, offset)
+        except apsw.FullError:
+            raise apsw.IOError("the disk is full") from None
+
+
+class Spool:
+    """An append-only file without a name, which lives as long as anything refers to it.  Any thread may read it."""
+
+    def __init__(self, directory: Path, existing: Path | None = None) -> None:
+        self._file = existing.open("rb") if existing else tempfile.TemporaryFile(dir=directory)  # noqa: SIM115
+        self.size = os.fstat(self._file.fileno()).st_size
+        weakref.finalize(self, self._file.close)
+
+    def append(self, data: bytes) -> None:
+        self._file.write(data)
+        self._file.flush()
+        self.size += len(data)
+
+    def read(self, offset: int, count: int) -> bytes:
+        return os.pread(self._file.fileno(), count, offset)
+
+    def pieces(self) -> Iterator[bytes]:
+        """The content at the time of the call."""
+        size = self.size
+        return (self.read(start, min(PIECE_BYTES, size - start)) for start in range(0, size, PIECE_BYTES))
+
+
+def new_path(directory: Path) -> Path:
+    """Names are never reused: connections to a replaced database may still be open."""
+    return directory / f"state-{uuid.uuid4().hex}.db"
+
+
+def remove(path: Path) -> None:
+    for suffix in ("", "-wal", "-shm", "-journal"):
+        Path(f"{path}{suffix}").unlink(missing_ok=True)
+
+
+class Copy:
+    """A page-by-page copy of what is committed now.  After `steps`, it is in `spool`."""
+
+    spool: Spool
+
+    def __init__(self, path: Path) -> None:
+        self._directory = path.parent
+        self._source = apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)
+        self._source.set_busy_timeout(10_000)
+        self._source.execute("BEGIN; PRAGMA schema_version").fetchall()
+
+    def steps(self) -> Iterator[bytes]:
+        path = new_path(self._directory)
+        try:
+            with closing(self._source), closing(apsw.Connection(str(path))) as target:
+                target.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF").fetchall()
+                with target.backup("main", self._source, "main") as backup:
+                    while not backup.step(256):
+                        yield b""
+            with path.open("r+b") as file:
+                file.seek(18)
+                file.write(b"\1\1")  # The header's mark of a database without WAL.
+            self.spool = Spool(self._directory, path)
+        finally:
+            remove(path)

@@ -1,0 +1,143 @@
+"""Queries beside the writer, and the pages of large answers.  Nothing here is replicated."""
+
+import os
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import apsw
+import msgpack
+
+from raftplug_sqlite.engine import MAX_RESULT_BYTES, Engine, Mode, Result, failure
+from raftplug_sqlite.files import Copy, Spool
+
+PAGE_BYTES = 256 << 10
+MAX_ANSWER_BYTES = 1 << 30
+MAX_KEPT_BYTES = 4 << 30
+MAX_CURSORS = 64
+IDLE_SECONDS = 600
+
+
+class Readers:
+    def __init__(self, directory: Path, node_id: Any) -> None:
+        self._directory, self._node_id = directory, node_id
+        self._pool = ThreadPoolExecutor(8, "raftplug-sqlite")
+        self._engines: dict[int, Engine] = {}  # By thread.
+        self._cursors: dict[str, tuple[Spool, bool, float]] = {}  # Least recently used first.
+        self._mutex = threading.Lock()
+        self._closed = False
+
+    def _submit(self, work: Callable[[Callable[[], bool]], Result]) -> Future[Result]:
+        """Unlike the pool's own future, this one can be cancelled while it runs."""
+        future: Future[Result] = Future()
+
+        def run() -> None:
+            with suppress(InvalidStateError):
+                try:
+                    if not future.cancelled():
+                        future.set_result(work(lambda: self._closed or future.cancelled()))
+                except Exception as error:
+                    future.set_exception(error)
+
+        self._pool.submit(run)
+        return future
+
+    def query(self, path: Callable[[], Path], fields: Result, refusal: Callable[[], Result]) -> Future[Result]:
+        """Read committed data.  `refusal` is asked once the view of the database is fixed."""
+
+        def work(given_up: Callable[[], bool]) -> Result:
+            thread = threading.get_ident()
+            if thread in self._engines and self._engines[thread].path != path():
+                self._engines.pop(thread).close()
+            if thread not in self._engines:
+                self._engines[thread] = Engine(path(), apsw.SQLITE_OPEN_READONLY)
+            engine = self._engines[thread]
+            engine.control("BEGIN")
+            try:
+                engine.load_schema()
+                engine.given_up = given_up
+                return refusal() or self.read(engine, fields)
+            finally:
+                engine.rollback()
+
+        return self._submit(work)
+
+    def read(self, engine: Engine, fields: Result) -> Result:
+        engine.allow(fields["steps"], time.time_ns() // 1000, partial(os.urandom, 16))
+        return engine.run(fields["sql"], fields["parameters"], Mode.READ, self._collect)
+
+    def _collect(self, rows: Iterable[Any], result: Result) -> None:
+        """The first page goes into the result; the others into a file, so that a slow client pins nothing."""
+        pack, page, spool = msgpack.Packer().pack, bytearray(), None
+        size = checksum = 0
+        for row in rows:
+            data = pack(row)
+            if len(data) > MAX_RESULT_BYTES or size > MAX_ANSWER_BYTES:
+                raise apsw.TooBigError(f"a row exceeds {MAX_RESULT_BYTES} bytes, or the answer {MAX_ANSWER_BYTES}")
+            if size < PAGE_BYTES:
+                result["rows"].append(list(row))
+            else:
+                spool = spool or Spool(self._directory)
+                if len(page) >= PAGE_BYTES:
+                    spool.append(len(page).to_bytes(4) + page)
+                    page.clear()
+                page += data
+            size += len(data)
+            checksum = crc32(data, checksum)
+        result["checksum"] = checksum
+        if spool is not None:
+            spool.append(len(page).to_bytes(4) + page)
+            result["cursor"] = self._keep(spool, True)
+
+    def export(self, path: Callable[[], Path]) -> Future[Result]:
+        def work(given_up: Callable[[], bool]) -> Result:
+            copy = Copy(path())
+            if any(given_up() for _ in copy.steps()):
+                return failure("InterruptError", "the export was cancelled")
+            return {"cursor": self._keep(copy.spool, False)}
+
+        return self._submit(work)
+
+    def _keep(self, spool: Spool, has_rows: bool) -> list[Any]:
+        id, cursors = uuid.uuid4().hex, self._cursors
+        with self._mutex:
+            while len(cursors) >= MAX_CURSORS or sum(each[0].size for each in cursors.values()) > MAX_KEPT_BYTES:
+                del cursors[next(iter(cursors))]
+            cursors[id] = spool, has_rows, time.monotonic()
+        return [self._node_id, id, 0]
+
+    def fetch(self, id: str, offset: int) -> Result:
+        """A page; asking twice gives the same one."""
+        with self._mutex:
+            if id not in self._cursors:
+                return failure("CursorLost", "the rest of the answer has expired: run the query again")
+            spool, has_rows, _ = self._cursors.pop(id)
+            self._cursors[id] = spool, has_rows, time.monotonic()
+        size = PAGE_BYTES
+        if has_rows:
+            size, offset = min(int.from_bytes(spool.read(offset, 4)), PAGE_BYTES + MAX_RESULT_BYTES), offset + 4
+        result: Result = {"data": spool.read(offset, size)}
+        if offset + size < spool.size:
+            result["cursor"] = [self._node_id, id, offset + size]
+        return result
+
+    def discard(self, id: str | None) -> None:
+        """Drop a cursor, and those that are idle."""
+        with self._mutex:
+            for each, (_, _, used) in list(self._cursors.items()):
+                if each == id or used < time.monotonic() - IDLE_SECONDS:
+                    del self._cursors[each]
+
+    def close(self) -> None:
+        self._closed = True
+        self._pool.shutdown(cancel_futures=True)
+        self._cursors.clear()
+        while self._engines:
+            self._engines.popitem()[1].close()

@@ -1,0 +1,81 @@
+"""Serializable transactions that do not block others for long while they only read.
+
+Such a transaction gives way after `PATIENCE`.  If it continues, it queues again and repeats its reads: when their
+answers are the same, it is as if it had begun only now.
+"""
+
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from raftplug_sqlite.client import Database, Result, TransactionEnded, checked
+
+T = TypeVar("T")
+PATIENCE = 1.0
+MAX_READS = 1000
+
+
+class Session:
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self.foreign_keys = self.is_open = self._written = self._conflict = False
+        self._reads: list[tuple[str, Any, Any]] = []
+        self._reading = 0.0
+
+    def begin(self, immediate: bool = False) -> None:
+        self.database.begin(self.foreign_keys, 0 if immediate else PATIENCE)
+        self.is_open, self._written = True, immediate
+
+    def end(self, commit: bool) -> None:
+        written, conflict = self._written, self._conflict
+        self.is_open = self._written = self._conflict = False
+        self._reads, self._reading = [], 0.0
+        if commit and written and not conflict:
+            self.database.commit()
+        else:
+            self.database.rollback()
+        if commit and conflict:
+            raise TransactionEnded("the transaction was rolled back after an error")
+
+    def query(self, sql: str, parameters: Any) -> Result:
+        def ask() -> Result:
+            began, result = time.monotonic(), self._ask(sql, parameters)
+            if self.is_open and not self._written and len(self._reads) <= MAX_READS:
+                self._reads.append((sql, parameters, result.get("checksum")))
+                self._reading += time.monotonic() - began
+            return result
+
+        return self._resumed(ask)
+
+    def execute(self, statements: list[Any]) -> list[Result]:
+        try:
+            return self._resumed(lambda: self.database.execute(statements, foreign_keys=self.foreign_keys))
+        finally:
+            self._written = self.is_open
+
+    def _ask(self, sql: str, parameters: Any) -> Result:
+        result = self.database.query(sql, parameters)
+        return checked(result) if result.get("error") == "Ended" else result
+
+    def _resumed(self, call: Callable[[], T]) -> T:
+        if not self._conflict:
+            try:
+                return call()
+            except TransactionEnded:
+                if self._written or not self.is_open:
+                    raise
+            self._conflict = True
+            self.database.rollback()
+            self.database.begin(self.foreign_keys, PATIENCE + 2 * self._reading)
+            if len(self._reads) <= MAX_READS and all(self._is_same(*read) for read in self._reads):
+                self._conflict = False
+                return call()
+            self.database.rollback()
+        raise TransactionEnded(
+            "could not serialize: another transaction changed what this one read; roll back and retry"
+        )
+
+    def _is_same(self, sql: str, parameters: Any, checksum: Any) -> bool:
+        result = self._ask(sql, parameters)
+        self.database.discard(result)
+        return bool(result.get("checksum") == checksum)

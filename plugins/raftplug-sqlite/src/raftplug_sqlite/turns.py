@@ -1,0 +1,52 @@
+"""The queue of transactions: the first ticket has the database."""
+
+from dataclasses import dataclass
+
+LEASE_US = 10_000_000
+MAX_TICKETS = 10_000
+
+
+@dataclass
+class Ticket:
+    """Attributes:
+    deadline: the end of its lease.
+    single: it is for one call, so other such calls need not wait for it.
+    patience: after so many µs of its turn it gives way to a waiting ticket; 0 if it never does.
+    """
+
+    deadline: int
+    single: bool
+    patience: int
+
+
+class Turns:
+    def __init__(self) -> None:
+        self.tickets: dict[int, Ticket] = {}
+        self.holder = self.since = 0
+
+    def add(self, id: int, ticket: Ticket, now: int) -> None:
+        self.tickets[id] = ticket
+        if not self.holder:
+            self.holder, self.since = id, now
+
+    def remove(self, id: int, now: int) -> None:
+        del self.tickets[id]
+        if id == self.holder:
+            self.holder, self.since = next(iter(self.tickets), 0), now
+
+    def renew(self, id: int, now: int) -> bool:
+        if id in self.tickets:
+            self.tickets[id].deadline = now + LEASE_US
+        return id in self.tickets
+
+    def is_free(self) -> bool:
+        return not self.holder or self.tickets[self.holder].single
+
+    def due(self) -> int | None:
+        """When the holder's turn ends.  A waiting ticket that has expired is removed when its turn comes."""
+        if not self.holder:
+            return None
+        ticket = self.tickets[self.holder]
+        if ticket.patience and len(self.tickets) > 1:
+            return min(ticket.deadline, self.since + ticket.patience)
+        return ticket.deadline
