@@ -1,6 +1,7 @@
 """HTTP for the state machine "kv": `raftplug node --machine kv --serve http://127.0.0.1:8080`.
 
 server.py       the server, and its settings
+hosting.py      the public names with which another package serves its own routes
 protocol.py     one connection; bounds for clients that send no complete request
 heads.py        the requests that a connection answers by itself
 routes.py       routes, each with the right that it requires

@@ -12,6 +12,8 @@ from functools import lru_cache
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+from starlette.responses import Response
+
 from raftplug.kit.listener import Connection, Listener, Right, token_of
 from raftplug_http.answers import Channel, Scope, refusal
 from raftplug_http.routes import Endpoint, Routes
@@ -24,7 +26,12 @@ class Access:
         application: gets the requests that are allowed.
         listener: has the tokens, the connections, and the options `requests` and `streams`.
         not_kv: the error for routes of the store, if the group has another state machine.
+
+    Attributes:
+        basic: whether the password of basic authentication counts as a token.
     """
+
+    basic = False
 
     def __init__(self, application: Routes, listener: Listener, *, not_kv: str = "") -> None:
         self.listener = listener
@@ -43,19 +50,26 @@ class Access:
         endpoint = self._application.find(scope["method"], scope["path"])
         refused = self.refusal(endpoint, headers)
         if refused is not None:
-            await refusal(*refused)(scope, receive, send)
+            await self.refuse(*refused)(scope, receive, send)
             return
         is_stream = (endpoint is not None and endpoint.is_stream) or b"text/event-stream" in headers.get(b"accept", b"")
         socket = self.listener.connection(scope["server"], scope["client"])
         # A request without a token does not protect its connection from being dropped.
         connection = socket if self._granted(headers) else None
         if not self.enter(connection, is_stream):
-            await refusal("etcdserver: too many requests", 8)(scope, receive, send)
+            await self.refuse("etcdserver: too many requests", 8)(scope, receive, send)
             return
         try:
-            await self.buffers.run(self._application, socket, scope, receive, send)
+            if endpoint is not None and endpoint.is_upload:
+                await self._application(scope, receive, send)
+            else:
+                await self.buffers.run(self._application, socket, scope, receive, send)
         finally:
             self.leave(connection, is_stream)
+
+    def refuse(self, text: str, code: int) -> Response:
+        """The answer to a refused request; another protocol overrides it."""
+        return refusal(text, code)
 
     def enter(self, connection: Connection | None, is_stream: bool = False) -> bool:
         """Count a request that begins; False if it is one too many."""
@@ -92,7 +106,7 @@ class Access:
         return None
 
     def _granted(self, headers: Mapping[bytes, bytes]) -> Right:
-        return self._tokens.right(token_of(headers.get(b"authorization", b"")))
+        return self._tokens.right(token_of(headers.get(b"authorization", b""), basic=self.basic))
 
 
 @lru_cache(100)

@@ -39,10 +39,19 @@ class Endpoint(Route):
         right: what a token must grant.
         needs_kv: whether it works only with the state machine "kv".
         is_stream: whether the response always stays open.
+        is_upload: whether the handler writes the body to disk, so that it is outside the memory budget.
     """
 
     def __init__(
-        self, method: str, path: str, answer: Answer, right: Right, *, needs_kv: bool = False, is_stream: bool = False
+        self,
+        method: str,
+        path: str,
+        answer: Answer,
+        right: Right,
+        *,
+        needs_kv: bool = False,
+        is_stream: bool = False,
+        is_upload: bool = False,
     ) -> None:
         super().__init__(path, guarded(answer), methods=[method])
         # Starlette's pattern ignores a final newline, so /key/a%0A would address the key "a".
@@ -50,6 +59,7 @@ class Endpoint(Route):
         self.right = right
         self.needs_kv = needs_kv
         self.is_stream = is_stream
+        self.is_upload = is_upload
 
 
 class DirectEndpoint(Endpoint):

@@ -29,13 +29,13 @@ _logger = logging.getLogger("raftplug.http")
 _PORT: Final = 8080
 _IDLE_S: Final = 3600  # etcd closes no idle connection, and its clients send on one that they have not used for long.
 _STANDBY_AFTER_S: Final = 0.5  # A quick start opens its port only once.
-_LIMITS: Final = {"requests": 1_000, "streams": 10_000}  # Concurrent ones.
+LIMITS: Final = {"requests": 1_000, "streams": 10_000}  # Concurrent ones.
 _FAST_PATH_UVICORN: Final = ("0.58.",)  # protocol.py uses uvicorn's internals: add a version once its tests pass.
 
 
 def check(url: str) -> Listener:
     """Raise InvalidArgument if the URL, or a file that it names, is invalid.  A node calls it before it starts."""
-    listener = Listener(url, port=_PORT, options=_LIMITS, tls_scheme="https")
+    listener = Listener(url, port=_PORT, options=LIMITS, tls_scheme="https")
     if not listener.options["requests"]:
         raise InvalidArgument("HTTP option requests must be at least 1")
     if urls.scheme_of(listener.options["advertise"] or url) not in ("http", "https"):
@@ -65,22 +65,25 @@ async def serve(node: Node, group: str, url: str) -> None:
 
     listener = check(url)
     routes = application(node, group, listener.tokens)
-    await _run(listener, routes, f"serves {_address(url)}", await _not_kv(node, group))
+    await run(listener, routes, f"serves {_address(url)}", await _not_kv(node, group))
 
 
 async def standby(node: Node, group: str, url: str, reason: Callable[[], str]) -> None:
     """Answer health checks until the node has started."""
     await asyncio.sleep(_STANDBY_AFTER_S)
     routes = Routes([*metrics.standby_routes(node, group), *health.standby_routes(reason)])
-    await _run(check(url), routes, f"answers health checks at {_address(url)}")
+    await run(check(url), routes, f"answers health checks at {_address(url)}")
 
 
 def _address(url: str) -> str:
     return f"{urlsplit(url).scheme}://{urlsplit(url).netloc}"
 
 
-async def _run(listener: Listener, routes: Routes, announcement: str, not_kv: str = "") -> None:
-    access = Access(routes, listener, not_kv=not_kv)
+async def run(
+    listener: Listener, routes: Routes, announcement: str, not_kv: str = "", *, guard: type[Access] = Access
+) -> None:
+    """Serve routes until cancelled.  The listener must have the options in `LIMITS`."""
+    access = guard(routes, listener, not_kv=not_kv)
     tls = listener.tls
     config = uvicorn.Config(
         access,
@@ -96,7 +99,7 @@ async def _run(listener: Listener, routes: Routes, announcement: str, not_kv: st
         ssl_context_factory=None if tls is None else lambda *_: tls,
     )
     logging.getLogger("uvicorn.error").addFilter(_is_worth_a_line)
-    with listener.listen(2 * sum(listener.options[name] for name in _LIMITS)) as listening:
+    with listener.listen(2 * sum(listener.options[name] for name in LIMITS)) as listening:
         _logger.info("%s", announcement)
         server = uvicorn.Server(config)
         try:
