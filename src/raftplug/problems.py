@@ -61,7 +61,7 @@ CODES: Final = {
     ),
     "not_member": _Code(
         "The node has a new data directory, and waits to found the cluster or to be admitted to it.",
-        "Start the other members. If it was removed, use `raftplug members add`; after a lost volume, use --auto-join.",
+        "Start the other members. If it was removed, use `raftplug members add`; after a lost volume, set auto_join.",
     ),
     "duplicate_id": _Code("Two processes use the same node id.", "Stop one of them."),
     "transport": _Code(

@@ -17,6 +17,7 @@ from typing import Final
 
 from raftplug import codec
 from raftplug import core as chosen_core
+from raftplug import threads
 from raftplug.errors import InvalidArgument, TransportError, Unavailable, WrongDirectory
 from raftplug.ids import NO_CLUSTER, Id, as_known, listed, names_digest
 from raftplug.node.announcements import interval_us
@@ -62,6 +63,7 @@ class _Survey:
             if self._cluster.directory_is_complete() or (has_records and passed > _PARTIAL_S):
                 return True
             if not has_records and self._cluster.problems():
+                threads.start("raftplug-probe", lambda: None).join()  # Raises if the reason is the limit of threads.
                 self._cluster.examine_server()  # Raises the reason, if the server is unusable.
         return False
 
