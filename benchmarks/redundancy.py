@@ -10,14 +10,14 @@ import json
 import tempfile
 import time
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import click
 from figures import write
 from rolling import IDS, Load, start, wait_for
 
-from raftplug import Client
+from raftplug import Client, Future
 from raftplug.transport.embedded_server import EmbeddedServer
 
 WINDOWS = (1, 32, 256)
@@ -39,7 +39,7 @@ def cluster(count: int) -> Iterator[tuple[Client, EmbeddedServer]]:
 
 
 def puts_per_s(client: Client, window: int, seconds: float) -> float:
-    began, count, pending = time.monotonic(), 0, deque()
+    began, count, pending = time.monotonic(), 0, deque[Future]()
     while time.monotonic() < began + seconds:
         count += 1
         pending.append(client.propose_async({"op": "put", "key": f"k{count % 1000}", "value": bytes(1000)}))
@@ -50,7 +50,7 @@ def puts_per_s(client: Client, window: int, seconds: float) -> float:
     return count / (time.monotonic() - began)
 
 
-def lose(client: Client, fail, repair, seconds: float) -> list[float]:
+def lose(client: Client, fail: Callable[[], object], repair: Callable[[], object], seconds: float) -> list[float]:
     """The slowest write in ms, elections and errors, during an outage and the server's return."""
     term, load, since = wait_for(client), Load(client, 4), time.monotonic()
     try:
@@ -68,7 +68,7 @@ def lose(client: Client, fail, repair, seconds: float) -> list[float]:
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
 def main(rounds: int, seconds: float, file: Path | None) -> None:
     """Measure what a second Redis costs, and what losing one costs."""
-    rates = defaultdict(lambda: ([], []))
+    rates: dict[int, tuple[list[int], list[int]]] = defaultdict(lambda: ([], []))
     with cluster(1) as (one, _), cluster(2) as (two, server):
         faults = {"killed": (server.kill, server.start), "frozen": (server.pause, server.resume)}
         for window in WINDOWS * rounds:

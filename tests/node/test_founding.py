@@ -406,7 +406,7 @@ def test_a_client_goes_on_with_a_cluster_that_was_recovered(core: Any) -> None:
     write, _ = sole_voter(world.storages["n1"], GROUP, "n1")
     commit(world.storages["n1"], [write])
     world.restart("n1")
-    world.run(1_100)  # The client reads the directory; a write that it sent before has an unknown outcome.
+    world.run(4_100)  # An idle client reads the directory every 4 s; a write sent before has an unknown outcome.
     assert world.result(world.ask(client, {"add": 1})) == 2
     assert client.inspect().cluster == world.id("n1")
 

@@ -313,6 +313,7 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
         "change": lambda c: (c.Configuration(["a", "b"]),),
         "configuration_at": lambda c: (1,),
         "deadline": lambda c: (),
+        "doubt_leader": lambda c: (),
         "draw_election_timer": lambda c: (),
         "install": lambda c: (
             SimpleNamespace(index=9, term=9, checksum=1),
@@ -333,6 +334,7 @@ METHODS: dict[str, dict[str, Callable[[Any], tuple[Any, ...]]]] = {
         "repair": lambda c: (7, 1),
         "set_configuration": lambda c: (c.Configuration(["a", "b"]),),
         "set_time": lambda c: (10**7,),
+        "set_timeout": lambda c: (10**7,),
         "snapshot_stored": lambda c: (1, 0),
         "step": lambda c: (c.Message(APPEND, 99, 0, 0, 1, 0, 0, False, a_block(c)), "b"),
         "tick": lambda c: (10**7,),

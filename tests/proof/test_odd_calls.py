@@ -94,6 +94,7 @@ def alike(name: str, what: str, python: dict[str, tuple[str, str]], compiled: di
         way = next(iter(odd_calls.SUBJECTS[name]))
     untouched = compiled.get(f"{way}: nothing", ("", compiled_after))[1]
     refused = compiled_did in ("TypeError!", "AttributeError!", "OverflowError!", "ValueError!", "InvariantViolated!")
+    refused |= call.startswith("delete ") and compiled_did == "NotImplementedError!"  # Cython's, for a C attribute.
     if call.startswith(("set ", "delete ")):
         # An assignment that is refused changes nothing; on the Python core slots take anything.
         if compiled_did == did == "None":

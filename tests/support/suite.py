@@ -41,6 +41,7 @@ def pytest_configure(config):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """Keep the collected tests out of garbage collections, which would also pause the nodes of this process later."""
+    os.environ.pop("PYTEST_ADDOPTS", None)  # The suites that tests run do not know --require-programs.
     gc.disable()
     try:
         return (yield)

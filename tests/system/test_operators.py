@@ -180,6 +180,8 @@ def test_100_000_foreign_records_keep_no_client_and_no_new_node_from_the_group(
 
 
 def test_two_live_nodes_of_one_id_both_say_so_within_seconds(start: Start, valkey_server: EmbeddedServer) -> None:
+    # A new directory is refused beside a running node, so this one exists already.
+    start("n1", valkey_server.url, peers=("n1",), place="elsewhere", prefix="other").stop()
     first = start("n1", valkey_server.url, peers=("n1",))
     assert first.propose(1, timeout=30).result(timeout=31) == 1
     second = start("n1", valkey_server.url, peers=("n1",), place="elsewhere")
@@ -284,7 +286,8 @@ def test_a_redis_that_refuses_is_named_by_nodes_their_logs_and_status_with_what_
 
 def one_node(server: EmbeddedServer | str, directory: Path, *more: str, **environment: str) -> Running:
     url = server if isinstance(server, str) else server.url
-    options = ("--id", "n1", "--peers", "n1", "--machine", "kv", "--data-dir", str(directory / "n1"), "--bootstrap")
+    options = ("--id", "n1", "--peers", "n1", "--data-dir", str(directory / "n1"), "--bootstrap")
+    options += () if "--machine" in more else ("--machine", "kv")
     return Running(directory / "log", "node", *options, "--redis", url, *more, **environment)
 
 
