@@ -61,7 +61,7 @@ class Settings:
     quiesce_after_ms: int = 200
     """Idle time after which a group is quiesced and stops sending its own heartbeats. 0 disables quiescence.
     `quiet_after_ms` is a deprecated alias."""
-    max_transition_bytes: int = 1 << 20
+    max_transition_bytes: int = 1600 << 10
     """Maximum encoded size of a transition or query. Larger ones are rejected with `TooLarge`."""
     max_append_bytes: int = 64 << 10
     """Maximum size of the batch of entries in one append message. A larger entry is sent alone."""

@@ -276,7 +276,7 @@ def test_malformed_json_is_refused_with_its_position(command: str, text: str, wo
         (str(1 << 64), ("2^64",)),
         ('["\\ud800"]', ("surrogate",)),
         ("[" * 101 + "]" * 101, ("nested too deep",)),
-        (json.dumps({"key": "x" * (100 << 10), "more": ["y" * (100 << 10)] * 10}), ("1048576",)),
+        (json.dumps({"key": "x" * (100 << 10), "more": ["y" * (100 << 10)] * 16}), ("1638400",)),
     ],
     ids=["large-int", "surrogate", "deep", "over-the-limit"],
 )

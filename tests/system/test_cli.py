@@ -251,7 +251,7 @@ def test_a_load_from_a_pipe_stops_at_a_bad_line_and_goes_on_once_it_is_corrected
 
 
 @pytest.mark.parametrize(
-    "bad", ["{", "NaN", "1e999", '"' + "x" * (1 << 20) + '"', str(1 << 70), "9" * 5000, "[" * 5000]
+    "bad", ["{", "NaN", "1e999", '"' + "x" * (2 << 20) + '"', str(1 << 70), "9" * 5000, "[" * 5000]
 )
 def test_a_load_from_a_file_with_a_bad_line_proposes_nothing(tmp_path: Path, bad: str) -> None:
     path = tmp_path / "lines"

@@ -243,13 +243,13 @@ def etcd() -> Iterator[str]:
             process.wait()
 
 
-def compare(url: str, seed: int, count: int) -> Counter[str]:
+def compare(url: str, seed: int, count: int, ours: Any = None) -> Counter[str]:
     """Send the same requests to both.  Returns how many of each kind there were, and how many errors.
 
     Raises:
         AssertionError: two answers differ.
     """
-    theirs, ours, draw = Etcd(url), Ours(), Draw(random.Random(seed))
+    theirs, ours, draw = Etcd(url), ours or Ours(), Draw(random.Random(seed))
     counts: Counter[str] = Counter()
     for number in range(count):
         op, request = draw.request()

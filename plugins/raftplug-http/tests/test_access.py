@@ -17,8 +17,9 @@ READER, WRITER, ADMIN = "r" * 16, "w" * 16, "a" * 16
 # The requests that each right adds, stated independently of the routes' own declarations.
 ALLOWED = [
     r"GET /(|page.css|page.js|icon.svg|healthz?|readyz|version)|POST /v3/auth/authenticate",
-    r"GET .*|POST /v3/(kv/range|watch|(kv/)?lease/(timetolive|leases)|cluster/member/list|maintenance/(status|hash))",
-    r"(POST|DELETE) /key.*|POST /v3/(kv|lease)/.*",
+    r"GET .*|POST /v3/(kv/range|watch|(kv/)?lease/(timetolive|leases)|cluster/member/list|maintenance/(status|hash))"
+    r"|POST /v3/(maintenance/alarm|election/(leader|observe))",
+    r"(POST|DELETE) /key.*|POST /v3/(kv|lease|lock|election)/.*",
     r"POST /join",
 ]
 

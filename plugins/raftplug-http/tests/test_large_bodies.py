@@ -107,8 +107,8 @@ def test_paged_and_deferred_ranges_equal_the_direct_ones(url, monkeypatch):
         {**ALL, **each, "keys_only": True, "sort_order": order, "limit": limit}
         for each, order, limit in product(filters, ("NONE", "DESCEND"), (0, 25, 99, 100))
     ]
-    monkeypatch.setattr("raftplug_http.ranges.FIRST_KEYS", 1_000)
-    monkeypatch.setattr("raftplug_http.ranges.is_large", lambda _: False)
+    monkeypatch.setattr("raftplug_kv.etcd.ranges.FIRST_KEYS", 1_000)
+    monkeypatch.setattr("raftplug_kv.etcd.ranges.is_large", lambda _: False)
     expected = [ask(f"{url}/v3/kv/range", each)[1] for each in requests]
     for name, value in {"machine._SLOW_VISITS": 0, "reads._FILTERED_KEYS": 50, "reads.PAGE_BYTES": 2_000}.items():
         monkeypatch.setattr(f"raftplug_kv.{name}", value)

@@ -213,7 +213,7 @@ def test_a_watch_starts_when_it_is_created(client):
 
 def test_dict_methods_are_atomic(client):
     shared = DistributedDict(client, "atomic/")
-    for bad, error in ((object(), InvalidArgument), (bytes(2**20), TooLarge)):
+    for bad, error in ((object(), InvalidArgument), (bytes(2**21), TooLarge)):
         with pytest.raises(error):
             shared.update(a=1, b=bad)
     assert not shared

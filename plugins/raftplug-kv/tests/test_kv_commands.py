@@ -139,7 +139,7 @@ def test_a_wrong_request_is_one_clear_line(shell: Shell, words: list[str], code:
         ([None, '{"key": "b", "value": ""}', '{"key": "a", "value": ""}'], "line 3: the keys must be sorted"),
         ([None, '{"keys": 3}'], "line 2: expected 3 keys, found 0"),
         ([None, '{"key": "b", "value": ""}', '{"keys": 1}', None], "line 4: data after the end"),
-        ([None, '{"key": "a", "value": ""}', json.dumps({"key": "b", "value": "x" * 2**20})], "line 3: the item needs"),
+        ([None, '{"key": "a", "value": ""}', json.dumps({"key": "b", "value": "x" * 2**21})], "line 3: the item needs"),
         ([None, r'{"key": "\ud800", "value": ""}'], "line 2: the key contains a lone surrogate"),
         (['{"kvs": [{"key": "YQ=="}], "more": true}'], "incomplete"),
         (['{"kvs": [{"key": "YQ=="}, {"key": "!"}]}'], "entry 2: the key is not base64"),

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from typing import Any, Final
 
-from raftplug_kv.errors import InvalidRequest, KVError, LeaseExists, LeaseNotFound, OutOfRange, ResponseTooLarge
+from raftplug_kv.errors import InvalidRequest, KVError
+from raftplug_kv.etcd.responses import status_of
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from raftplug.errors import CallerError, QueryFailed, QuotaExceeded, RaftplugError, SessionExpired, TransitionFailed
+from raftplug.errors import RaftplugError
 
 Json = dict[str, Any]
 Scope = MutableMapping[str, Any]
@@ -26,21 +28,15 @@ Answered = Callable[[int, bytes | Pieces], object]
 Begin = Callable[[bytes, Answered], None]
 """Begins to answer the body of a request; from the event loop, which also gets the answer."""
 
-STATUSES: Final = {3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 405, 14: 503, 16: 401}
+STATUSES: Final = {2: 500, 3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 501, 14: 503, 16: 401}
 """The HTTP status of each code of gRPC."""
-_ERRORS: Final = (InvalidRequest, LeaseNotFound, LeaseExists, OutOfRange, ResponseTooLarge)
-_CODES: Final = {each.__name__: each.code for each in _ERRORS}
-_MOST_BYTES: Final = 2 << 20  # Of a request; etcd takes 1.5 MB.
+_MOST_BYTES: Final = 2304 << 10  # Of a request: etcd's 1.5 MiB in base64, and the JSON around it.
+_MOST_VALUES: Final = 1_000
+_VALUE: Final = re.compile(r"\S")
 _BODY_S: Final = 30.0
 _REFUSED: Final = (KVError, RaftplugError)
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 _logger = logging.getLogger("raftplug.http")
-
-
-def settle(waiter: asyncio.Future[Any], value: Any) -> None:
-    """End a future, unless the task that waits for it was cancelled."""
-    if not waiter.done():
-        waiter.set_result(value)
 
 
 def encoded(found: Json | list[Json]) -> bytes:
@@ -99,16 +95,7 @@ def guarded(answer: Answer) -> Answer:
 
 def failure(error: Exception) -> tuple[int, Json]:
     """HTTP status and body for an error."""
-    match error:
-        case QuotaExceeded():
-            return refused("etcdserver: mvcc: database space exceeded", 8)
-        case KVError():
-            return refused(str(error), error.code)
-        case TransitionFailed() | QueryFailed():
-            return refused(error.message, code_of(error))
-        case CallerError() if not isinstance(error, SessionExpired):
-            return refused(f"etcdserver: {error}", InvalidRequest.code)
-    return refused(f"etcdserver: {error}", 14)
+    return refused(*status_of(error))
 
 
 def refused(text: str, code: int) -> tuple[int, Json]:
@@ -121,11 +108,6 @@ def refusal(text: str, code: int, status: int | None = None) -> Response:
     usual, found = refused(text, code)
     headers = {"WWW-Authenticate": "Bearer"} if usual == 401 else None
     return Response(encoded(found), status or usual, headers, "application/json")
-
-
-def code_of(error: TransitionFailed | QueryFailed) -> int:
-    """The code of an error of the state machine."""
-    return _CODES.get(error.kind, InvalidRequest.code)
 
 
 async def body_of(receive: Channel) -> Any:
@@ -162,6 +144,21 @@ def decoded(data: bytes) -> Any:
         return json.loads(data or b"{}")
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"invalid JSON: {error}") from None
+
+
+def each_decoded(data: bytes) -> list[Any]:
+    """The JSON values in the body of a streaming route; errors are those of `decoded`."""
+    values: list[Any] = []
+    try:
+        text, end, decoder = data.decode(json.detect_encoding(data)), 0, json.JSONDecoder()
+        while (start := _VALUE.search(text, end)) and len(values) <= _MOST_VALUES:
+            value, end = decoder.raw_decode(text, start.start())
+            values.append(value)
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"invalid JSON: {error}") from None
+    if len(values) > _MOST_VALUES:
+        raise InvalidRequest(f"a body may have at most {_MOST_VALUES:,} requests")
+    return values or [{}]
 
 
 async def _rest(first: bytes, receive: Channel) -> bytes:

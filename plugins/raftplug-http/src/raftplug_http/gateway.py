@@ -3,26 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import math
-import time
 from collections.abc import AsyncIterator, Collection
 from functools import partial
-from hashlib import blake2b
 from http import HTTPStatus
 from typing import Any, Final
-from zlib import crc32
 
-from raftplug_kv.errors import OutOfRange
+from raftplug_kv.errors import InvalidRequest
+from raftplug_kv.etcd.backend import VERSION, Backend
+from raftplug_kv.etcd.buffers import is_large
+from raftplug_kv.etcd.elections import Elections
+from raftplug_kv.etcd.ranges import has_pages, small_answer
+from raftplug_kv.etcd.requests import Json, read_watch
+from raftplug_kv.etcd.watches import Watches
 from raftplug_kv.machine import QUERIES
-from raftplug_kv.together import outcome, several
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 
 from raftplug import Node
-from raftplug.errors import ClusterError, QueryFailed, RaftplugError, TransitionFailed
-from raftplug.kit.batching import Batcher, Ended, Waits, nothing, reads
+from raftplug.errors import ClusterError, RaftplugError
+from raftplug.kit.batching import nothing
 from raftplug.kit.listener import Right
 from raftplug_http import etcd_json
 from raftplug_http.answers import (
@@ -30,22 +30,19 @@ from raftplug_http.answers import (
     Pieces,
     Streamed,
     body_of,
-    code_of,
+    data_of,
     decoded,
+    each_decoded,
     encoded,
     encoded_failure,
     failure,
     refusal,
-    settle,
+    started,
 )
-from raftplug_http.buffers import Buffers, is_large
+from raftplug_http.buffers import Buffers
 from raftplug_http.cluster import Cluster
-from raftplug_http.etcd_json import Json
-from raftplug_http.ranges import Ranges, has_pages, small_answer
+from raftplug_http.ranges import Ranges
 from raftplug_http.routes import DirectEndpoint, Endpoint
-
-VERSION: Final = "3.4.0"
-"""Of etcd: clients choose by it what they ask."""
 
 _ROUTES: Final = {
     "kv/range": ("range", Right.READ),
@@ -63,8 +60,7 @@ _ROUTES: Final = {
 }
 _PREFIXES: Final = ("/v3", "/v3beta")
 _UNFINISHED: Final = b'],"fragment":true}}\n'  # Ends a line whose revision cannot be completed.
-_STATUS_S: Final = 1.0
-_NUMBER: Final = (1 << 63) - 1
+_ELECTIONS: Final = ("lock/lock", "lock/unlock", "election/campaign", "election/proclaim", "election/resign")
 
 
 class Gateway:
@@ -87,15 +83,8 @@ class Gateway:
         self._tokens = tokens
         self._node = node
         self._group = group
-        self._reads = reads(node, group)
-        self._changes = Batcher(partial(node.propose, group=group), several, partial(outcome, TransitionFailed))
-        self._waits = Waits(node, group)
-        self._status: Json = {}
-        self._own: Json = {}  # What each answer has beside its revision.
-        self._looked_at = -math.inf
-        self._look: asyncio.Task[None] | None = None
-        self._catching_up: asyncio.Task[None] | None = None
-        self._has_caught_up = False
+        self._backend = Backend(node, group, etcd_json.JSON, self._buffers)
+        self._elections = Elections(self._backend)
 
     def routes(self) -> list[Endpoint]:
         """The routes, under /v3 and /v3beta."""
@@ -103,7 +92,14 @@ class Gateway:
         for v3 in _PREFIXES:
             for path, (op, right) in _ROUTES.items():
                 found.append(DirectEndpoint(f"{v3}/{path}", partial(self._begin, op), right))
+            for path in _ELECTIONS:
+                op = path.partition("/")[2]
+                answer, waits = partial(self._elect, op), op in ("lock", "campaign")
+                found.append(Endpoint("POST", f"{v3}/{path}", answer, Right.WRITE, needs_kv=True, is_stream=waits))
             found += [
+                Endpoint("POST", f"{v3}/election/leader", partial(self._elect, "leader"), Right.READ, needs_kv=True),
+                Endpoint("POST", f"{v3}/election/observe", self._observe, Right.READ, needs_kv=True, is_stream=True),
+                Endpoint("POST", f"{v3}/maintenance/alarm", self._alarm, Right.READ, needs_kv=True),
                 Endpoint("POST", f"{v3}/watch", self._watch, Right.READ, needs_kv=True, is_stream=True),
                 Endpoint("POST", f"{v3}/lease/keepalive", self._keepalive, Right.WRITE, needs_kv=True),
                 Endpoint("POST", f"{v3}/cluster/member/list", self._members, Right.READ),
@@ -129,7 +125,7 @@ class Gateway:
                 query, ended = partial(small_answer, request), partial(self._end_range, request, answered)
             else:
                 query, ended = request, partial(self._end, request, answered)
-            self._ask_for(op, query, ended, size=len(data), is_stale=is_stale)
+            self._backend.submit(op, query, ended, size=len(data), is_stale=is_stale)
         except Exception as error:
             answered(*encoded_failure(error))
 
@@ -140,14 +136,14 @@ class Gateway:
             answered(200, self._paged(request) if has_pages(request) else self._large(request, None))
 
     async def _paged(self, request: Json) -> Pieces:
-        head = partial(etcd_json.write, "range", header=await self._header())
+        head = partial(etcd_json.write, "range", header=await self._backend.header())
         async for piece in self._ranges.pieces(request, head, "kvs", etcd_json.kv, "stale"):
             yield piece
             del piece
 
     def _end(self, request: Json, answered: Answered, found: Any) -> None:
         """Answer with what the state machine returned, or with an error."""
-        look = self._begin_to_look()
+        look = self._backend.begin_to_look()
         if look is None:
             self._write(request, answered, found)
         else:
@@ -163,118 +159,46 @@ class Gateway:
         answered(*answer)
 
     def _encoded(self, request: Json, found: Json) -> bytes:
-        return encoded(etcd_json.write(request["op"], found, self._own))
+        return encoded(etcd_json.write(request["op"], found, self._backend.own))
 
     async def _large(self, request: Json, found: Json | None) -> Pieces:
         """An answer that has no pages.  A query that must wait is asked again, so that it waits without its answer."""
         if request["op"] in QUERIES and self._buffers.is_busy():
             found = None
-        await self._header()
+        await self._backend.header()
         async with self._buffers.turn():
             body = await asyncio.to_thread(self._encoded, request, found or await self._ranges.read(request))
         del found
         yield body
 
-    def _ask_for(self, op: str, request: Any, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
-        """Call `ended` with the answer of the state machine, or with an error."""
-        if op in QUERIES and not is_stale:
-            self._reads.submit(request, ended, size)
-        elif op in QUERIES:
-            self._reads.follow(self._node.read_async(request, group=self._group, consistency="stale"), ended)
-        elif _has_small_answer(request):
-            self._changes.submit(request, ended, size)
-        else:
-            self._changes.follow(self._node.propose(request, group=self._group), ended)
-
-    async def _ask(self, op: str, request: Json) -> Json:
-        answered: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self._ask_for(op, request, partial(settle, answered))
-        found = await answered
-        if isinstance(found, BaseException):
-            raise found
-        return found  # type: ignore[no-any-return]
-
-    async def _header(self) -> Json:
-        """What each answer has beside its revision: the group, the node, and the term a moment ago."""
-        look = self._begin_to_look()
-        if look is not None:
-            await asyncio.shield(look)
-        return self._own
-
-    def _begin_to_look(self) -> asyncio.Task[None] | None:
-        """Look at the term again, once a second.  Returns the task if a request must wait for it."""
-        age_s = time.monotonic() - self._looked_at
-        if age_s <= _STATUS_S:
-            return None
-        if self._look is None or self._look.done():
-            self._look = asyncio.create_task(self._refresh())
-        return self._look if age_s > 2 * _STATUS_S else None
-
-    async def _catch_up(self) -> None:
-        with contextlib.suppress(RaftplugError):
-            await self._node.read_async(nothing, group=self._group)
-            self._has_caught_up = True
-
-    async def _refresh(self) -> None:
-        # A node that has just started may not have applied the entry with the epoch, so its status is not cached yet.
-        may_cache = self._has_caught_up
-        if not may_cache and (self._catching_up is None or self._catching_up.done()):
-            self._catching_up = asyncio.create_task(self._catch_up())
-        try:
-            status = await asyncio.to_thread(self._node.status, self._group)
-        except ClusterError:
-            if self._own:
-                return
-            raise
-        self._status, self._looked_at = status, time.monotonic() if may_cache else -math.inf
-        # Clients such as Patroni shun a node whose term is below one they have seen, and a restore sets terms back.
-        epoch = status.get("epoch") or 0
-        self._own = {
-            "cluster_id": str(_number(f"{self._group}/{epoch}" if epoch else self._group)),
-            "member_id": str(_number(self._node.id)),
-            "raft_term": str(epoch + status["term"]),
-        }
-
     async def _members(self, request: Request) -> Response:
-        """The members, with the URLs of their gateways."""
-        header, own = await self._header(), f"{request.url.scheme}://{request.url.netloc}"
-        urls = {self._node.id: own, **await self._cluster.addresses()}
-        members = [
-            {"ID": str(_number(id)), "name": str(id), "peerURLs": [], "clientURLs": [urls[id]] if id in urls else []}
-            for id in self._status["voters"]
-        ]
-        return JSONResponse({"header": header, "members": members})
+        urls = {self._node.id: f"{request.url.scheme}://{request.url.netloc}", **await self._cluster.addresses()}
+        return JSONResponse(await self._backend.members(urls))
 
     async def _authenticate(self, request: Request) -> Response:
-        """etcd's clients send a name and a password, and get the token for the requests that follow."""
         given = await body_of(request.receive)
         password = given.get("password") if type(given) is dict else None
-        if not self._tokens:
-            return refusal("etcdserver: authentication is not enabled", 9)
-        if type(password) is not str or password not in self._tokens:
-            return refusal("etcdserver: authentication failed, invalid user ID or password", 3)
-        return JSONResponse({"header": await self._header(), "token": password})
+        return JSONResponse(await self._backend.authenticate(password, self._tokens))
 
     async def _maintenance(self, request: Request) -> Response:
-        header, found = await self._header(), await self._ask("status", {"op": "status"})
-        status = self._status
-        answer = {
-            "header": {**header, "revision": str(found["revision"])},
-            "version": VERSION,
-            "leader": str(_number(status["leader"])) if status["leader"] is not None else "0",
-            "raftIndex": str(status["commit"]),
-            "raftTerm": self._own["raft_term"],
-            "raftAppliedIndex": str(status["applied"]),
-        }
-        return JSONResponse(answer)
+        return JSONResponse(await self._backend.status())
 
     async def _hash(self, request: Request) -> Response:
-        """A number that is the same on all nodes that have applied the same."""
-        digest, found = await self._node.read_async(
-            lambda machine: [machine.digest(), machine.query({"op": "status"})], group=self._group
-        )
-        header = {**await self._header(), "revision": str(found["revision"])}
-        return JSONResponse({"header": header, "hash": crc32(digest)})
+        return JSONResponse(await self._backend.hash())
+
+    async def _alarm(self, request: Request) -> Response:
+        return JSONResponse(await self._backend.alarm(etcd_json.read("alarm", await body_of(request.receive))))
+
+    async def _elect(self, op: str, request: Request) -> Response:
+        """A client that disconnects gives up its place in the queue."""
+        call = asyncio.create_task(getattr(self._elections, op)(etcd_json.read(op, await body_of(request.receive))))
+        gone = asyncio.ensure_future(request.receive())
+        try:
+            await asyncio.wait((call, gone), return_when=asyncio.FIRST_COMPLETED)
+            return JSONResponse(call.result()) if call.done() else refusal("context canceled", 14)
+        finally:
+            call.cancel()
+            gone.cancel()
 
     async def _version(self, request: Request) -> Response:
         return JSONResponse({"etcdserver": VERSION, "etcdcluster": VERSION})
@@ -289,92 +213,63 @@ class Gateway:
     # -- streams ---------------------------------------------------------------------------------------------------
 
     async def _keepalive(self, request: Request) -> Response:
-        found = await self._ask("lease_keepalive", etcd_json.read("lease_keepalive", await body_of(request.receive)))
-        answer = etcd_json.write("lease_keepalive", found, await self._header())
-        return PlainTextResponse(json.dumps({"result": answer}) + "\n", media_type="application/json")
+        renewals = [etcd_json.read("lease_keepalive", each) for each in each_decoded(await data_of(request.receive))]
+        answers, header = await asyncio.gather(*map(self._backend.ask, renewals)), await self._backend.header()
+        lines = (_line(etcd_json.write("lease_keepalive", each, header)) for each in answers)
+        return PlainTextResponse(b"".join(lines), media_type="application/json")
+
+    async def _observe(self, request: Request) -> Response:
+        leaders = self._elections.observe(etcd_json.read("leader", await body_of(request.receive)))
+        return Streamed(_until_error(_line(each) async for each in leaders))
 
     async def _watch(self, request: Request) -> Response:
-        """Each line of the answer is an object; it ends with the connection, or with an error."""
-        watch, options = etcd_json.read_watch(await body_of(request.receive))
-        try:
-            results = self._results(watch, options.get("prev_kv", False), await self._waits.first(watch))
-        except QueryFailed as error:
-            results = self._refused(error, watch["cursor"])
-        return Streamed(self._lines(results, joins=not options.get("fragment")))
+        """Each line of the answer is an object; it ends with the connection, the last watch, or an error."""
+        given = [*map(read_watch, each_decoded(await data_of(request.receive)))]
+        if given[0]["op"] != "create":
+            raise InvalidRequest("watch: the body must be an object with the field create_request")
 
-    async def _lines(self, results: AsyncIterator[tuple[int, Json]], *, joins: bool) -> Pieces:
-        """A line for each result of a watch, which comes with its revision; an error is the last line.
+        async def requests() -> AsyncIterator[Json]:
+            for each in given:
+                yield each
 
-        With `joins`, the fragments of a revision are sent one by one as parts of the same line.
-        """
-        is_open = False
-        try:
-            async for revision, result in results:
-                # Patroni leaves a node whose watch has an older term than the other answers.
-                header = {**await self._header(), "revision": str(revision)}
-                if is_open and "events" not in result:
-                    yield _UNFINISHED
-                    is_open = False
-                if is_open or (joins and "fragment" in result):
-                    if result["events"]:
-                        yield (b"," if is_open else b'{"result":{"events":[') + encoded(result.pop("events"))[1:-1]
-                        is_open = True
-                    if "fragment" not in result:
-                        yield b'],"header":%b}}\n' % encoded(header)
-                        is_open = False
-                else:
-                    yield json.dumps({"result": {"header": header, **result}}).encode() + b"\n"
-                result.clear()
-        except RaftplugError as error:
-            if is_open:
+        responses = Watches(self._backend, requires_leader=True).responses(requests())
+        return Streamed(_until_error(await started(_lines(responses))))
+
+
+def _line(result: Json) -> bytes:
+    return json.dumps({"result": result}).encode() + b"\n"
+
+
+async def _lines(responses: AsyncIterator[tuple[Json, bool]]) -> Pieces:
+    """A line for each response of a watch.  The parts of a response are sent one by one, in the same line."""
+    is_open = False
+    try:
+        async for result, is_part in responses:
+            if is_open and "canceled" in result:
                 yield _UNFINISHED
-            status, found = failure(error)
-            codes = {"grpc_code": found["code"], "http_code": status, "http_status": HTTPStatus(status).phrase}
-            yield json.dumps({"error": {**codes, "message": found["message"]}}).encode() + b"\n"
-
-    async def _results(self, watch: Json, has_before: bool, answer: Any) -> AsyncIterator[tuple[int, Json]]:
-        cursor, found = answer
-        yield found["revision"], {"created": True}
-        is_open = False
-        while True:
-            if answer is not None:
-                cursor, found = answer
-                if found["events"] or is_open:
-                    await self._buffers.room_for(found)
-                    is_open = found.get("fragment", False)
-                    events = (etcd_json.event(each, has_before) for each in found["events"])
-                    yield found["revision"], {"events": list(events), **({"fragment": True} if is_open else {})}
-                answer = found = None
-            try:
-                answer = await self._waits.ask({**watch, "cursor": cursor})
-            except QueryFailed as error:
-                yield await self._cancellation(error, cursor[0])
-                return
-
-    async def _refused(self, error: QueryFailed, start: int) -> AsyncIterator[tuple[int, Json]]:
-        """As in etcd, `canceled` has its own line: some clients skip every line with `created`."""
-        revision, result = await self._cancellation(error, start)
-        yield revision, {"created": True}
-        yield revision, result
-
-    async def _cancellation(self, error: QueryFailed, start: int) -> tuple[int, Json]:
-        found = await self._ask("status", {"op": "status"})
-        if code_of(error) == OutOfRange.code:
-            oldest = found["compacted"]
-            if start >= oldest:  # The revision may have been lost in a restore.
-                oldest = max(oldest, found.get("restored", 0))
-            return found["revision"], {"canceled": True, "compact_revision": str(oldest)}
-        return found["revision"], {"canceled": True, "cancel_reason": error.message}
+                is_open = False
+            if is_open or is_part:
+                if "events" in result:
+                    yield (b"," if is_open else b'{"result":{"events":[') + encoded(result.pop("events"))[1:-1]
+                    is_open = True
+                if not is_part:
+                    yield b"],%b}\n" % encoded(result)[1:]
+                    is_open = False
+            else:
+                yield _line(result)
+    except RaftplugError:
+        if is_open:
+            yield _UNFINISHED
+        raise
 
 
-def _number(name: Any) -> int:
-    """An id as etcd has it: a number of 63 bits."""
-    return int.from_bytes(blake2b(str(name).encode(), digest_size=8).digest()) & _NUMBER
-
-
-def _has_small_answer(transition: Json) -> bool:
-    """Whether a transition can be one of several."""
-    changes = [transition]
-    if transition["op"] == "txn":
-        changes = [*transition.get("success", ()), *transition.get("failure", ())]
-    return all(each["op"] in ("put", "delete_range") and not each.get("prev_kv") for each in changes)
+async def _until_error(lines: Pieces) -> Pieces:
+    """The same lines; an error is the last one."""
+    try:
+        async for line in lines:
+            yield line
+            del line
+    except RaftplugError as error:
+        status, found = failure(error)
+        codes = {"grpc_code": found["code"], "http_code": status, "http_status": HTTPStatus(status).phrase}
+        yield json.dumps({"error": {**codes, "message": found["message"]}}).encode() + b"\n"

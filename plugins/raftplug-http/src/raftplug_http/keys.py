@@ -12,6 +12,8 @@ from urllib.parse import unquote_to_bytes
 
 from raftplug_kv.client import prefix_end
 from raftplug_kv.errors import InvalidRequest, OutOfRange
+from raftplug_kv.etcd.buffers import is_large
+from raftplug_kv.etcd.responses import code_of
 from raftplug_kv.store import ALL
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
@@ -20,8 +22,8 @@ from raftplug import Client, Node
 from raftplug.errors import QueryFailed, RaftplugError
 from raftplug.kit.batching import Waits
 from raftplug.kit.listener import Right
-from raftplug_http.answers import Pieces, Streamed, body_of, code_of, failure, refusal, started
-from raftplug_http.buffers import Buffers, is_large
+from raftplug_http.answers import Pieces, Streamed, body_of, failure, refusal, started
+from raftplug_http.buffers import Buffers
 from raftplug_http.ranges import Ranges
 from raftplug_http.routes import Endpoint
 

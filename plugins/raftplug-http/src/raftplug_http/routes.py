@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from functools import partial
 
+from raftplug_kv.etcd.backend import settle
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
@@ -23,7 +24,6 @@ from raftplug_http.answers import (
     data_of,
     guarded,
     refusal,
-    settle,
     started,
 )
 from raftplug_http.buffers import Buffers
@@ -103,6 +103,6 @@ async def _answer(begin: Begin, request: Request) -> Response:
 
 
 async def _wrong_method(request: Request, error: Exception) -> Response:
-    response = refusal("Method Not Allowed", 12)
+    response = refusal("Method Not Allowed", 12, 405)
     response.headers.update(getattr(error, "headers", None) or {})
     return response

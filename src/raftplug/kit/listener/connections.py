@@ -24,13 +24,15 @@ class _Budget:
 
     def __init__(self) -> None:
         self.wanted = 0
+        self.extra_files = 0
         self.open: set[Connection] = set()
         self.new: OrderedDict[Connection, None] = OrderedDict()
         self.idle: OrderedDict[Connection, None] = OrderedDict()
 
-    def is_full(self) -> bool:
+    def is_full(self, spare: int = 0) -> bool:
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        return len(self.open) >= (self.wanted if files == resource.RLIM_INFINITY else min(self.wanted, files // 2))
+        used = len(self.open) - spare
+        return used >= self.wanted or (files != resource.RLIM_INFINITY and used + self.extra_files >= files // 2)
 
     def make_room(self) -> bool:
         """Drop one connection; False if all are busy.
@@ -52,7 +54,7 @@ class Connection(socket.socket):
         self._ends = ends
         self._listening = listening
         self._budget = listening.budget
-        self._requests = 0
+        self._requests = self._extra_files = 0
         listening.connections[ends] = self
         self._budget.open.add(self)
         self._budget.new[self] = None
@@ -78,6 +80,25 @@ class Connection(socket.socket):
         finally:
             self.end()
 
+    @contextmanager
+    def costing(self, files: int) -> Iterator[None]:
+        """Count further file descriptors that this connection needs during a block.  Raises ConnectionError."""
+        budget = self._budget
+        budget.extra_files += files
+        self._extra_files = files
+        try:
+            while self in budget.open and budget.is_full(spare=1) and budget.make_room():
+                pass
+            if self not in budget.open:
+                raise ConnectionAbortedError
+            yield
+        finally:
+            self._release_files()
+
+    def _release_files(self) -> None:
+        self._budget.extra_files -= self._extra_files
+        self._extra_files = 0
+
     def drop(self) -> None:
         """Disconnect the client.  The server reads end-of-file, and closes the socket."""
         self._release()
@@ -90,6 +111,7 @@ class Connection(socket.socket):
         super().close()
 
     def _release(self) -> None:
+        self._release_files()
         self._budget.open.discard(self)
         self._budget.new.pop(self, None)
         self._budget.idle.pop(self, None)

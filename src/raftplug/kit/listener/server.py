@@ -34,6 +34,7 @@ class Listener:
         options: the service's own options with their defaults, each a str, int or bool.
         tls_scheme: the scheme that selects TLS, such as "https"; by default `certificate=` selects it.
         tokens: False if the protocol cannot carry a token; `tokens=` is then refused.
+        alpn: the protocol to negotiate in the TLS handshake, such as "h2".
 
     Attributes:
         host, port: the address.
@@ -55,7 +56,9 @@ class Listener:
         options: Mapping[str, str | int | bool] | None = None,
         tls_scheme: str = "",
         tokens: bool = True,
+        alpn: str = "",
     ) -> None:
+        self._alpn = alpn
         defaults = {**_DEFAULTS, **(options or {})}
         parts = urls.parse(url, options=defaults, what="service URL")
         self.options = _options(parts, defaults)
@@ -98,7 +101,10 @@ class Listener:
         """Read tokens and certificates again, from any thread.  After InvalidArgument all previous ones stay in use."""
         rights = read_tokens(self.options["tokens"]) if self.options["tokens"] else {}
         if self.tls is not None:
-            self.tls.current = load_context(*(self.options[name] for name in _TLS_FILES))
+            context = load_context(*(self.options[name] for name in _TLS_FILES))
+            if self._alpn:
+                context.set_alpn_protocols([self._alpn])
+            self.tls.current = context
         self.tokens.replace(rights)
         self.generation += 1
 

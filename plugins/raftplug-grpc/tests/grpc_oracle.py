@@ -1,0 +1,46 @@
+"""The etcd oracle with a node's gRPC service as the subject: `python grpc_oracle.py [SEEDS]`, 5,000 requests each."""
+
+import sys
+
+import grpc
+from aetcd import rpc
+from etcd_nodes import Stubs, nodes
+from etcd_oracle import EVERYTHING, compare, etcd
+from google.protobuf.json_format import MessageToDict, ParseDict
+
+
+class OverGrpc:
+    def __init__(self, address):
+        self.stubs, self.first = Stubs(address), 1
+
+    def ask(self, op, request):
+        name = {"lease": "LeaseTimeToLive", "leases": "LeaseLeases"}.get(op, op.title().replace("_", ""))
+        message = ParseDict(request, getattr(rpc, name.replace("Compact", "Compaction") + "Request")())
+        try:
+            answer = MessageToDict(getattr(self.stubs, name)(message), preserving_proto_field_name=True)
+        except grpc.RpcError as error:
+            return {"error": error.details(), "message": error.details(), "code": error.code().value[0]}
+        if op == "compact":
+            self.first = message.revision + 1
+        return {**answer, "header": {"revision": answer["header"]["revision"]}}
+
+    def events(self):
+        create = {**EVERYTHING, "start_revision": self.first, "prev_kv": True}
+        stream = self.stubs.Watch(
+            iter([rpc.WatchRequest(create_request=create), rpc.WatchRequest(progress_request={})])
+        )
+        events = []
+        while (response := next(stream)).watch_id != -1:
+            events += [MessageToDict(each, preserving_proto_field_name=True) for each in response.events]
+        stream.cancel()
+        return self.first, events
+
+
+def compare_seed(seed, count):
+    with etcd() as url, nodes() as cluster:
+        return compare(url, seed, count, OverGrpc(cluster.address))
+
+
+if __name__ == "__main__":
+    for seed in range(int(sys.argv[1]) if sys.argv[1:] else 4):
+        print(seed, dict(compare_seed(seed, 5_000)), flush=True)

@@ -1,0 +1,200 @@
+"""`Backend`: one group of a node, seen as a member of an etcd cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Collection, Mapping
+from functools import partial
+from hashlib import blake2b
+from typing import Any, Final
+from zlib import crc32
+
+from raftplug import Node
+from raftplug.errors import ClusterError, RaftplugError, TransitionFailed
+from raftplug.kit.batching import Batcher, Ended, Waits, nothing, reads
+from raftplug.problems import problems_in
+from raftplug_kv.errors import InvalidRequest
+from raftplug_kv.etcd.buffers import Budget
+from raftplug_kv.etcd.requests import Json
+from raftplug_kv.etcd.responses import AuthenticationOff, Responses, Unimplemented
+from raftplug_kv.machine import QUERIES
+from raftplug_kv.together import outcome, several
+
+VERSION: Final = "3.4.31"
+"""Of etcd: clients choose by it what they ask.  Kubernetes requests watch progress from this one on."""
+_STATUS_S: Final = 1.0
+_NUMBER: Final = (1 << 63) - 1
+
+
+class Backend:
+    """Batches requests to a group that runs "kv", and makes messages in the given `form`."""
+
+    def __init__(self, node: Node, group: str, form: Responses, budget: Budget) -> None:
+        self.form = form
+        self.budget = budget
+        self.watches = 0
+        self._node = node
+        self._group = group
+        self._reads = reads(node, group)
+        self._changes = Batcher(partial(node.propose, group=group), several, partial(outcome, TransitionFailed))
+        self.waits = Waits(node, group)
+        self._status: Json = {}
+        self.own: Json = {}  # What each answer has beside its revision.
+        self._looked_at = -math.inf
+        self._look: asyncio.Task[None] | None = None
+        self._catching_up: asyncio.Task[None] | None = None
+        self._has_caught_up = False
+
+    def submit(self, op: str, request: Any, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
+        """Call `ended` with the answer of the state machine, or with an error."""
+        if op in QUERIES and not is_stale:
+            self._reads.submit(request, ended, size)
+        elif op in QUERIES:
+            self._reads.follow(self._node.read_async(request, group=self._group, consistency="stale"), ended)
+        elif _has_small_answer(request):
+            self._changes.submit(request, ended, size)
+        else:
+            self._changes.follow(self._node.propose(request, group=self._group), ended)
+
+    def outcome(self, op: str, request: Any, size: int = 0, is_stale: bool = False) -> asyncio.Future[Any]:
+        """As `submit`; the future's result is the answer or the error."""
+        future = asyncio.get_running_loop().create_future()
+        self.submit(op, request, partial(settle, future), size=size, is_stale=is_stale)
+        return future
+
+    async def ask(self, request: Json, *, is_stale: bool = False) -> Any:
+        """The answer of the state machine."""
+        return checked(await self.outcome(request["op"], request, is_stale=is_stale))
+
+    async def response(self, revision: int, **fields: Any) -> Json:
+        """A message with a header."""
+        return {"header": {**await self.header(), "revision": self.form.scalar(revision)}, **self.form.fields(fields)}
+
+    async def header(self) -> Json:
+        """What each answer has beside its revision: the group, the node, and the term a moment ago."""
+        look = self.begin_to_look()
+        if look is not None:
+            await asyncio.shield(look)
+        return self.own
+
+    def begin_to_look(self) -> asyncio.Task[None] | None:
+        """Look at the term again, once a second.  Returns the task if a request must wait for it."""
+        age_s = time.monotonic() - self._looked_at
+        if age_s <= _STATUS_S:
+            return None
+        if self._look is None or self._look.done():
+            self._look = asyncio.create_task(self._refresh())
+        return self._look if age_s > 2 * _STATUS_S else None
+
+    async def _catch_up(self) -> None:
+        with contextlib.suppress(RaftplugError):
+            await self._node.read_async(nothing, group=self._group)
+            self._has_caught_up = True
+
+    async def _refresh(self) -> None:
+        # A node that has just started may not have applied the entry with the epoch, so its status is not cached yet.
+        may_cache = self._has_caught_up
+        if not may_cache and (self._catching_up is None or self._catching_up.done()):
+            self._catching_up = asyncio.create_task(self._catch_up())
+        try:
+            status = await asyncio.to_thread(self._node.status, self._group)
+        except ClusterError:
+            if self.own:
+                return
+            raise
+        self._status, self._looked_at = status, time.monotonic() if may_cache else -math.inf
+        # Clients such as Patroni shun a node whose term is below one they have seen, and a restore sets terms back.
+        epoch = status.get("epoch") or 0
+        self.own = {
+            "cluster_id": self.form.scalar(_number(f"{self._group}/{epoch}" if epoch else self._group)),
+            "member_id": self.form.scalar(_number(self._node.id)),
+            "raft_term": self.form.scalar(epoch + status["term"]),
+        }
+
+    async def members(self, urls: Mapping[Any, str]) -> Json:
+        """The voters and learners, each with its URL if that is known."""
+        header, learners = await self.header(), self._status.get("learners", ())
+        members = [
+            self.form.fields({"ID": _number(id), "name": str(id), "isLearner": id in learners})
+            | {"peerURLs": [], "clientURLs": [urls[id]] if id in urls else []}
+            for id in (*self._status["voters"], *learners)
+        ]
+        return {"header": header, "members": members}
+
+    async def authenticate(self, password: Any, tokens: Collection[str]) -> Json:
+        """etcd's clients send a name and a password, and get the token for the requests that follow."""
+        if not tokens:
+            raise AuthenticationOff("etcdserver: authentication is not enabled")
+        if type(password) is not str or password not in tokens:
+            raise InvalidRequest("etcdserver: authentication failed, invalid user ID or password")
+        return {"header": await self.header(), "token": password}
+
+    async def status(self) -> Json:
+        """This node's own view, so it needs no leader."""
+        await self._refresh()
+        found, status = await self.ask({"op": "status"}, is_stale=True), self._status
+        sizes, leader = status["sizes"], status["leader"]
+        errors = [f"memberID:{each['memberID']} alarm:NOSPACE " for each in self._alarms()]
+        return await self.response(
+            found["revision"],
+            version=VERSION,
+            raftIndex=status["commit"],
+            raftTerm=self.own["raft_term"],
+            raftAppliedIndex=status["applied"],
+            dbSize=max(1, sizes.get("state", 0) + sizes.get("history", 0)),  # Clients divide by it.
+            dbSizeInUse=sizes.get("state", 0),
+            isLearner=self._node.id in status.get("learners", ()),
+            errors=["etcdserver: no leader", *errors] if leader is None else errors,
+        ) | {"leader": self.form.scalar(0 if leader is None else _number(leader))}
+
+    async def alarm(self, request: Json) -> Json:
+        """NOSPACE stands while the state is at its quota, and ends by itself; so disarming changes nothing."""
+        if request.get("action") == "ACTIVATE":
+            raise Unimplemented("alarms follow the setting max_state_bytes: see `raftplug status`")
+        found = await self.ask({"op": "status"})
+        await self._refresh()
+        alarms = [] if request.get("action") == "DEACTIVATE" else self._alarms()
+        return await self.response(found["revision"], alarms=alarms)
+
+    def _alarms(self) -> list[Json]:
+        is_full = any(each.code == "quota_reached" for each in problems_in(self._status))
+        return [{"memberID": self.own["member_id"], "alarm": "NOSPACE"}] if is_full else []
+
+    async def hash(self, revision: int | None = None) -> Json:
+        """A number that is the same on all nodes that have applied the same; with `revision`, as HashKV."""
+        digest, found = await self._node.read_async(
+            lambda machine: [machine.digest(), machine.query({"op": "status"})], group=self._group
+        )
+        if revision and revision != found["revision"]:
+            raise Unimplemented("only the current revision has a hash; `raftplug status` reports diverged replicas")
+        compacted = revision is not None and found["compacted"]
+        return await self.response(found["revision"], compact_revision=compacted) | {"hash": crc32(digest)}
+
+
+def settle(waiter: asyncio.Future[Any], value: Any) -> None:
+    """End a future, unless the task that waits for it was cancelled."""
+    if not waiter.done():
+        waiter.set_result(value)
+
+
+def checked(found: Any) -> Any:
+    """Return an outcome, or raise it if it is an error."""
+    if isinstance(found, BaseException):
+        raise found
+    return found
+
+
+def _number(name: Any) -> int:
+    """An id as etcd has it: a number of 63 bits."""
+    return int.from_bytes(blake2b(str(name).encode(), digest_size=8).digest()) & _NUMBER
+
+
+def _has_small_answer(transition: Json) -> bool:
+    """Whether a transition can be one of several."""
+    changes = [transition]
+    if transition["op"] == "txn":
+        changes = [*transition.get("success", ()), *transition.get("failure", ())]
+    return all(each["op"] in ("put", "delete_range") and not each.get("prev_kv") for each in changes)

@@ -1,0 +1,129 @@
+"""etcd's locks and elections.  Each contender has the key NAME/LEASE and the oldest key wins, as in etcd's clients."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any, Final
+
+from raftplug.errors import QueryFailed, RaftplugError
+from raftplug_kv.client import compare, delete, get, put
+from raftplug_kv.errors import InvalidRequest, KVError
+from raftplug_kv.etcd.backend import Backend
+from raftplug_kv.etcd.requests import Json
+
+_TTL_S: Final = 60  # For a contender without a lease.
+
+
+class NotHeld(KVError):
+    """The caller's key is gone, or an election has no contender."""
+
+    code = 2
+
+
+class Elections:
+    """Each public method answers the request of the same name."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    async def lock(self, request: Json) -> Json:
+        """Wait for the lock."""
+        revision, leader = await self._win(request)
+        return await self._backend.response(revision, key=leader["key"])
+
+    async def unlock(self, request: Json) -> Json:
+        """Release a lock by its key."""
+        return await self._backend.response((await self._backend.ask(delete(request.get("key", b""))))["revision"])
+
+    async def campaign(self, request: Json) -> Json:
+        """Wait for the leadership."""
+        revision, leader = await self._win(request)
+        return await self._backend.response(revision, leader=self._backend.form.fields(leader))
+
+    async def proclaim(self, request: Json) -> Json:
+        """Change the leader's value."""
+        change = {"op": "put", "value": request.get("value", b""), "ignore_lease": True}
+        found = await self._backend.ask(_if_held(_needed(request, "leader"), change))
+        if not found["succeeded"]:
+            raise NotHeld("election: not leader")
+        return await self._backend.response(found["revision"])
+
+    async def resign(self, request: Json) -> Json:
+        """Give up the leadership."""
+        found = await self._backend.ask(_if_held(_needed(request, "leader"), {"op": "delete_range"}))
+        return await self._backend.response(found["revision"])
+
+    async def leader(self, request: Json) -> Json:
+        """The leader's key and value."""
+        found = await self._first(_contenders(request))
+        if not found["kvs"]:
+            raise NotHeld("election: no leader")
+        return await self._backend.response(found["revision"], kv=self._backend.form.kv(found["kvs"][0]))
+
+    def observe(self, request: Json) -> AsyncIterator[Json]:
+        """The current leader, then each new leader and value."""
+        return self._leaders(_contenders(request))
+
+    async def _leaders(self, keys: Json) -> AsyncIterator[Json]:
+        revision, told = 0, None
+        while True:
+            found = await self._first(keys, revision=revision)
+            revision = revision or found["revision"]
+            if found["kvs"] and found["kvs"] != told:
+                told = found["kvs"]
+                yield await self._backend.response(revision, kv=self._backend.form.kv(told[0]))
+            revision = await self._change(keys, revision)
+
+    async def _first(self, keys: Json, order: str = "ASCEND", **more: int) -> Any:
+        query = {"op": "range", "sort_target": "CREATE", "sort_order": order, "limit": 1}
+        return await self._backend.ask({**query, **keys, **more})
+
+    async def _change(self, keys: Json, after: int) -> int:
+        """Wait for the next revision that changes the keys; 0 if it was compacted."""
+        cursor = [after + 1]
+        with suppress(QueryFailed):
+            while True:
+                if answer := await self._backend.waits.ask({"op": "watch", **keys, "cursor": cursor, "fragment": True}):
+                    cursor, found = answer
+                    if found["events"]:
+                        return int(found["events"][0][0][3])
+        return 0
+
+    async def _win(self, request: Json) -> tuple[int, Json]:
+        ask, keys, value = self._backend.ask, _contenders(request), request.get("value", b"")
+        lease = request.get("lease") or (await ask({"op": "lease_grant", "ttl": _TTL_S}))["id"]
+        key = b"%b%x" % (keys["key"], lease)
+        entered = await ask({"op": "txn", "success": [put(key, value, lease), get(key)]})
+        created = entered["responses"][1]["kvs"][0][2]
+        leader = {"name": request["name"], "key": key, "rev": created, "lease": lease}
+        try:
+            while (ahead := await self._first(keys, "DESCEND", max_create_revision=created - 1))["kvs"]:
+                await self._change({"key": ahead["kvs"][0][0], "no_put": True}, ahead["revision"])
+            found = await ask(get(key))
+        except BaseException:
+            if created == entered["revision"]:  # Unless another request has used the key: that one may hold the lock.
+                unused = compare(key, "MOD", "EQUAL", created)
+                with suppress(RaftplugError):
+                    self._backend.outcome("txn", {"op": "txn", "compare": [unused], "success": [delete(key)]})
+            raise
+        if not found["kvs"] or found["kvs"][0][2] != created:
+            raise NotHeld("mutex: session is expired")
+        return found["revision"], leader
+
+
+def _needed(request: Json, field: str) -> Any:
+    if not request.get(field):
+        raise InvalidRequest(f'"{field}" field must be provided')
+    return request[field]
+
+
+def _contenders(request: Json) -> Json:
+    name = _needed(request, "name")
+    return {"key": name + b"/", "range_end": name + b"0"}
+
+
+def _if_held(leader: Json, change: Json) -> Json:
+    key = _needed(leader, "key")
+    held = compare(key, "CREATE", "EQUAL", _needed(leader, "rev"))
+    return {"op": "txn", "compare": [held], "success": [{**change, "key": key}]}

@@ -1,0 +1,78 @@
+"""`Pages`: a range of any size, read in pages at one revision."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+from raftplug import Node
+from raftplug_kv.errors import KVError, ResponseTooLarge
+from raftplug_kv.etcd.buffers import Budget, is_large
+from raftplug_kv.etcd.requests import REVISIONS, Json
+from raftplug_kv.machine import Machine
+
+FIRST_KEYS: Final = 256
+"""A range with more keys is read in pages."""
+_PAGE_FIELDS: Final = ("key", "range_end", "sort_order", "keys_only", *REVISIONS)
+
+
+def has_pages(request: Json) -> bool:
+    """Whether a range request wants keys in their order, ascending or descending."""
+    return (
+        bool(request.get("range_end")) and request.get("sort_target", "KEY") == "KEY" and not request.get("count_only")
+    )
+
+
+def small_answer(request: Json, machine: Any) -> Json | KVError | None:
+    """The outcome of a range; None if it is large.  It runs in the machine's thread, so large ones never queue up."""
+    is_cut = has_pages(request) and not 0 < request.get("limit", 0) <= FIRST_KEYS
+    query = {**request, "limit": FIRST_KEYS} if is_cut else request
+    try:
+        found = None if isinstance(machine, Machine) and machine.is_slow(query) else machine.query(query)
+    except KVError as error:
+        return None if isinstance(error, ResponseTooLarge) else error
+    return None if type(found) is not dict or (is_cut and found["more"]) or is_large(found) else found
+
+
+class Pages:
+    """Reads from one group of a node."""
+
+    def __init__(self, node: Node, group: str, buffers: Budget) -> None:
+        self._node = node
+        self._group = group
+        self._buffers = buffers
+
+    async def read(self, query: Json, consistency: str = "stale") -> Json:
+        """Ask this node, whose state is at least as new as in any of its earlier answers."""
+        found: Json = await self._node.read_async(query, group=self._group, consistency=consistency)
+        return found
+
+    async def pages(self, request: Json, consistency: str = "stale") -> AsyncIterator[Json]:
+        """The answer without keys, then `kvs` of each page, then `more` if only the pages could show it."""
+        unfiltered: Json = {name: value for name, value in request.items() if name not in REVISIONS}
+        found = await self.read({**unfiltered, "count_only": True}, consistency)
+        left = 0 if request.get("count_only") else found["count"]
+        if request.get("limit", 0) > 0:
+            left = min(left, request["limit"])
+        revision = max(0, request.get("revision", 0)) or found["revision"]
+        query: Json = {
+            "op": "page",
+            "revision": revision,
+            **{name: request[name] for name in _PAGE_FIELDS if name in request},
+        }
+        is_filtered = any(map(request.get, REVISIONS))  # Then only a match beyond the limit shows that there are more.
+        yield {**found, "more": left < found["count"] and not is_filtered}
+        has_next = left > 0
+        while has_next:
+            async with self._buffers.turn():
+                page = await self.read(query)
+            kvs, left = page["kvs"][:left], left - len(page["kvs"])
+            if has_next := page["more"] and (left >= 0 if is_filtered else left > 0):
+                last = page.get("last") or kvs[-1][0]
+                query |= {"range_end": last} if query.get("sort_order") == "DESCEND" else {"key": last + b"\0"}
+            page = {"kvs": kvs}
+            del kvs
+            if page["kvs"]:
+                yield page
+        if is_filtered and left < 0:
+            yield {"more": True}

@@ -1,0 +1,114 @@
+"""The answers and errors of the state machine as etcd's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftplug.errors import (
+    CallerError,
+    OutcomeUnknown,
+    QueryFailed,
+    QuotaExceeded,
+    SessionExpired,
+    TooLarge,
+    TransitionFailed,
+    Unavailable,
+)
+from raftplug_kv.errors import InvalidRequest, KVError, LeaseExists, LeaseNotFound, OutOfRange, ResponseTooLarge
+from raftplug_kv.etcd.requests import Json
+
+_ERRORS: Final = (InvalidRequest, LeaseNotFound, LeaseExists, OutOfRange, ResponseTooLarge)
+_CODES: Final = {each.__name__: each.code for each in _ERRORS}
+_KV_FIELDS: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")
+
+
+class Unimplemented(KVError):
+    """raftplug does this another way, which the message names."""
+
+    code = 12
+
+
+class AuthenticationOff(KVError):
+    """The service has no tokens."""
+
+    code = 9
+
+
+class Responses:
+    """Makes messages as dicts; `scalar` gives bytes and 64-bit numbers the form that the encoding needs."""
+
+    def __init__(self, scalar: Callable[[Any], Any]) -> None:
+        self.scalar = scalar
+
+    def fields(self, fields: Json) -> Json:
+        """A message, without what is zero, empty or false."""
+        scalar = self.scalar
+        return {name: scalar(value) for name, value in fields.items() if value}
+
+    def kv(self, found: list[Any]) -> Json:
+        """A key with its version."""
+        return self.fields(dict(zip(_KV_FIELDS, found, strict=True)))
+
+    def event(self, found: list[Any], has_before: bool) -> Json:
+        """An event of a watch."""
+        now, before = found
+        more = {"prev_kv": self.kv(before)} if has_before and before is not None else {}
+        return {"kv": self.kv(now), **more} if now[4] else {"type": "DELETE", "kv": self.kv(now), **more}
+
+    def write(self, op: str, answer: Json, header: Json) -> Json:
+        """The response for the state machine's answer to `op`; `header` lacks the revision."""
+        return {
+            "header": {**header, "revision": self.scalar(answer["revision"])},
+            **self.fields(self._body(op, answer)),
+        }
+
+    def _body(self, op: str, answer: Json) -> Json:
+        match op:
+            case "range":
+                return {"kvs": [*map(self.kv, answer["kvs"])], "more": answer["more"], "count": answer["count"]}
+            case "put":
+                return {"prev_kv": self.kv(answer["prev_kv"])} if answer.get("prev_kv") else {}
+            case "delete_range":
+                return {"deleted": answer["deleted"], "prev_kvs": [*map(self.kv, answer.get("prev_kvs", ()))]}
+            case "txn":
+                return {"succeeded": answer["succeeded"], "responses": [*map(self._in_txn, answer["responses"])]}
+            case "lease_grant" | "lease_keepalive":
+                return {"ID": answer["id"], "TTL": answer["ttl"]}
+            case "lease":
+                keys = [*map(self.scalar, answer["keys"])]
+                return {"ID": answer["id"], "TTL": answer["ttl"], "grantedTTL": answer["granted"], "keys": keys}
+            case "leases":
+                return {"leases": [{"ID": self.scalar(id)} for id in answer["leases"]]}
+        return {}
+
+    def _in_txn(self, answer: Json) -> Json:
+        response = self.write(answer["op"], answer, {})
+        if answer["op"] == "txn":
+            response["header"] = {}  # As etcd has it.
+        return {f"response_{answer['op']}": response}
+
+
+def status_of(error: Exception) -> tuple[str, int]:
+    """etcd's text and gRPC code for an error.  Its clients recognize errors by the exact text."""
+    match error:
+        case QuotaExceeded():
+            return "etcdserver: mvcc: database space exceeded", 8
+        case KVError():
+            return str(error), error.code
+        case TransitionFailed() | QueryFailed():
+            return error.message, code_of(error)
+        case TooLarge() if not error.executed and "transition" in str(error):
+            return "etcdserver: request is too large", InvalidRequest.code
+        case OutcomeUnknown():
+            return "etcdserver: request timed out", 14
+        case Unavailable():
+            return "etcdserver: no leader", 14
+        case CallerError() if not isinstance(error, SessionExpired):
+            return f"etcdserver: {error}", InvalidRequest.code
+    return f"etcdserver: {error}", 14
+
+
+def code_of(error: TransitionFailed | QueryFailed) -> int:
+    """The code of an error of the state machine."""
+    return _CODES.get(error.kind, InvalidRequest.code)

@@ -1,0 +1,208 @@
+"""`Watches`: the watches of one stream.
+
+A watch is a cursor into the store's history, and has no queue: the next events are read when the client has taken the
+last ones.  Cursors move, and responses are sent, only under the stream's lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from raftplug.errors import QueryFailed, Unavailable
+from raftplug_kv.errors import OutOfRange
+from raftplug_kv.etcd.backend import Backend
+from raftplug_kv.etcd.buffers import is_large
+from raftplug_kv.etcd.requests import Json
+from raftplug_kv.etcd.responses import code_of
+from raftplug_kv.store import ALL
+
+
+@dataclass
+class _Watch:
+    id: int
+    options: Json
+    query: Json  # Replaced when the cursor moves.
+    is_idle: bool = True
+    task: asyncio.Task[None] | None = None
+
+
+class Watches:
+    """Answers the requests of a stream.  With `requires_leader` it fails when the node is cut off; else it waits."""
+
+    progress_s = 5.0
+    most = 100_000  # In all streams of a service.
+
+    def __init__(self, backend: Backend, *, requires_leader: bool) -> None:
+        self._backend = backend
+        self._requires_leader = requires_leader
+        self._watches: dict[int, _Watch] = {}
+        self._next_id = 0
+        self._lock = asyncio.Lock()
+        self._out: asyncio.Queue[tuple[Json, bool] | Exception | None] = asyncio.Queue()
+        self._ticker: asyncio.Task[None] | None = None
+
+    async def responses(self, requests: AsyncIterator[Json]) -> AsyncGenerator[tuple[Json, bool]]:
+        """Each response, and whether it is only a part, which the caller must join with the next one."""
+        reader = self._start(partial(self._read, requests))
+        try:
+            while self._watches or not reader.done() or not self._out.empty():
+                item = await self._out.get()
+                if isinstance(item, Exception):
+                    raise item
+                if item is not None:
+                    yield item
+                    item[0].clear()
+                self._out.task_done()
+        finally:
+            reader.cancel()
+            if self._ticker is not None:
+                self._ticker.cancel()
+            for watch in list(self._watches.values()):
+                self._remove(watch)
+
+    def _start(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        async def run() -> None:
+            try:
+                await work()
+            except Exception as error:
+                self._out.put_nowait(error)
+            finally:
+                self._out.put_nowait(None)
+
+        return asyncio.create_task(run())
+
+    async def _send(self, revision: int, id: int, is_part: bool = False, **fields: Any) -> None:
+        self._out.put_nowait((await self._backend.response(revision, watch_id=id, **fields), is_part))
+        del fields
+        await self._out.join()
+
+    async def _status(self) -> Any:
+        return await self._backend.ask({"op": "status"}, is_stale=True)
+
+    async def _read(self, requests: AsyncIterator[Json]) -> None:
+        async for request in requests:
+            if request["op"] == "create":
+                await self._create(request)
+                continue
+            async with self._lock:
+                if request["op"] == "progress":
+                    await self._progress(list(self._watches.values()), -1)
+                elif request["op"] == "cancel" and (watch := self._watches.get(request.get("watch_id", 0))):
+                    await self._send((await self._status())["revision"], watch.id, canceled=True)
+                    self._remove(watch)
+
+    def _refusal(self, id: int, key: bytes, end: bytes) -> str:
+        if end not in (b"", ALL) and key >= end:
+            return "mvcc: watcher range is empty"
+        if id and id in self._watches:
+            return "mvcc: duplicate watch ID provided on the WatchStream"
+        return "etcdserver: too many requests" if self._backend.watches >= self.most else ""
+
+    async def _create(self, options: Json) -> None:
+        id, key, end = options.get("watch_id", 0), options.get("key") or ALL, options.get("range_end", b"")
+        filters = options.get("filters", ())
+        query = {"op": "watch", "key": key, "range_end": end, "cursor": max(0, options.get("start_revision", 0))}
+        query |= {"no_put": "NOPUT" in filters, "no_delete": "NODELETE" in filters, "fragment": True}
+        revision = (await self._patiently(self._backend.waits.first, {"op": "status"}))["revision"]
+        async with self._lock:
+            if reason := self._refusal(id, key, end):
+                await self._send(revision, -1, created=True, canceled=True, cancel_reason=reason)
+                return
+            if not id:
+                while self._next_id in self._watches:
+                    self._next_id += 1
+                id, self._next_id = self._next_id, self._next_id + 1
+            watch = self._watches[id] = _Watch(id, options, {**query, "cursor": query["cursor"] or [revision + 1]})
+            self._backend.watches += 1
+            watch.task = self._start(partial(self._follow, watch))
+            await self._send(revision, id, created=True)
+        if options.get("progress_notify") and self._ticker is None:
+            self._ticker = self._start(self._tick)
+
+    def _remove(self, watch: _Watch) -> None:
+        del self._watches[watch.id]
+        self._backend.watches -= 1
+        if watch.task is not None:
+            watch.task.cancel()
+
+    async def _patiently(self, ask: Callable[[Json], Awaitable[Any]], query: Json) -> Any:
+        while True:
+            try:
+                return await ask(query)
+            except Unavailable:
+                if self._requires_leader:
+                    raise
+                await asyncio.sleep(0.1)
+
+    async def _follow(self, watch: _Watch) -> None:
+        while self._watches.get(watch.id) is watch:
+            query, answer = watch.query, None
+            try:
+                if (answer := await self._patiently(self._backend.waits.ask, query)) is None:
+                    continue
+            except QueryFailed:
+                pass  # `_deliver` meets the error again, unless the cursor has moved meanwhile.
+            if self._lock.locked() and is_large(answer):
+                answer = None  # Read again later, so that a stalled stream holds one large answer, not one per watch.
+            async with self._lock:
+                await self._deliver(watch, answer if watch.query is query else None)
+
+    async def _deliver(self, watch: _Watch, answer: Any = None, last: int | None = None) -> bool:
+        """Send the next whole revisions, none beyond `last`.  False if nothing is left to send."""
+        backend, is_open = self._backend, False
+        while True:
+            try:
+                answer = answer or await backend.ask(watch.query, is_stale=True)
+            except QueryFailed as error:
+                await self._cancel(watch, error)
+                return False
+            if answer is None:
+                return False
+            (cursor, found), answer = answer, None
+            if last is not None and found["revision"] > last:
+                cursor = [last + 1]
+                found = {"revision": last, "events": [each for each in found["events"] if each[0][3] <= last]}
+            watch.query = {**watch.query, "cursor": cursor}
+            if found["events"] or is_open:
+                await backend.budget.room_for(found)
+                is_open, splits, watch.is_idle = "fragment" in found, watch.options.get("fragment"), False
+                events = (backend.form.event(each, watch.options.get("prev_kv", False)) for each in found["events"])
+                is_part = is_open and not splits
+                await self._send(found["revision"], watch.id, is_part, events=[*events], fragment=is_open and splits)
+            if not is_open:
+                return last is None or cursor[0] <= last
+
+    async def _cancel(self, watch: _Watch, error: QueryFailed) -> None:
+        found, cursor = await self._status(), watch.query["cursor"]
+        reason: Json = {"cancel_reason": error.message}
+        if code_of(error) == OutOfRange.code:
+            oldest = found["compacted"]
+            if (cursor if type(cursor) is int else cursor[0]) >= oldest:  # It may have been lost in a restore.
+                oldest = max(oldest, found.get("restored", 0))
+            reason = {"compact_revision": oldest}
+        await self._send(found["revision"], watch.id, canceled=True, **reason)
+        self._remove(watch)
+
+    async def _progress(self, watches: list[_Watch], id: int) -> None:
+        """Announce a revision after all events up to it, and before any later one: clients resume from it."""
+        revision = (await self._status())["revision"]
+        if any(each.options.get("start_revision", 0) > revision + 1 for each in watches):
+            return
+        for watch in watches:
+            while await self._deliver(watch, last=revision):
+                pass
+        if id == -1 or id in self._watches:
+            await self._send(revision, id)
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(self.progress_s)
+            for watch in list(self._watches.values()):
+                async with self._lock:
+                    if watch.is_idle and watch.options.get("progress_notify") and self._watches.get(watch.id) is watch:
+                        await self._progress([watch], watch.id)
+                    watch.is_idle = True
