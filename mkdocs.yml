@@ -57,6 +57,7 @@ nav:
       - raftplug-primitives: primitives.md
       - raftplug-queue: queue.md
       - raftplug-http: http.md
+      - raftplug-grpc: grpc.md
       - raftplug-tcp: tcp.md
   - Writing plugins:
       - plugins/index.md

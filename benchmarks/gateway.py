@@ -137,13 +137,13 @@ def processes() -> dict[int, float]:
     return {pid: seconds[pid] for pid in parents if pid != os.getpid() and is_ours(pid)}
 
 
-def start_ours(stack: ExitStack, made: Path) -> list[str]:
+def start_ours(stack: ExitStack, made: Path, scheme: str = "http") -> list[str]:
     """Start three nodes, which end with the stack.  Returns: their URLs."""
     server = stack.enter_context(EmbeddedServer(real=True))
     urls = []
     for id in IDS:
         port = 20_000 + random.SystemRandom().randrange(20_000)
-        urls.append(f"http://127.0.0.1:{port}")
+        urls.append(f"{scheme}://127.0.0.1:{port}")
         options = {"id": id, "peers": ",".join(IDS), "redis": server.url, "machine": "kv", "data-dir": str(made / id)}
         words = [f"--{name}={value}" for name, value in {**options, "serve": urls[-1]}.items()]
         process = subprocess.Popen([sys.executable, "-m", "raftplug", "node", "--bootstrap", *words])

@@ -141,6 +141,18 @@ def gateway(smoke: bool) -> Section:
     return beside_etcd("request", found["requests"], "put")
 
 
+def grpc(smoke: bool) -> Section:
+    found = script("etcd_grpc.py", runs=1 if smoke else 3, seconds=0.3 if smoke else 1)["calls"]
+    labels = {"per_s": "per second", "server_us": "CPU of the server, µs", "cluster_us": "CPU of the cluster, µs"}
+    rows = []
+    for method in ("Put", "Range"):
+        for what, label in labels.items():
+            ours, *peers = (found[f"{method}.{name}.{what}"] for name in ("raftplug", "etcd", "empty"))
+            beside = [text for each in peers for text in (cell(each), times(ratios(ours, each)))]
+            rows.append([f"{method}, {label}", cell(ours), *beside])
+    return Section(table(["call", "raftplug", "etcd", "ratio", "empty handler", "ratio"], rows))
+
+
 def deployment(name: str, smoke: bool) -> Section:
     load = fleet.LOADS[name]
     names = {each: label for each, label in fleet.TRANSPORTS.items() if each == "redis" or find_spec("raftplug_tcp")}
@@ -286,6 +298,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "e2e": end_to_end,
     "requests": requests,
     "gateway": gateway,
+    "grpc": grpc,
     **{name: partial(deployment, name) for name in fleet.LOADS},
     "scale": scaling,
     "peers": libraries,

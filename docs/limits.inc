@@ -87,13 +87,26 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | connections | 10,000, and half of `ulimit -n` | idle ones make room |
 | concurrent requests; streams | 1,000; 10,000 (`requests=`, `streams=`) | 429 |
 | request headers | 64 KiB | refused |
-| request body | 2 MiB | 400 |
+| request body | 2.25 MiB; 1,000 watch or keepalive requests | 400 |
 | all request bodies above 32 KiB | 32 MiB | 429 |
 | all unsent responses above 32 KiB | 32 MiB | they wait; readers over 2 s behind 512 KiB/s are disconnected |
 | range in key order, `/keys`, a watched revision | none | streamed in pages |
 | response to another range, txn or `prev_kv` | 8 MiB | 429 |
 | gauges of a state machine | 1,000 per group; 200 on the page | omitted |
 | nesting of a txn | 48 levels | refused |
+
+## raftplug-grpc
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| connections | 12,100, and a sixth of `ulimit -n` | idle ones make room |
+| concurrent calls; streams | 2,000; 10,000 (`requests=`, `streams=`) | `RESOURCE_EXHAUSTED` |
+| watches of a node | 100,000 | canceled at creation |
+| request message | 2 MiB | `RESOURCE_EXHAUSTED` |
+| all received requests above 32 KiB | 32 MiB | `RESOURCE_EXHAUSTED` |
+| all unsent responses above 32 KiB | 32 MiB | large ranges and events wait; slow readers are disconnected |
+| range in key order; watched revision without `fragment` | 256 MiB | `RESOURCE_EXHAUSTED` |
+| response to another range, txn or `prev_kv` | 8 MiB | `RESOURCE_EXHAUSTED` |
 
 ## raftplug-tcp
 

@@ -11,6 +11,8 @@ import pytest
 from aetcd import rpc
 from etcd_nodes import Stubs, nodes
 
+from support.waiting import wait_until
+
 pytestmark = [pytest.mark.process, pytest.mark.server]
 
 
@@ -98,10 +100,27 @@ def test_large_requests_ranges_and_revisions_arrive_whole_beside_a_stalled_watch
         assert [next(stalled).events[0].kv.mod_revision for _ in range(7)] == revisions
 
 
+def test_a_backlog_arrives_in_small_responses_of_whole_revisions(etcd):
+    txn = rpc.TxnRequest(success=[{"request_put": {"key": b"t%d" % n, "value": bytes(9_000)}} for n in range(101)])
+    revisions = [etcd.Txn(txn).header.revision for _ in range(6)]
+    with watching(etcd, key=b"t", range_end=b"u", start_revision=revisions[0]) as stream:
+        seen = []
+        while len(seen) < 606:
+            events = next(stream).events
+            assert len(events) in (101, 202)
+            seen += [each.kv.mod_revision for each in events]
+    assert seen == sorted(revisions * 101)
+
+
 def test_renewals_are_answered_in_their_order(etcd):
     id = etcd.LeaseGrant(rpc.LeaseGrantRequest(TTL=500)).ID
     answers = etcd.LeaseKeepAlive(rpc.LeaseKeepAliveRequest(ID=each) for each in [id, 7] * 150)
     assert [(each.ID, each.TTL) for each in answers] == [(id, 500), (7, 0)] * 150
+
+
+def test_a_lease_counts_down_in_an_idle_store(etcd):
+    request = rpc.LeaseTimeToLiveRequest(ID=etcd.LeaseGrant(rpc.LeaseGrantRequest(TTL=500)).ID)
+    wait_until(lambda: 0 < etcd.LeaseTimeToLive(request).TTL < 500, "a lower TTL")
 
 
 def test_each_method_that_is_left_out_names_a_command(etcd):

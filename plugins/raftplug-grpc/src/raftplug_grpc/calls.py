@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -99,12 +99,16 @@ class Calls:
 
     async def _watch(self, messages: AsyncIterator[Any], requires_leader: bool) -> AsyncGenerator[bytes]:
         watches, joined = Watches(self._backend, requires_leader=requires_leader), bytearray()
-        async with aclosing(watches.responses(read_watch(plain(each)) async for each in messages)) as responses:
+        requests = (read_watch(plain(each)) async for each in messages)
+        async with aclosing(watches.responses(requests)) as responses, AsyncExitStack() as joining:
             async for response, is_part in responses:
+                if is_part and not joined:
+                    await joining.enter_async_context(self._joining)
                 if "canceled" in response:
                     joined.clear()
                 _join(joined, rpc_pb2.WatchResponse(**response))
                 if not is_part:
+                    await joining.aclose()
                     yield bytes(joined)
                     joined.clear()
 

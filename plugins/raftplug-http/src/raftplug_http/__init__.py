@@ -7,7 +7,7 @@ heads.py        the requests that a connection answers by itself
 routes.py       routes, each with the right that it requires
 access.py       tokens, limits, and requests of other sites
 gateway.py      the routes of etcd's JSON gateway
-etcd_json.py    its JSON, and the requests and answers of the state machine
+etcd_json.py    its JSON; the translation is in raftplug_kv.etcd
 keys.py         the routes of hraftd, and changes as server-sent events
 cluster.py      /status: the figures of all nodes
 metrics.py      /metrics

@@ -2,6 +2,7 @@
 
 Clients:   client, lease, watching, together, replies; dictionary, catalog, encoding
 Commands:  commands, transfer; the file formats are in dumps and imports
+Services:  etcd/ translates etcd's API for raftplug-http and raftplug-grpc
 Machine:   machine, requests, reads, quota, snapshots; its state is in values, store, blocks, records, traces, formats
 """
 

@@ -50,7 +50,9 @@ class Backend:
 
     def submit(self, op: str, request: Any, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
         """Call `ended` with the answer of the state machine, or with an error."""
-        if op in QUERIES and not is_stale:
+        if op == "lease":  # The machine knows the time only from entries, so an empty one goes first.
+            self._changes.submit({"op": "txn"}, lambda _: self._reads.submit(request, ended, size), size)
+        elif op in QUERIES and not is_stale:
             self._reads.submit(request, ended, size)
         elif op in QUERIES:
             self._reads.follow(self._node.read_async(request, group=self._group, consistency="stale"), ended)

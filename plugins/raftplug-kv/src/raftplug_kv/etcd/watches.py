@@ -153,7 +153,7 @@ class Watches:
 
     async def _deliver(self, watch: _Watch, answer: Any = None, last: int | None = None) -> bool:
         """Send the next whole revisions, none beyond `last`.  False if nothing is left to send."""
-        backend, is_open = self._backend, False
+        backend, is_open, until = self._backend, False, last
         while True:
             try:
                 answer = answer or await backend.ask(watch.query, is_stale=True)
@@ -163,9 +163,9 @@ class Watches:
             if answer is None:
                 return False
             (cursor, found), answer = answer, None
-            if last is not None and found["revision"] > last:
-                cursor = [last + 1]
-                found = {"revision": last, "events": [each for each in found["events"] if each[0][3] <= last]}
+            if until is not None and found["revision"] > until:
+                cursor = [until + 1]
+                found = {"revision": until, "events": [each for each in found["events"] if each[0][3] <= until]}
             watch.query = {**watch.query, "cursor": cursor}
             if found["events"] or is_open:
                 await backend.budget.room_for(found)
@@ -175,6 +175,7 @@ class Watches:
                 await self._send(found["revision"], watch.id, is_part, events=[*events], fragment=is_open and splits)
             if not is_open:
                 return last is None or cursor[0] <= last
+            until = cursor[0]  # Else a backlog of large revisions would become one response.
 
     async def _cancel(self, watch: _Watch, error: QueryFailed) -> None:
         found, cursor = await self._status(), watch.query["cursor"]
