@@ -27,3 +27,17 @@ def _machine(directory: Path, node_id: Any, options: dict[str, Any]) -> Any:
 @hookimpl
 def raftplug_state_machines() -> dict[str, Any]:
     return {"sqlite": _machine}
+
+
+@hookimpl
+def raftplug_services() -> dict[str, Any]:
+    from raftplug_sqlite.rqlite import serve
+
+    return {"rqlite": serve}
+
+
+@hookimpl
+def raftplug_commands() -> list[Any]:
+    from raftplug_sqlite.command import sql
+
+    return [sql]

@@ -1,0 +1,84 @@
+"""`raftplug sql`.  SQLite is imported only when the command runs."""
+
+from __future__ import annotations
+
+from typing import IO
+
+import click
+
+from raftplug.cli import Target, emit, request_options
+from raftplug.errors import QueryFailed, TransitionFailed
+
+
+@click.command("sql")
+@click.argument("arguments", nargs=-1, metavar="[SQL... | load FILE | dump [FILE]]")
+@click.option("-f", "--file", type=click.File("rb"), help="Run the statements of a file, and stop at the first error.")
+@click.option(
+    "--consistency",
+    type=click.Choice(["linearizable", "lease", "stale"]),
+    default="linearizable",
+    show_default=True,
+    help="Of queries and dumps.",
+)
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(["sql", "sqlite"]),
+    help="Of a dump. By default sqlite if FILE ends in .db, .db3, .sqlite or .sqlite3, and otherwise sql.",
+)
+@click.option("--table", "tables", multiple=True, metavar="NAME", help="Dump only this table; can be repeated.")
+@click.option("--replace", is_flag=True, help="Let a SQLite file replace a non-empty database, or a dump its FILE.")
+@request_options(30.0)
+def sql(
+    arguments: tuple[str, ...],
+    file: IO[bytes] | None,
+    consistency: str,
+    kind: str | None,
+    tables: tuple[str, ...],
+    replace: bool,
+    target: Target,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Run SQL, open a shell, or load and dump a database.
+
+    Without arguments it reads statements from standard input; on a terminal that is a shell.
+
+    `load FILE` loads SQL text or a SQLite file, all or nothing. `dump FILE` writes either. FILE may be - or end in .gz.
+    """
+    import sqlite3
+
+    from raftplug_sqlite.client import Database
+    from raftplug_sqlite.command import files, shell
+    from raftplug_sqlite.command.output import printable
+    from raftplug_sqlite.command.session import Session
+
+    action, *names = arguments or ("",)
+    if file and arguments:
+        raise click.UsageError("give either --file or arguments")
+    if (action == "load" and len(names) != 1) or (action == "dump" and len(names) > 1):
+        raise click.UsageError(f"{action} takes one FILE")
+    if ((kind or tables) and action != "dump") or (replace and action not in ("load", "dump")):
+        raise click.UsageError("--format and --table apply to dump, and --replace to load and dump")
+    name = names[0] if names else "-"
+    if action == "dump" and name == "-" and as_json:
+        raise click.UsageError("dump --json needs a FILE")
+    try:
+        with target.connect() as client:
+            database = Database(client, timeout=timeout)
+            if action == "load":
+                emit(files.load(database, name, replace), as_json)
+            elif action == "dump":
+                if summary := files.dump(database, name, kind, replace, tables, consistency):
+                    emit(summary, as_json)
+            else:
+                with Session(database, consistency, as_json) as session:
+                    shell.run(session, arguments, file)
+    except (QueryFailed, TransitionFailed) as error:
+        if not error.message.startswith("op must be"):
+            raise
+        raise click.UsageError(f"group {target.group} does not run the sqlite machine: give --group") from None
+    except BrokenPipeError:
+        raise
+    except (sqlite3.Error, OSError, UnicodeError) as error:
+        raise click.ClickException(printable(str(error))) from None

@@ -1,0 +1,72 @@
+"""Prints rows as they arrive, and progress."""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+import time
+from collections.abc import Iterable, Sequence
+from itertools import chain, islice
+from typing import Any, Final
+
+import click
+from apsw.unicode import text_width
+
+_MEASURED_ROWS: Final = 200
+_WIDEST: Final = 60  # A longer value is printed in full, but does not widen its column.
+
+
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
+    """Print a table whose widths fit its first rows."""
+    rest = iter(rows)
+    first = list(islice(rest, _MEASURED_ROWS))
+    widths = [
+        max(min(text_width(_cell(value)), _WIDEST) for value in column) for column in zip(columns, *first, strict=True)
+    ]
+    for row in chain([columns, ["-" * width for width in widths]], first, rest):
+        click.echo("  ".join(map(_padded, row, widths)).rstrip())
+
+
+def print_json(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
+    """Print one JSON object in one line."""
+    click.echo(f'{{"columns": {json.dumps(columns)}, "rows": [', nl=False)
+    for count, row in enumerate(rows):
+        click.echo(", " * bool(count) + json.dumps(list(map(_plain, row))), nl=False)
+    click.echo("]}")
+
+
+def printable(text: str) -> str:
+    """The text with escapes in place of control characters, which a terminal would obey."""
+    return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
+def _plain(value: Any) -> Any:
+    if type(value) is bytes:
+        return {"base64": base64.b64encode(value).decode()}
+    return None if type(value) is float and not math.isfinite(value) else value
+
+
+def _cell(value: Any) -> str:
+    if value is None:
+        return "NULL"
+    return f"x'{value.hex()}'" if type(value) is bytes else printable(str(value))
+
+
+def _padded(value: Any, width: int) -> str:
+    text = _cell(value)
+    padding = " " * (width - text_width(text))
+    return padding + text if type(value) in (int, float) else text + padding
+
+
+class Progress:
+    """Prints a count of bytes on stderr, at most once a second."""
+
+    def __init__(self, verb: str) -> None:
+        self._verb, self._shown_at = verb, time.monotonic()
+
+    def __call__(self, done: int, total: int = 0) -> None:
+        if time.monotonic() - self._shown_at >= 1:
+            self._shown_at = time.monotonic()
+            share = f" ({done / total:.0%})" if total else ""
+            click.echo(f"{self._verb} {done / 2**20:.1f} MiB{share}", err=True)

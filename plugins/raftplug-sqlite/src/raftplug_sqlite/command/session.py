@@ -1,0 +1,87 @@
+"""Runs statements one by one, as a local SQLite would, and prints their results."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Self
+
+import click
+
+from raftplug.cli import emit
+from raftplug_sqlite import scripts
+from raftplug_sqlite.client import Database, checked
+from raftplug_sqlite.command.output import print_json, print_table
+
+
+class Session:
+    """Each statement commits by itself, unless it follows BEGIN.  Leaving the block rolls back an open transaction."""
+
+    def __init__(self, database: Database, consistency: str, as_json: bool) -> None:
+        self._database, self._consistency, self.as_json = database, consistency, as_json
+        self._foreign_keys = True
+
+    @property
+    def in_transaction(self) -> bool:
+        """Whether COMMIT or ROLLBACK is due."""
+        return self._database.in_transaction
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if self.in_transaction:
+            self._database.rollback()
+            if kind is None:
+                raise sqlite3.OperationalError("BEGIN without COMMIT: the transaction was rolled back")
+
+    def run_all(self, statements: Iterable[scripts.Statement]) -> None:
+        """Run statements up to the first error, which names its line."""
+        for line, sql in statements:
+            try:
+                self.run(sql)
+            except sqlite3.Error as error:
+                raise type(error)(f"line {line}: {error}") from None
+
+    def run(self, sql: str) -> None:
+        """Run a statement, and print its result."""
+        if control := scripts.control(sql):
+            self._control(control)
+        elif (enforced := scripts.foreign_keys(sql)) is not None:
+            self._foreign_keys = self._foreign_keys if self.in_transaction else enforced
+        elif (result := self.ask(sql))["columns"]:
+            (print_json if self.as_json else print_table)(result["columns"], self.rows(result))
+        elif self.as_json:
+            emit({"changes": result["changes"], "rowid": result["rowid"]}, True)
+        elif scripts.keyword(sql) in ("INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"):
+            click.echo(f"{result['changes']} row{'s' * (result['changes'] != 1)} changed")
+
+    def ask(self, sql: str, parameters: Sequence[Any] = ()) -> dict[str, Any]:
+        """The result of a statement, with its first rows."""
+        if scripts.is_select(sql) or scripts.keyword(sql) in ("EXPLAIN", "PRAGMA"):
+            result = self._database.query(sql, parameters, consistency=self._consistency)
+            if result.get("error") != "NotReadOnly":
+                return checked(result)
+        return checked(self._database.execute([(sql, parameters)], foreign_keys=self._foreign_keys)[0])
+
+    def rows(self, result: dict[str, Any]) -> Iterator[Any]:
+        """All rows of a result."""
+        try:
+            yield from result["rows"]
+            while "cursor" in result:
+                result = checked(self._database.fetch(result))
+                yield from result["rows"]
+        finally:
+            self._database.discard(result)
+
+    def _control(self, control: str) -> None:
+        if self.in_transaction == (control == "BEGIN"):
+            raise sqlite3.OperationalError(
+                f"cannot {control}: {'a' if self.in_transaction else 'no'} transaction is open"
+            )
+        if control == "BEGIN":
+            self._database.begin(foreign_keys=self._foreign_keys)
+        elif control == "COMMIT":
+            self._database.commit()
+        else:
+            self._database.rollback()

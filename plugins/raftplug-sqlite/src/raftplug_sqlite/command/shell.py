@@ -1,0 +1,93 @@
+"""Where statements come from: arguments, a file, or the prompt with its dot commands."""
+
+from __future__ import annotations
+
+import shlex
+import sqlite3
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import IO, Final
+
+import click
+
+from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug_sqlite import scripts
+from raftplug_sqlite.command.output import print_json, printable
+from raftplug_sqlite.command.session import Session
+
+_HELP: Final = """\
+.tables [PATTERN]    list tables and views; PATTERN is that of LIKE
+.indexes [PATTERN]   list the indexes of tables
+.schema [PATTERN]    show CREATE statements
+.read FILE           run the statements of a file
+.mode table|json     choose the output
+.quit                leave, as Ctrl-D does"""
+_OWN: Final = "FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND tbl_name LIKE ?"
+_LISTS: Final = {
+    ".tables": f"SELECT name {_OWN} AND type IN ('table', 'view') ORDER BY name",
+    ".indexes": f"SELECT name {_OWN} AND type = 'index' ORDER BY name",
+    ".schema": f"SELECT sql || ';' AS sql {_OWN} ORDER BY rowid",
+}
+
+
+def run(session: Session, arguments: Sequence[str], file: IO[bytes] | None) -> None:
+    """Run the arguments, or else the file, or else standard input."""
+    if arguments:
+        for text in arguments:
+            if text.startswith("."):
+                _dot(session, text)
+            else:
+                session.run_all(scripts.split(text))
+    elif file or not sys.stdin.isatty():
+        session.run_all(scripts.read(file or sys.stdin.buffer))
+    else:
+        _prompt(session)
+
+
+def _prompt(session: Session) -> None:
+    with suppress(ImportError):
+        import_module("readline")  # Gives input() editing and a history.
+    click.echo("End a statement with a semicolon. Enter .help for commands.")
+    splitter = scripts.Splitter()
+    while True:
+        try:
+            line = input("...> " if not splitter.is_empty else "sql*> " if session.in_transaction else "sql> ")
+            if splitter.is_empty and line.strip(" .;") in ("quit", "exit"):
+                return
+            if splitter.is_empty and line.lstrip().startswith("."):
+                _dot(session, line)
+            else:
+                for statement in splitter.feed(line + "\n"):
+                    session.run(statement.sql)
+        except EOFError:
+            click.echo()
+            return
+        except (KeyboardInterrupt, sqlite3.Error, RaftplugError, UnicodeError) as error:
+            click.echo(f"Error: {printable(str(error))}" if str(error) else "", err=True)
+            splitter = scripts.Splitter()
+
+
+def _dot(session: Session, line: str) -> None:
+    try:
+        match shlex.split(line.rstrip("; ")):
+            case [name, *pattern] if name in _LISTS and len(pattern) <= 1:
+                result = session.ask(_LISTS[name], pattern or ["%"])
+                if session.as_json:
+                    print_json(result["columns"], session.rows(result))
+                    return
+                for (text,) in session.rows(result):
+                    click.echo("\n".join(map(printable, text.expandtabs(4).splitlines())))
+            case [".read", name]:
+                with Path(name).expanduser().open("rb") as file:
+                    session.run_all(scripts.read(file))
+            case [".mode", "table" | "json" as mode]:
+                session.as_json = mode == "json"
+            case [".help"]:
+                click.echo(_HELP)
+            case _:
+                raise InvalidArgument(f"invalid command {line.strip()!r}: see .help")
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(str(error)) from None

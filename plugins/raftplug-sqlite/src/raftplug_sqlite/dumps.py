@@ -1,0 +1,98 @@
+"""Writes the database as an ordinary SQLite file or as SQL text."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import sqlite3
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing
+from io import BufferedIOBase
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO, Any
+
+import apsw
+
+from raftplug.errors import InvalidArgument
+from raftplug_sqlite.client import Database
+
+
+def dump(
+    database: Database,
+    target: IO[bytes] | BufferedIOBase,
+    *,
+    as_text: bool,
+    tables: Collection[str] = (),
+    vacuum: bool = False,
+    consistency: str = "linearizable",
+    copied: Callable[[int], None] = lambda _: None,
+    written: Callable[[int], None] = lambda _: None,
+) -> None:
+    """Write one consistent state, by way of a temporary copy.  The callbacks get the bytes of copy and text."""
+    if tables and not as_text:
+        raise InvalidArgument("only a dump as SQL text can be limited to tables")
+    with TemporaryDirectory(prefix="raftplug-sql-") as directory:
+        path = Path(directory, "copy.db")
+        with path.open("wb") as file:
+            database.export(file, copied, consistency=consistency)
+        try:
+            with closing(apsw.Connection(str(path))) as copy:
+                if as_text:
+                    done = 0
+                    for statement in statements(copy, tables):
+                        ending = ";\n" if apsw.complete(statement + ";") else "\n;\n"  # A view may end in a comment.
+                        done += target.write((statement + ending).encode())
+                        written(done)
+                    return
+                copy.execute("PRAGMA journal_mode=DELETE" + "; VACUUM" * vacuum).fetchall()
+        except (apsw.Error, UnicodeError) as error:
+            raise sqlite3.OperationalError(f"cannot dump: {error}") from None
+        with path.open("rb") as source:
+            shutil.copyfileobj(source, target)
+
+
+def statements(db: apsw.Connection, tables: Collection[str] = ()) -> Iterator[str]:
+    """The statements that make a database again.  Triggers come after the rows, so that they do not fire."""
+    names = {name.lower() for (name,) in db.execute("SELECT tbl_name FROM sqlite_schema")}
+    wanted = {name.lower() for name in tables}
+    if missing := wanted - names:
+        raise InvalidArgument(f"no such table: {min(missing)}")
+    schema = [
+        (kind, name, sql)
+        for kind, name, table, sql in db.execute("SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY rowid")
+        if not name.startswith("sqlite_") and (not wanted or table.lower() in wanted)
+    ]
+    own = {name: sql for kind, name, sql in schema if kind == "table"}
+    yield from ("PRAGMA foreign_keys=OFF", "BEGIN TRANSACTION")
+    for name, sql in own.items():
+        yield sql
+        stored = db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE NOT hidden", (name,))
+        columns = ",".join(_name(column) for (column,) in stored)
+        for row in db.execute(f"SELECT {columns} FROM {_name(name)} NOT INDEXED"):
+            yield f"INSERT INTO {_name(name)} VALUES({','.join(map(_literal, row))})"
+    for name, last in db.execute("SELECT name, seq FROM sqlite_sequence") if "sqlite_sequence" in names else ():
+        if name in own:
+            yield f"DELETE FROM sqlite_sequence WHERE name={_literal(name)}"
+            yield f"INSERT INTO sqlite_sequence VALUES({_literal(name)},{_literal(last)})"
+    yield from (sql for kind, _, sql in schema if kind != "table")
+    yield "COMMIT"
+
+
+def _name(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _literal(value: Any) -> str:
+    match value:
+        case None:
+            return "NULL"
+        case bytes():
+            return f"X'{value.hex()}'"
+        case str() if "\0" in value or "\r" in value:  # Other programs would not read these back.
+            return f"CAST(X'{value.encode().hex()}' AS TEXT)"
+        case str():
+            return "'" + value.replace("'", "''") + "'"
+        case float() if math.isinf(value):
+            return "9e999" if value > 0 else "-9e999"
+    return repr(value)

@@ -1,0 +1,152 @@
+"""Loads SQL text or a SQLite file, compressed or not, all or nothing."""
+
+from __future__ import annotations
+
+import gzip
+import re
+import sqlite3
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import IO, Final
+
+import apsw
+
+from raftplug.errors import InvalidArgument, TooLarge
+from raftplug_sqlite import scripts
+from raftplug_sqlite.client import Database, checked
+
+MAGIC: Final = b"SQLite format 3\0"
+_GZIP: Final = b"\x1f\x8b"
+_BATCH_BYTES: Final = 64 << 10
+_BATCH_STATEMENTS: Final = 500
+_SKIPPED: Final = re.compile(  # What dumps say about the local file and the planner's statistics, and not about data.
+    r"""(?:PRAGMA\s+(?:main\.)?(?:journal_mode|synchronous|cache_size|page_size|temp_store|locking_mode|auto_vacuum
+        |busy_timeout|encoding|writable_schema|optimize)
+    |ANALYZE|VACUUM(?=\s*;?\s*\Z)|INSERT\s+INTO\s+"?sqlite_stat\d
+    |CREATE\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?"?sqlite_(?:sequence|stat\d))\b""",
+    re.IGNORECASE | re.VERBOSE,
+)
+Progress = Callable[[int, int], None]
+
+
+def load(
+    database: Database, path: Path, *, replace: bool, max_bytes: int = 1 << 40, progress: Progress = lambda *_: None
+) -> dict[str, int]:
+    """Run SQL text in one transaction, or replace the database with a SQLite file; return what was loaded.
+
+    Args:
+        database: has no open transaction.
+        path: a regular file; its content tells the format.
+        replace: whether a SQLite file may replace a database that is not empty.
+        max_bytes: the limit of a decompressed file.
+        progress: gets the bytes so far, and their total.
+    """
+    with TemporaryDirectory(prefix="raftplug-sql-") as directory:
+        if _begins(path, _GZIP):
+            path = _unpack(path, Path(directory, "unpacked"), max_bytes)
+        if not _begins(path, MAGIC):
+            size = path.stat().st_size
+            with path.open("rb") as file:
+                return {"bytes": size, "statements": _run(database, file, lambda: progress(file.tell(), size))}
+        if not replace and checked(database.query("SELECT 1 FROM sqlite_schema LIMIT 1"))["rows"]:
+            raise InvalidArgument("a SQLite file replaces the whole database, which is not empty: add --replace")
+        path = _copy(path, Path(directory, "copy.db"))
+        size = path.stat().st_size
+        with path.open("rb") as file:
+            database.load(file, lambda done: progress(done, size))
+        return {"bytes": size}
+
+
+def _begins(path: Path, magic: bytes) -> bool:
+    with path.open("rb") as file:
+        return file.read(len(magic)) == magic
+
+
+def _unpack(path: Path, target: Path, max_bytes: int) -> Path:
+    try:
+        with gzip.open(path) as source, target.open("wb") as file:
+            while piece := source.read(1 << 20):
+                if file.tell() + len(piece) > max_bytes:
+                    raise TooLarge(f"the decompressed file exceeds {max_bytes} bytes")
+                file.write(piece)
+    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+        raise InvalidArgument(f"invalid gzip file: {error}") from None
+    return target
+
+
+def _copy(path: Path, target: Path) -> Path:
+    """A consistent copy, with what is still in the write-ahead log; the source may be in use."""
+    try:
+        with (
+            closing(apsw.Connection(str(path.absolute()), flags=apsw.SQLITE_OPEN_READONLY)) as source,
+            closing(apsw.Connection(str(target))) as copy,
+        ):
+            source.set_busy_timeout(10_000)
+            if path.stat().st_size % source.pragma("page_size"):  # SQLite would fill the last page with zeros.
+                raise InvalidArgument("the SQLite file is truncated")
+            with copy.backup("main", source, "main") as backup:
+                backup.step()
+    except apsw.Error as error:
+        raise InvalidArgument(f"cannot read the SQLite file: {error}") from None
+    return target
+
+
+def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int:
+    enforced, count = False, 0
+    for _, sql in scripts.read(file):
+        if scripts.keyword(sql) != "PRAGMA":
+            break
+        enforced = enforced if (value := scripts.foreign_keys(sql)) is None else value
+    file.seek(0)
+    database.begin(foreign_keys=enforced)
+    try:
+        for batch in _batches(_effective(scripts.read(file))):
+            try:
+                results = database.execute([scripts.with_bound_blobs(each.sql) for each in batch])
+            except TooLarge as error:
+                raise TooLarge(f"line {batch[0].line}: {error}; nothing was loaded") from None
+            if "error" in results[-1]:
+                line = batch[len(results) - 1].line
+                raise sqlite3.DatabaseError(f"line {line}: {results[-1]['message']}; nothing was loaded")
+            count += len(batch)
+            report()
+    except BaseException:
+        database.rollback()
+        raise
+    database.commit()
+    return count
+
+
+def _effective(statements: Iterable[scripts.Statement]) -> Iterator[scripts.Statement]:
+    """The statements to run inside the load's own transaction."""
+    begun_at, each = 0, None
+    for each in statements:
+        match scripts.control(each.sql):
+            case "BEGIN":
+                begun_at = each.line
+            case "COMMIT":
+                begun_at = 0
+            case "ROLLBACK":
+                raise InvalidArgument(f"line {each.line}: ROLLBACK; nothing was loaded")
+            case _ if scripts.foreign_keys(each.sql) is None and not _SKIPPED.match(each.sql):
+                yield each
+    if each is None:
+        raise InvalidArgument("the file has no statements")
+    if begun_at:
+        raise InvalidArgument(f"line {begun_at}: BEGIN without COMMIT; the file may be truncated; nothing was loaded")
+
+
+def _batches(statements: Iterable[scripts.Statement]) -> Iterator[list[scripts.Statement]]:
+    batch: list[scripts.Statement] = []
+    size = 0
+    for each in statements:
+        if batch and (size + len(each.sql) > _BATCH_BYTES or len(batch) == _BATCH_STATEMENTS):
+            yield batch
+            batch, size = [], 0
+        batch.append(each)
+        size += len(each.sql)
+    if batch:
+        yield batch

@@ -1,0 +1,80 @@
+"""rqlite's JSON for results, and its statuses for errors."""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+from collections.abc import Sequence
+from typing import Any, Final
+
+from starlette.responses import PlainTextResponse, Response
+
+from raftplug.errors import CallerError, OutcomeUnknown, QuotaExceeded, RaftplugError, SessionExpired, TooLarge
+from raftplug_sqlite.rqlite.requests import Options
+
+Json = dict[str, Any]
+_TYPES: Final = {int: "integer", float: "real", str: "text", bytes: "blob"}
+
+
+def shaped(result: Json, options: Options) -> Json:
+    """A result of the state machine in rqlite's form."""
+    if result.get("error") == "NotReadOnly":
+        return {"error": "attempt to change database via query operation"}
+    if "error" in result:
+        return {"error": result["message"]}
+    if result["columns"]:
+        return _table(result["columns"], result["types"], result["rows"], options)
+    return present(last_insert_id=result["rowid"], rows_affected=result["changes"])
+
+
+def _table(columns: Sequence[str], declared: Sequence[str | None], rows: Sequence[Any], options: Options) -> Json:
+    """The result of a query.  A column without a declared type has that of its first value that is not NULL."""
+    types = [
+        (name or next((_TYPES[type(row[at])] for row in rows if row[at] is not None), "")).lower()
+        for at, name in enumerate(declared)
+    ]
+    as_array = "blob_array" in options
+    values = [[_value(value, as_array) for value in row] for row in rows]
+    if "associative" in options:
+        named = [dict(zip(columns, row, strict=True)) for row in values]
+        return {"types": dict(zip(columns, types, strict=True)), "rows": named}
+    return present(columns=columns, types=types, values=values)
+
+
+def present(**fields: Any) -> Json:
+    """The fields that are neither zero nor empty."""
+    return {name: value for name, value in fields.items() if value}
+
+
+def _value(value: Any, as_array: bool) -> Any:
+    if type(value) is bytes:
+        return list(value) if as_array else base64.b64encode(value).decode()
+    return None if type(value) is float and not math.isfinite(value) else value
+
+
+def encoded(found: Any, options: Options) -> str:
+    """JSON, indented if the request asks for it."""
+    style: Json = {"indent": 4} if "pretty" in options else {"separators": (",", ":")}
+    return json.dumps(found, ensure_ascii=False, **style)
+
+
+def answer(found: Any, options: Options) -> Response:
+    """A response with JSON."""
+    return Response(encoded(found, options) + "\n", media_type="application/json")
+
+
+def failure(error: RaftplugError) -> Response:
+    """The response for a request that failed as a whole.  Clients retry after 503, so it means "not executed"."""
+    match error:
+        case OutcomeUnknown() | SessionExpired():
+            status = 504
+        case TooLarge():
+            status = 413
+        case QuotaExceeded():
+            status = 507
+        case CallerError():
+            status = 400
+        case _:
+            status = 503
+    return PlainTextResponse(f"{error}\n", status)

@@ -1,0 +1,178 @@
+"""/db/execute, /db/query and /db/request."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import time
+from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import suppress
+from itertools import chain, islice
+from typing import Final
+
+from raftplug_http.hosting import Buffers, Streamed
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+
+from raftplug import Node
+from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.kit.state import size_of
+from raftplug_sqlite import scripts
+from raftplug_sqlite.client import AsyncDatabase
+from raftplug_sqlite.rqlite.answers import Json, answer, encoded, present, shaped
+from raftplug_sqlite.rqlite.queued import Queue
+from raftplug_sqlite.rqlite.requests import Options, Statement, statements_of
+
+_WHOLE_BYTES: Final = 256 << 10  # A larger answer is streamed.
+_LEVELS: Final = {"none": "stale", "linearizable": "linearizable", "strong": "linearizable"}
+_NOTHING: Final[Json] = {"columns": [], "changes": 0, "rowid": 0}
+
+
+class Statements:
+    """Runs the statements of requests on a group."""
+
+    def __init__(self, node: Node, group: str, buffers: Buffers) -> None:
+        self._node, self._group, self._buffers = node, group, buffers
+        self._queue = Queue(AsyncDatabase(node, group, timeout=3600))
+        self._weak = "linearizable"
+        with suppress(InvalidArgument):  # A node on an open transport has no client options.
+            if node.client_options()["settings"].lease_ms:
+                self._weak = "lease"
+
+    async def execute(self, request: Request, options: Options) -> Response:
+        """Write, now or later."""
+        items = await statements_of(request)
+        if "queue" not in options:
+            return await self._write(items, options)
+        statements, is_enclosed = _unwrapped(items)
+        number, written = self._queue.put(statements, is_enclosed or "transaction" in options)
+        try:
+            errors = await asyncio.wait_for(asyncio.shield(written), options.timeout) if "wait" in options else []
+        except TimeoutError:
+            return PlainTextResponse("timeout: the request is still queued\n", 408)
+        results = [{"error": text} for text in errors]
+        return answer({"results": results, "sequence_number": number, **_timed(options)}, options)
+
+    async def query(self, request: Request, options: Options) -> Response:
+        """Read."""
+        return await self._read(await statements_of(request), options)
+
+    async def request(self, request: Request, options: Options) -> Response:
+        """Read if all statements are SELECTs, and otherwise write."""
+        items = await statements_of(request)
+        return await (self._read if _are_selects(items) else self._write)(items, options)
+
+    async def _write(self, items: list[list[Statement]], options: Options) -> Response:
+        statements, is_enclosed = _unwrapped(items)
+        database = AsyncDatabase(self._node, self._group, timeout=options.timeout)
+        found = await database.execute(statements, atomic=is_enclosed or "transaction" in options)
+        if is_enclosed:
+            found = [_NOTHING, *found] + [_NOTHING] * ("error" not in found[-1])
+        results, rest = [], iter(found)
+        for item in items:
+            if own := list(islice(rest, len(item))):
+                telling = [each for each in own if each is not _NOTHING] or own
+                results.append(shaped(next((each for each in own if "error" in each), telling[-1]), options))
+        index = (await self._node.status_async(self._group))["commit"] if "raft_index" in options else 0
+        return answer({"results": results, **present(raft_index=index), **_timed(options)}, options)
+
+    async def _read(self, items: list[list[Statement]], options: Options) -> Response:
+        statements = list(chain.from_iterable(items))
+        if "transaction" in options and len(statements) > 1:
+            if not _are_selects(items):
+                raise InvalidArgument("a transaction of queries can have only SELECT statements")
+            return await self._write([[each] for each in statements], options)  # One log entry sees one state.
+        consistency = await self._consistency(options)
+        if consistency is None:
+            return answer({"results": [], "error": "stale read"}, options)
+        database = AsyncDatabase(self._node, self._group, timeout=options.read_timeout)
+        results: list[Json] = []
+        rest, size = iter(statements), 0
+        for sql, parameters in rest:
+            results.append(await database.query(sql, parameters, consistency=consistency))
+            size += size_of(results[-1])
+            if size > _WHOLE_BYTES or "cursor" in results[-1]:
+                return Streamed(self._stream(database, results, rest, consistency, options))
+        return answer({"results": [shaped(each, options) for each in results], **_timed(options)}, options)
+
+    async def _consistency(self, options: Options) -> str | None:
+        """How to read; None if this node is not fresh enough."""
+        if options.level != "auto" and not (options.level == "none" and options.freshness):
+            return _LEVELS.get(options.level, self._weak)
+        row = await self._node.status_async(self._group)
+        if options.level == "auto" and row["id"] in row["voters"]:
+            return self._weak
+        if not options.freshness or row["leader"] == row["id"]:
+            return "stale"
+        if row["contact_ms"] is None or row["contact_ms"] > options.freshness * 1000:
+            return self._weak if row["quiesced"] else None  # An idle group sends no heartbeats.
+        return self._weak if "freshness_strict" in options and row["lag"] else "stale"
+
+    async def _stream(
+        self, database: AsyncDatabase, ready: list[Json], rest: Iterator[Statement], consistency: str, options: Options
+    ) -> AsyncIterator[bytes]:
+        """The answer page by page.  An error after a result's first page stands beside its rows."""
+        key, before = "rows" if "associative" in options else "values", '{"results":['
+        while ready:
+            page = ready.pop(0)
+            try:
+                if "cursor" not in page:
+                    yield (before + encoded(shaped(page, options), options)).encode()
+                else:
+                    head = {name: page[name] for name in ("columns", "types")}
+                    yield (
+                        before + _opened(shaped(page, options) | ({} if page["rows"] else {key: []}), options)
+                    ).encode()
+                    comma = "," * bool(page["rows"])
+                    while "cursor" in page:
+                        page["rows"] = []  # A slow reader keeps only bytes, which the buffers count.
+                        async with self._buffers.turn():
+                            pass
+                        page = await _or_error(database.fetch(page))
+                        if page.get("rows"):
+                            text = comma + encoded(shaped(page | head, options)[key], options)[1:-1]
+                            page["rows"], comma = [], ","
+                            yield text.encode()
+                    yield _closing(present(error=page.get("message")), options)
+            finally:
+                await database.discard(page)
+            before = ","
+            for sql, parameters in islice(rest, 0 if ready else 1):
+                ready.append(await _or_error(database.query(sql, parameters, consistency=consistency)))
+        yield _closing(_timed(options), options)
+
+
+async def _or_error(asked: Awaitable[Json]) -> Json:
+    try:
+        return await asked
+    except (RaftplugError, sqlite3.Error) as error:
+        return {"error": type(error).__name__, "message": str(error)}
+
+
+def _opened(result: Json, options: Options) -> str:
+    """An object whose last field is a list, without the ends of both."""
+    return encoded(result, options).rpartition("]")[0]
+
+
+def _closing(more: Json, options: Options) -> bytes:
+    """The end of a list, more fields, and the end of their object."""
+    return ("]" + "," * bool(more) + encoded(more, options)[1:]).encode()
+
+
+def _timed(options: Options) -> Json:
+    return {"time": time.monotonic() - options.began} if "timings" in options else {}
+
+
+def _are_selects(items: list[list[Statement]]) -> bool:
+    return all(scripts.is_select(sql) for item in items for sql, _ in item)
+
+
+def _unwrapped(items: list[list[Statement]]) -> tuple[list[Statement], bool]:
+    """The statements without an enclosing BEGIN and COMMIT, and whether they had those."""
+    statements = list(chain.from_iterable(items))
+    match [scripts.control(sql) for sql, _ in statements]:
+        case ["BEGIN", *inner, "COMMIT"] if inner and not any(inner):
+            return statements[1:-1], True
+        case controls if any(controls):  # The others must not run as if they were protected.
+            raise InvalidArgument("BEGIN and COMMIT must enclose the whole request, and ROLLBACK is not supported")
+    return statements, False

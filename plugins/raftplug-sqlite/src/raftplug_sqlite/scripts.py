@@ -1,0 +1,168 @@
+"""Splits SQL text into statements, in bounded memory.  Quoted text is kept exactly, with its line endings."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Iterator
+from io import BytesIO
+from typing import IO, Final, NamedTuple
+
+import apsw
+
+from raftplug import reading
+from raftplug.errors import InvalidArgument
+
+MAX_STATEMENT: Final = 8 << 20  # Characters.
+_READ_BYTES: Final = 256 << 10
+_COMMENT: Final = r"--[^\r\n]*|/\*.*?(?:\*/|\Z)"
+_QUOTED: Final = r"""'[^']*'?|"[^"]*"?|`[^`]*`?|\[[^\]]*\]?"""
+_TOKEN: Final = re.compile(rf"{_QUOTED}|{_COMMENT}|;[\s;]*", re.DOTALL)
+_BLANK: Final = re.compile(rf"[\s;\ufeff\x1a]+|{_COMMENT}", re.DOTALL)
+_RETURN: Final = re.compile(rf"({_QUOTED}|{_COMMENT})|\r+\n?", re.DOTALL)
+_WORD: Final = re.compile(rf"{_QUOTED}|{_COMMENT}|(\w+)", re.DOTALL)
+_LONG_BLOB: Final = 4096
+_BLOB: Final = re.compile(rf"\b[xX]'([0-9a-fA-F]{{{_LONG_BLOB},}})'|{_QUOTED}|{_COMMENT}", re.DOTALL)
+_CONTROL: Final = re.compile(r"(BEGIN( DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END|ROLLBACK)( TRANSACTION)?")
+_FOREIGN_KEYS: Final = re.compile(r"""PRAGMA\s+foreign_keys\s*[=(]\s*['"]?(\w+)""", re.IGNORECASE)
+
+
+class Statement(NamedTuple):
+    """A statement without leading comments, and the line at which it begins."""
+
+    line: int
+    sql: str
+
+
+class Splitter:
+    """Takes text in pieces of any size."""
+
+    def __init__(self) -> None:
+        self._text = ""
+        self._line = 1
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no statement or comment is unfinished."""
+        return _start(self._text + "x") == len(self._text)
+
+    def feed(self, more: str, *, is_last: bool = False) -> Iterator[Statement]:
+        """Yield the statements that are now complete.  The last one needs no semicolon."""
+        text, start, previous = self._text + more, 0, 0
+        if "\0" in more:
+            line = self._line + _lines(text.partition("\0")[0])
+            raise InvalidArgument(f"line {line}: a NUL character; expected SQL text in UTF-8")
+        for token in _TOKEN.finditer(text):
+            if text[token.start()] != ";":
+                continue
+            end = token.start() + 1
+            part = _plain(text[previous:end])
+            # Only a trigger goes on after a semicolon, up to its END.
+            if (not part or apsw.complete(part)) if previous == start else keyword(part) == "END":
+                yield from self._take(text[start:end])
+                start = end
+            previous = end
+        self._text = "" if is_last else text[start:]
+        if is_last:
+            yield from self._take(text[start:])
+        elif len(self._text) > MAX_STATEMENT:
+            line = self._line + _lines(self._text[: _start(self._text)])
+            raise InvalidArgument(f"line {line}: the statement is longer than {MAX_STATEMENT} characters")
+
+    def _take(self, text: str) -> Iterator[Statement]:
+        line = self._line + _lines(text[: _start(text)])
+        self._line += _lines(text)
+        if sql := _plain(text):
+            yield Statement(line, sql)
+
+
+def split(text: str) -> Iterator[Statement]:
+    """The statements of a text."""
+    return Splitter().feed(text, is_last=True)
+
+
+def read(stream: IO[bytes]) -> Iterator[Statement]:
+    """The statements of a buffered stream in UTF-8, or in UTF-16 with a byte-order mark."""
+    splitter = Splitter()
+    for text in _texts(stream):
+        yield from splitter.feed(text)
+    yield from splitter.feed("", is_last=True)
+
+
+def decode(data: bytes) -> str:
+    """The text that `read` would split."""
+    return "".join(_texts(BytesIO(data)))
+
+
+def _texts(stream: IO[bytes]) -> Iterator[str]:
+    data, offset = stream.read(_READ_BYTES), 0
+    encoding = "UTF-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "UTF-8"
+    decoder = codecs.getincrementaldecoder(encoding)()
+    try:
+        while data:
+            offset += len(data)
+            yield decoder.decode(data)
+            data = stream.read(_READ_BYTES)
+        decoder.decode(b"", True)
+    except UnicodeDecodeError as error:
+        position = offset - len(error.object) + error.start + 1
+        raise InvalidArgument(f"byte {position} is not {encoding}; save the file as UTF-8") from None
+
+
+def words(sql: str) -> Iterator[str]:
+    """The words outside quotes and comments, in upper case."""
+    return (match[1].upper() for match in _WORD.finditer(sql) if match[1])
+
+
+def keyword(sql: str) -> str:
+    """The first word, in upper case."""
+    return next(words(sql), "")
+
+
+def control(sql: str) -> str:
+    """BEGIN, COMMIT or ROLLBACK if the statement begins or ends a transaction; otherwise an empty text."""
+    if keyword(sql) not in ("BEGIN", "COMMIT", "END", "ROLLBACK"):
+        return ""
+    match = _CONTROL.fullmatch(" ".join(words(sql)))
+    return match[0].split()[0].replace("END", "COMMIT") if match else ""
+
+
+def is_select(sql: str) -> bool:
+    """Whether the statement is a SELECT, which cannot write whatever the schema is."""
+    first = keyword(sql)
+    return first in ("SELECT", "VALUES") or (first == "WITH" and {"INTO", "UPDATE", "DELETE"}.isdisjoint(words(sql)))
+
+
+def foreign_keys(sql: str) -> bool | None:
+    """The value that the statement gives to PRAGMA foreign_keys, if it does so."""
+    match = _FOREIGN_KEYS.match(sql)
+    return reading.boolean(match[1]) if match else None
+
+
+def with_bound_blobs(sql: str) -> tuple[str, list[bytes]]:
+    """An INSERT with parameters in place of its long blob literals, which halves their size."""
+    blobs = []
+
+    def bind(match: re.Match[str]) -> str:
+        if not match[1] or len(match[1]) % 2:
+            return match[0]
+        blobs.append(bytes.fromhex(match[1]))
+        return "? "
+
+    return (_BLOB.sub(bind, sql) if len(sql) > _LONG_BLOB and keyword(sql) == "INSERT" else sql), blobs
+
+
+def _start(text: str) -> int:
+    position = 0
+    while blank := _BLANK.match(text, position):
+        position = blank.end()
+    return position
+
+
+def _plain(text: str) -> str:
+    text = text[_start(text) :]
+    return _RETURN.sub(lambda match: match[1] or "\n", text) if "\r" in text else text
+
+
+def _lines(text: str) -> int:
+    return text.count("\n") + text.count("\r") - text.count("\r\n")

@@ -1,0 +1,254 @@
+"""rqlite's HTTP API, on nodes in this process and on `raftplug dev`."""
+
+import base64
+import gzip
+import http.client
+import json
+import random
+import re
+import shutil
+import ssl
+import subprocess
+import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+from pyrqlite import dbapi2
+from raftplug_sqlite.rqlite.requests import parse
+
+from raftplug import Node
+from raftplug.errors import InvalidArgument
+from support.dev import dev
+from support.ports import free_ports
+from support.waiting import wait_until
+
+MANY = "with r(n) as (select 1 union all select n + 1 from r limit 2000) select n, hex(zeroblob(500)) v from r"
+
+
+def request(port, path, body=None, method=None, headers=None, tls=None):
+    kind = partial(http.client.HTTPSConnection, context=tls) if tls else http.client.HTTPConnection
+    data = body if body is None or type(body) is bytes else json.dumps(body)
+    with closing(kind("127.0.0.1", port, timeout=60)) as connection:
+        connection.request(method or ("GET" if body is None else "POST"), path, data, headers or {})
+        response = connection.getresponse()
+        is_json = response.getheader("content-type") == "application/json"
+        return response.status, json.load(response) if is_json else response.read()
+
+
+def results(port, path, body=None, **more):
+    status, found = request(port, f"/db/{path}", body, **more)
+    assert status == 200, found
+    return found["results"]
+
+
+def is_ready(port, tls=None):
+    with suppress(OSError):
+        return request(port, "/readyz", tls=tls)[0] == 200
+
+
+@contextmanager
+def served(directory, count, options="", tls=None):
+    ports = {f"n{number}": port for number, port in enumerate(free_ports(count), 1)}
+    common = {"url": f"memory://{uuid.uuid4().hex}", "state_machine": "sqlite", "peers": list(ports), "bootstrap": True}
+    with ExitStack() as stack:
+        nodes = {}
+        for id, port in ports.items():
+            nodes[port] = Node(id, data_dir=directory / id, serve=[f"rqlite://127.0.0.1:{port}{options}"], **common)
+            stack.enter_context(nodes[port])
+        wait_until(lambda: all(is_ready(port, tls) for port in nodes), "all are ready")
+        yield nodes
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with served(tmp_path_factory.mktemp("rqlite"), 3, "?max_load=1MB") as found:
+        yield found
+
+
+@pytest.fixture
+def port(nodes):
+    port = next(port for port, node in nodes.items() if not node.is_leader)
+    schema = ["drop table if exists t", "create table t(id INTEGER primary key, v TEXT, b BLOB)"]
+    assert results(port, "execute", schema)[1] == {}
+    return port
+
+
+def ids(port, options=""):
+    return [row["id"] for row in results(port, f"query?associative&q=select+id+from+t{options}")[0]["rows"]]
+
+
+def insert(id):
+    return f"insert into t(id) values({id})"
+
+
+def test_results_have_rqlites_forms(port):
+    writes = [["insert into t values(?, ?, ?)", True, "é", [0, 255]], ["insert into t(v) values(:v)", {"v": "x'00'"}]]
+    assert results(port, "execute", writes) == [{"last_insert_id": id, "rows_affected": 1} for id in (1, 2)]
+    head = {"columns": ["id", "v", "b"], "types": ["integer", "text", "blob"]}
+    assert results(port, "query", ["select * from t", "select * from t where 0", "select * from no", insert(5)]) == [
+        {**head, "values": [[1, "é", "AP8="], [2, "x'00'", None]]},
+        head,
+        {"error": "no such table: no"},
+        {"error": "attempt to change database via query operation"},
+    ]
+    assert results(port, "request?associative&blob_array", [insert(3), "select max(b) b, 1.5 r from t"]) == [
+        {"last_insert_id": 3, "rows_affected": 1},
+        {"types": {"b": "blob", "r": "real"}, "rows": [{"b": [0, 255], "r": 1.5}]},
+    ]
+    found = request(port, "/db/execute?timings&raft_index", insert(4).encode(), headers={"Content-Type": "text/plain"})
+    assert found[1]["time"] > 0 and found[1]["raft_index"] > 0
+    for level in ("strong", "linearizable", "weak", "auto", "other", "none", "none&freshness=1h&freshness_strict"):
+        assert ids(port, f"&level={level}") == [1, 2, 3, 4]
+
+
+def test_only_a_transaction_is_all_or_nothing(port):
+    writes = [insert(1), insert(1), insert(2)]
+    assert ["error" in each for each in results(port, "execute?transaction", writes)] == [False, True]
+    assert ["error" in each for each in results(port, "execute", ["begin", *writes, "commit"])] == [False, False, True]
+    assert "UNIQUE" in results(port, "execute", [";".join(["begin", *writes, "commit"])])[0]["error"]
+    assert request(port, "/db/execute", ["begin", insert(1), "rollback"])[0] == 400
+    assert ids(port) == []
+    assert ["error" in each for each in results(port, "execute", writes)] == [False, True, False]
+    assert [each["values"] for each in results(port, "query?transaction", ["select sum(id) from t"] * 2)] == [[[3]]] * 2
+
+
+def test_a_query_never_writes(port):
+    for sql in (insert(1), f"with x as (select 1) {insert(1)}", f"select 1; {insert(1)}"):
+        for item in (sql, [sql, {}]):
+            for options in ("", "transaction", "level=strong"):
+                request(port, f"/db/query?{options}", ["select 1", item])
+    assert ids(port) == []
+
+
+@pytest.mark.parametrize("options", ["", "pretty&timings", "associative"])
+def test_a_large_answer_is_complete(port, options):
+    _, large, failed, again = results(port, f"query?{options}", ["select 1", MANY, "oops", MANY])
+    rows = large.get("values") or [list(row.values()) for row in large["rows"]]
+    assert rows == [[n, "0" * 1000] for n in range(1, 2001)] and again == large and "syntax" in failed["error"]
+
+
+def test_queued_writes_are_executed_in_the_order_of_their_numbers(port):
+    def put(n):
+        return request(port, "/db/execute?queue", [["insert into t(b) values(?)", n]])[1]["sequence_number"], [n]
+
+    with ThreadPoolExecutor(8) as pool:
+        expected = [row for _, row in sorted(pool.map(put, range(100)))]
+    assert "UNIQUE" in results(port, "execute?queue&wait&transaction", [insert(500), insert(1)])[0]["error"]
+    assert results(port, "query", ["select b from t"])[0]["values"] == expected
+
+
+def test_an_invalid_request_executes_nothing(port):
+    for bad in (5, [], ["?", [256]], ["?", 1, {}], ["?", "\ud800"], ["?", 10**400], "a\0"):
+        status, text = request(port, "/db/execute", [insert(1), bad])
+        assert status == 400 and b"statement 2" in text
+    for body in (b"", b"[", b"\xff", b"[" * 9999, {}, [], [" "]):
+        assert request(port, "/db/execute", body)[0] == 400
+    for options in ("timeout=soon", "freshness_strict", "retries=x", "qualify_columns"):
+        assert request(port, f"/db/execute?{options}", [insert(1)])[0] == 400
+    for path in ("/db/execute", "/db/load"):
+        assert request(port, path, b" " * (2**20 + 1))[0] == 413
+    assert request(port, "/db/load", gzip.compress(b" " * 2**21))[0] == 413
+    assert request(port, "/db/execute")[0] == 405
+    assert request(port, "/db/execute", [insert(1)], headers={"Origin": "http://example.com"})[0] == 403
+    assert ids(port) == []
+
+
+def test_any_json_gives_sql_values_or_one_error():
+    chance, accepted = random.Random(1), 0
+    atoms = ["select ?", "'", None, True, 2**64, 1.5, [], [1], [[1]], ["a"], {}, {"a": [2]}, {"a": {}}]
+    for _ in range(2000):
+        with suppress(InvalidArgument):
+            [[(_, values)]] = parse([chance.choices(atoms, k=chance.randrange(4))])
+            values = values.values() if type(values) is dict else values
+            assert {type(each) for each in values} <= {int, float, str, bytes, type(None)}
+            accepted += 1
+    assert accepted > 50
+
+
+@pytest.mark.parametrize("options", ["", "fmt=delete&vacuum&compress", "fmt=sql&tables=t&noleader"])
+def test_a_backup_loads_on_all_nodes(nodes, port, options):
+    results(port, "execute", [insert(7)])
+    assert ids(port) == [7]
+    backup = request(port, f"/db/backup?{options}")[1]
+    results(port, "execute", ["drop table t"])
+    assert results(port, "load", backup) == []
+    assert "line 2" in results(port, "load", b"delete from t;\noops;")[0]["error"]
+    assert [ids(each) for each in nodes] == [[7]] * 3
+
+
+def test_pyrqlite_works_unchanged(port):
+    with closing(dbapi2.connect(host="127.0.0.1", port=port)) as db:
+        db.cursor().executemany("insert into t(v, b) values(?, ?)", [("it's; é", b"\0\xff"), (None, None)])
+        assert db.execute("insert into t(v) values(:v)", {"v": "c"}).lastrowid == 3
+        assert db.execute("delete from t where id > 1").rowcount == 2
+        assert tuple(db.execute("select *, upper('a'), count(*) from t").fetchone()) == (
+            1,
+            "it's; é",
+            b"\0\xff",
+            "A",
+            1,
+        )
+        assert [row["name"] for row in db.execute("pragma table_info(t)")] == ["id", "v", "b"]
+        with pytest.raises(db.Error, match="UNIQUE constraint failed"):
+            db.execute(insert(1))
+
+
+def test_a_cluster_is_listed_shrinks_and_loses_its_quorum(tmp_path):
+    with served(tmp_path, 3) as nodes:
+        first, second, _ = nodes
+        expected = {node.id: f"http://127.0.0.1:{port}" for port, node in nodes.items()}
+
+        def listed():
+            return {each["id"]: each["api_addr"] for each in request(first, "/nodes?ver=2")[1]["nodes"]}
+
+        wait_until(lambda: listed() == expected, "all addresses are known")
+        assert request(first, "/leader")[1]["id"] == request(first, "/status")[1]["store"]["leader"]["node_id"]
+        results(first, "execute", ["create table t(id)", insert(1)])
+        assert request(first, "/snapshot", b"")[0] == 200
+        assert [request(first, "/remove", {"id": id}, "DELETE")[0] for id in ("n9", "n3")] == [400, 200]
+        assert ids(first) == [1] and list(request(first, "/nodes")[1]) == ["n1", "n2"]
+        nodes[second].stop()
+        wait_until(lambda: not is_ready(first) and nodes[first].leader is None, "the leader is gone")
+        assert request(first, "/readyz?noleader")[0] == 200 and ids(first, "&level=none") == [1]
+        assert request(first, "/db/query?level=none&freshness=1ms", ["select 1"])[1]["error"] == "stale read"
+        assert request(first, "/db/query?timeout=100ms", ["select 1"])[0] == 503
+        # A write that was sent to the silent node has an unknown outcome.
+        status, text = request(first, "/db/execute?timeout=100ms", [insert(2)])
+        assert status in (503, 504) and ids(first, "&level=none") == [1], text
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+def test_tokens_are_passwords_with_rights_over_tls(tmp_path):
+    command = (
+        "openssl req -x509 -newkey ed25519 -nodes -subj /CN=t -addext subjectAltName=IP:127.0.0.1 -keyout k -out c"
+    )
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    (tmp_path / "t").write_text("".join(f"{right * 4} {right}\n" for right in ("read", "write", "admin")))
+    tls = ssl.create_default_context(cafile=tmp_path / "c")
+    with served(tmp_path, 1, f"?tokens={tmp_path}/t&certificate={tmp_path}/c&key={tmp_path}/k", tls) as (port,):
+        for right, expected in {"none": [401] * 4, "read": [200, 403, 403, 403], "write": [200, 200, 200, 403]}.items():
+            for value in (f"Bearer {right * 4}", "Basic " + base64.b64encode(f"u:{right * 4}".encode()).decode()):
+                ask = partial(request, port, body=["select 1"], headers={"Authorization": value}, tls=tls)
+                assert [ask(f"/db/{path}")[0] for path in ("query", "execute", "request", "load")] == expected
+        with closing(dbapi2.connect("https", "127.0.0.1", port, tls, "anyone", "admin" * 4)) as db:
+            assert db.execute("select 7").fetchone()[0] == 7
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.server
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+def test_the_examples_run_as_printed(tmp_path):
+    (port,), docs = free_ports(1), Path(__file__).parents[3] / "docs"
+    text = "".join((docs / name).read_text() for name in ("rqlite.md", "sql-command.md")).replace("4001", str(port))
+    with dev(*re.search(r"(?m)^raftplug dev (.*)", text)[1].split()) as cluster:
+        wait_until(lambda: is_ready(port), "it serves")
+        script = "".join(re.findall(r"(?s)```sh\n(.*?)```", text))
+        printed, shown = cluster.shell(script, tmp_path), re.findall(r"(?m)^# (.*)", script)
+        assert shown and set(shown) <= set(printed.splitlines()) and '"error"' not in printed, printed
+        program = re.search(r"(?s)```python\n(.*?)```", text)[1]
+        assert subprocess.check_output([sys.executable, "-c", program], text=True) == "bolt\n"
