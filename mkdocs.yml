@@ -56,6 +56,8 @@ nav:
       - raftplug-kv: kv.md
       - raftplug-primitives: primitives.md
       - raftplug-queue: queue.md
+      - The sql command: sql-command.md
+      - rqlite's HTTP API: rqlite.md
       - raftplug-http: http.md
       - raftplug-grpc: grpc.md
       - raftplug-tcp: tcp.md

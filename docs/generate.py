@@ -185,7 +185,7 @@ def commands() -> Iterator[str]:
     root = click.Context(cli.main, info_name="raftplug", terminal_width=78)
     for name in cli.built_in_commands():
         yield from helps(cli.main.get_command(root, name), root, 2)
-    for package in ("raftplug_kv", "raftplug_primitives", "raftplug_queue"):
+    for package in ("raftplug_kv", "raftplug_primitives", "raftplug_queue", "raftplug_sqlite"):
         for command in importlib.import_module(package).raftplug_commands():
             yield from helps(command, root, 2)
 

@@ -108,6 +108,15 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | range in key order; watched revision without `fragment` | 256 MiB | `RESOURCE_EXHAUSTED` |
 | response to another range, txn or `prev_kv` | 8 MiB | `RESOURCE_EXHAUSTED` |
 
+## rqlite's HTTP API
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| request | 1 MiB, 10,000 statements | 413 |
+| load | `max_load`, by default 4 GiB | 413 |
+| concurrent backups and loads per node | 4 | 503 |
+| queued writes per node | 1,024 requests, 16 MiB | 503 |
+
 ## raftplug-tcp
 
 | limit | value | beyond it |
