@@ -30,7 +30,7 @@ REQUESTS = {
 }
 
 
-class Empty(rpc.KVServicer):  # type: ignore[misc]
+class Empty(rpc.rpc_pb2_grpc.KVServicer):  # type: ignore[misc]
     async def Put(self, request: Any, context: Any) -> Any:
         return rpc.PutResponse()
 
