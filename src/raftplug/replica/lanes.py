@@ -145,7 +145,8 @@ class Lanes:
         """What the window has room for, and the request for its receipt."""
         burst: list[Item] = []
         asking = set()
-        while lane.items and (room := lane.room()):
+        room = lane.room()  # Asked once: its minimum holds for a burst, not for each item.
+        while lane.items and room:
             group, kind, body = lane.items[0]
             part = body[lane.offset : lane.offset + room]
             if len(part) == len(body):
@@ -156,6 +157,7 @@ class Lanes:
                 burst.append((group, FRAGMENT, _FRAGMENT.pack(lane.number, lane.offset, len(body), kind) + part))
             if kind == REQUEST:
                 asking.add(group)
+            room -= len(part)
             lane.sent += len(part)
             lane.offset += len(part)
             if lane.offset == len(body):
