@@ -1,49 +1,175 @@
+"""The driver and the dialect, on three nodes in this process."""
+
+import io
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
+import apsw
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import connect
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
+from raftplug_sqlite import TransactionEnded, connect, session
+from raftplug_sqlite.client import Database
 from raftplug_sqlite.machine import Machine
 
 from raftplug.testing import ThreeNodes
+from support.waiting import wait_until
 
 
-def test_a_transaction_survives_its_leader_and_refusals_are_results():
-    with ThreeNodes(Machine) as three:
-        db = connect(three.client)
-        db.execute("create table t(a)")
-        db.execute("insert into t values(1)")
-        three.kill(three.client.status()["leader"])
-        db.execute("insert into t values(2)")
+@pytest.fixture(scope="module")
+def three():
+    with ThreeNodes("sqlite") as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def db(three):
+    with closing(connect(three.client)) as connection:
+        connection.executescript("drop table if exists t; create table t(a unique); insert into t values(1)")
+        yield connection
+
+
+@pytest.fixture
+def engine(three, db):
+    return sa.create_engine("sqlite+raftplug://", connect_args={"url": three.client})
+
+
+def test_a_transaction_survives_its_leader(three, db):
+    db.execute("insert into t values(2)")
+    three.kill(leader := wait_until(lambda: three.client.status()["leader"], "a leader"))
+    db.execute("insert into t values(3)")
+    db.commit()
+    three.restart(leader)
+    with closing(connect(three.nodes[leader])) as other:
+        assert other.execute("select a from t").fetchall() == [(1,), (2,), (3,)]
+
+
+def test_concurrent_writers_lose_no_update(engine, monkeypatch):
+    monkeypatch.setattr(session, "PATIENCE", 60)
+
+    def count(_):
+        with engine.begin() as db:
+            seen = db.scalar(sa.text("select a from t"))
+            db.execute(sa.text("update t set a = :a"), {"a": seen + 1})
+            with db.begin_nested() as savepoint:
+                db.execute(sa.text("delete from t"))
+                savepoint.rollback()
+            return seen
+
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(count, range(24))) == list(range(1, 25))
+
+
+def test_an_idle_reader_gives_way_and_continues_only_if_its_reads_hold(three, db):
+    other = connect(three.client, autocommit=True)
+    db.execute("select a from t where a < 5")
+    other.execute("insert into t values(9)")
+    assert db.execute("select max(a) from t").fetchone() == (9,)
+    other.execute("insert into t values(2)")
+    with pytest.raises(TransactionEnded, match="serialize"):
+        db.execute("delete from t")
+    with pytest.raises(TransactionEnded):
         db.commit()
-        for sql in [
-            "attach ':memory:' as x",
-            "pragma journal_mode=off",
-            "create temp table x(a)",
-            f"insert into t(rowid) values({2**63 - 1})",
-            "select 1; delete from t",
-            "with recursive r(n) as (select 1 union all select n from r) select count(*) from r",
-        ]:
-            with pytest.raises(sqlite3.DatabaseError):
-                db.execute(sql)
-            db.rollback()
-        assert db.execute("select a from t").fetchall() == [(1,), (2,)]
+    assert db.execute("select count(*) from t").fetchone() == (3,)
 
 
-def test_concurrent_sqlalchemy_writers_lose_no_update():
-    with ThreeNodes(Machine) as three, ThreadPoolExecutor(8) as pool:
-        engine = sa.create_engine("sqlite+raftplug://", connect_args={"url": three.client})
-        table = sa.Table("t", sa.MetaData(), sa.Column("n", sa.Integer))
-        table.metadata.create_all(engine)
+def test_the_rest_of_a_rolled_back_transaction_is_not_committed(db):
+    with pytest.raises(sqlite3.IntegrityError):
+        db.execute("insert or rollback into t values(1)")
+    for call in (lambda: db.execute("delete from t"), db.commit):
+        with pytest.raises(TransactionEnded):
+            call()
 
-        def count(_):
-            with engine.begin() as db:
-                seen = db.scalar(sa.select(sa.func.count()).select_from(table))
-                db.execute(table.insert().values(n=seen))
-                with db.begin_nested() as savepoint:
-                    db.execute(table.delete())
-                    savepoint.rollback()
-                return seen
 
-        assert sorted(pool.map(count, range(80))) == list(range(80))
+def test_large_answers_and_files_arrive_in_pages(three, db):
+    rows = [(number.to_bytes(3000),) for number in range(400)]
+    assert db.executemany("insert into t values(?)", rows).rowcount == 400
+    cursor, file = db.execute("select a from t where a != 1 order by a"), io.BytesIO()
+    db.commit()
+    Database(three.client).export(file)
+    db.executescript("delete from t")
+    assert cursor.fetchall() == rows
+    file.seek(0)
+    Database(three.client).load(file)
+    assert db.execute("select a from t where a != 1 order by a").fetchall() == rows
+
+
+@pytest.mark.parametrize(("end", "names"), [("commit", ["b", "c"]), ("rollback", ["a"])])
+def test_an_alembic_migration_is_all_or_nothing(engine, end, names):
+    with engine.connect() as connection:
+        connection.exec_driver_sql("drop table t")
+        operations = Operations(MigrationContext.configure(connection))
+        operations.create_table("t", sa.Column("a", sa.Integer))
+        operations.execute("insert into t values(1)")
+        connection.commit()
+        connection.begin()
+        with operations.batch_alter_table("t", recreate="always") as batch:
+            batch.alter_column("a", new_column_name="b", nullable=False)
+            batch.add_column(sa.Column("c", sa.Text))
+        getattr(connection, end)()
+        assert [column["name"] for column in sa.inspect(connection).get_columns("t")] == names
+        assert connection.scalar(sa.text("select * from t")) == 1
+
+
+def test_a_full_disk_stops_only_its_replica():
+    full = set()
+
+    class File(apsw.VFSFile):
+        def xWrite(self, data, offset):
+            if any(self.path.startswith(each) for each in full):
+                raise apsw.FullError
+            super().xWrite(data, offset)
+
+    class Disk(apsw.VFS):
+        def xOpen(self, name, flags):
+            file = File("unix", name, flags)
+            file.path = name.filename() if isinstance(name, apsw.URIFilename) else str(name)
+            return file
+
+    def make(directory, node_id):
+        directories[node_id] = str(directory.resolve())
+        return Machine(directory, node_id, {})
+
+    directories, _disk = {}, Disk("small", "unix", makedefault=True)
+    try:
+        with ThreeNodes(make) as three:
+            db = connect(three.client, autocommit=True)
+            db.execute("create table t(a)")
+            leader = wait_until(lambda: three.client.status()["leader"], "a leader")
+            full.add(directories[leader])
+            db.execute("insert into t values(1)")
+            assert "disk is full" in str(wait_until(lambda: three.nodes[leader].failure, "its failure"))
+            assert db.execute("select * from t").fetchall() == [(1,)]
+            assert sum(node.failure is not None for node in three.nodes.values()) == 1
+    finally:
+        apsw.set_default_vfs("unix")
+
+
+def test_the_directories_open_after_an_upgrade_of_sqlite():
+    versions, options = set(), {}
+
+    class Installed(Machine):
+        def apply_batch_at(self, transitions, at):
+            versions.add(at.version)
+            return super().apply_batch_at(transitions, at)
+
+    def make(directory, node_id):
+        machine = Installed(directory, node_id, options)
+        machine.version = Installed.version
+        return machine
+
+    Installed.version = 304000101
+    with ThreeNodes(make) as three:
+        db = connect(three.client, autocommit=True)
+        db.execute("create table t as select 1 a")
+        for step in ({"accept_sqlite": "3.40.1"}, {}):
+            wait_until(lambda: db.execute("update t set a = a") and Installed.version in versions, "the version")
+            Installed.version, options = Machine.version, step
+            for id in list(three.nodes):
+                three.nodes[id].read({"op": "turn", "ticket": 0}, timeout=60)
+                three.client.snapshot(id)
+                three.restart(id)
+        assert db.execute("update t set a = a + 1 returning a").fetchall() == [(2,)]
+        assert not any(node.failure for node in three.nodes.values())

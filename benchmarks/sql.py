@@ -1,0 +1,119 @@
+"""raftplug-sqlite beside a local SQLite and raftplug-kv, in turns.
+
+python benchmarks/sql.py [--megabytes 2000]
+
+Inserts per second with 256 in flight, the latency of a lone insert, the cost per statement of a transaction, and the
+nodes' peak memory while a large database is written and then reaches a new node under load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import json
+import sqlite3
+import statistics
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import click
+from figures import write
+from raftplug_kv import KV
+from raftplug_sqlite.client import AsyncDatabase, checked
+from raftplug_sqlite.dbapi import connect
+
+sys.path.append(str(Path(__file__).parents[1] / "plugins/raftplug-sqlite/tests"))
+TABLE, INSERT, ROW = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)", "INSERT INTO t(v) VALUES(?)", ["x" * 20]
+Figures = dict[str, list[float]]
+
+
+def timed(call: Callable[[], object], count: float) -> list[float]:
+    """Microseconds of each call."""
+    times = []
+    for _ in range(int(count)):
+        began = time.perf_counter()
+        call()
+        times.append(1e6 * (time.perf_counter() - began))
+    return times
+
+
+async def in_flight(client: Any, each: int) -> float:
+    async def insert() -> None:
+        database = AsyncDatabase(client)
+        for _ in range(each):
+            checked(*await database.execute([(INSERT, ROW)]))
+
+    began = time.perf_counter()
+    await asyncio.gather(*(insert() for _ in range(256)))
+    return 256 * each / (time.perf_counter() - began)
+
+
+def speed(cluster: Any, kv: KV, found: Figures, scale: float) -> None:
+    db = connect(cluster.client, autocommit=True)
+    with closing(sqlite3.connect(cluster.directory / "local.db", isolation_level=None)) as local:
+        local.executescript(f"PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; {TABLE}")
+        for _ in range(3):
+            found["local"].append(1e6 / statistics.mean(timed(lambda: local.execute(INSERT, ROW), 3000 * scale)))
+            found["inserts"].append(asyncio.run(in_flight(cluster.client, int(60 * scale))))
+            found["put_us"].append(statistics.median(timed(lambda: kv.put(b"key", b"x" * 20), 500 * scale)))
+            found["insert_us"].append(statistics.median(timed(lambda: db.execute(INSERT, ROW), 500 * scale)))
+    for count in (500, 5000):
+        db.execute("BEGIN")
+        times = timed(lambda: db.execute(INSERT, ROW), count * scale) + timed(db.commit, 1)
+        found[f"of_{count}_us"].append(statistics.mean(times))
+
+
+def large(cluster: Any, found: Figures, megabytes: int) -> None:
+    client, db = cluster.client, connect(cluster.client, autocommit=True)
+    term = client.status()["term"]
+    for _ in range(megabytes):
+        db.execute("INSERT INTO t(v) SELECT zeroblob(1000) FROM json_each(?)", [json.dumps([0] * 977)])
+    timed(lambda: db.execute(INSERT, ROW), 1100)  # More than the log keeps behind a snapshot.
+
+    def join() -> float:
+        client.snapshot(timeout=600)
+        began = time.monotonic()
+        cluster.start("n4", "--auto-join")
+        while "n4" not in client.members()["voters"]:
+            assert time.monotonic() < began + 600, "the new node is stuck"
+            time.sleep(0.2)
+        query = {"op": "query", "sql": "SELECT count(*) FROM t", "parameters": [], "steps": 10**8}
+        assert client.read(query, 600, at="n4")["rows"][0][0] > 977 * megabytes
+        return time.monotonic() - began
+
+    with ThreadPoolExecutor(1) as pool:
+        joined, times = pool.submit(join), []
+        while not joined.done():
+            times += timed(lambda: db.execute(INSERT, ROW), 10)
+        found["join_s"], found["slowest_ms"] = [joined.result()], [max(times) / 1000]
+    states = [Path(f"/proc/{node.process.pid}/status").read_text() for node in cluster.nodes.values()]
+    found["peak_mb"] = [max(int(text.partition("VmHWM:")[2].split()[0]) for text in states) * 1024 / 1e6]
+    found["elections"] = [client.status()["term"] - term]
+    found["megabytes"] = [db.execute("PRAGMA page_count").fetchone()[0] * 4096 / 1e6]
+
+
+@click.command(help=__doc__)
+@click.option("--scale", default=1.0, help="Multiplies the numbers of inserts.")
+@click.option("--megabytes", default=200, help="Size of the large database; 0 leaves it out.")
+@click.option("--json", "file", type=Path)
+def main(scale: float, megabytes: int, file: Path | None) -> None:
+    found: Figures = defaultdict(list)
+    make = importlib.import_module("sql_cluster").Cluster
+    with make() as cluster:
+        connect(cluster.client, autocommit=True).execute(TABLE)
+        with make("kv") as other:
+            speed(cluster, KV(other.client), found, scale)
+        if megabytes:
+            large(cluster, found, megabytes)
+    click.echo(json.dumps({name: list(map(round, runs)) for name, runs in found.items()}))
+    write(file, found)
+
+
+if __name__ == "__main__":
+    main()

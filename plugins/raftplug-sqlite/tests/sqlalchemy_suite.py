@@ -1,0 +1,39 @@
+"""SQLAlchemy's dialect suite, from its installed package, against three nodes.
+
+python plugins/raftplug-sqlite/tests/sqlalchemy_suite.py [PYTEST OPTIONS]
+"""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from sql_cluster import Cluster
+from sqlalchemy.testing import exclusions
+from sqlalchemy.testing.requirements import SuiteRequirements
+
+UNSUPPORTED = {
+    "schemas": "ATTACH is refused",
+    "temporary_tables temp_table_reflection": "temporary tables are refused",
+    "parens_in_union_contained_select_w_limit_offset parens_in_union_contained_select_wo_limit_offset": "SQLite's syntax",
+}
+SUPPORTED = "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_"
+Requirements = type("Requirements", (SuiteRequirements,), {
+    **{name: property(lambda _: exclusions.closed()) for names in UNSUPPORTED for name in names.split()},
+    **{name: property(lambda _: exclusions.open()) for name in SUPPORTED.split()},
+})
+FILES = {
+    "setup.cfg": "[sqla_testing]\nrequirement_cls=sqlalchemy_suite:Requirements\nprofile_file=profiles.txt\n[db]\n",
+    # Without this, the suite would rewrite the URL to a local file and attach another.
+    "conftest.py": "from raftplug_sqlite.dialect import Dialect\nDialect.load_provisioning = lambda: None\n"
+    "from sqlalchemy.testing.plugin.pytestplugin import *\n",
+    "test_suite.py": "from sqlalchemy.testing.suite import *\n",
+}
+
+if __name__ == "__main__":
+    with Cluster() as cluster:
+        for name, text in FILES.items():
+            (cluster.directory / name).write_text(text)
+        url = f"sqlite+raftplug:///default?timeout=5&url={cluster.server.url}"
+        command = [sys.executable, "-m", "pytest", "-q", "test_suite.py", "--dburi", url, *sys.argv[1:]]
+        sys.exit(subprocess.call(command, cwd=cluster.directory, env={**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parent)}))

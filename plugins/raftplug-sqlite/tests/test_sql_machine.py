@@ -1,0 +1,129 @@
+"""The machine by itself."""
+
+from concurrent.futures import Future
+
+import apsw
+import pytest
+import sql_oracle
+from raftplug_sqlite.machine import Machine
+from sql_oracle import COUNT, execute
+
+from raftplug import ApplyContext
+from raftplug.errors import LocalFailure
+
+
+class Driven:
+    def __init__(self, directory):
+        self.machine, self.at = Machine(directory, "n", {}), ApplyContext()
+
+    def apply(self, **transition):
+        self.at.index += 1
+        return self.machine.apply_at(transition, self.at)
+
+    def __call__(self, *statements, **fields):
+        return self.apply(**execute(*statements, **fields))[-1]
+
+    def query(self, sql, **fields):
+        answer = self.machine.query({"op": "query", "sql": sql, "parameters": [], "steps": 10**6, **fields})
+        return answer.result() if isinstance(answer, Future) else answer
+
+    def load(self, data):
+        ticket = self.apply(op="begin")["ticket"]
+        self.apply(op="stage", ticket=ticket, data=data[:100])
+        self.machine.load_snapshot(1, 1, list(self.machine.stream_snapshot(1, 1)))
+        self.apply(op="stage", ticket=ticket, data=data[100:])
+        return self.apply(op="replace", ticket=ticket)
+
+
+@pytest.fixture
+def db(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    driven = Driven(tmp_path)
+    assert "error" not in driven("create table t(a)", "insert into t values(1)")
+    yield driven
+    driven.machine.close()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_replicas_agree_with_a_local_sqlite(seed):
+    assert sql_oracle.run(seed) > 300
+
+
+@pytest.mark.parametrize("sql", [
+    "attach 'other.db' as x", "vacuum into 'other.db'", "vacuum", "COMMIT", "select load_extension('./none')",
+    "pragma writable_schema=on", "pragma database_list", "select * from pragma_database_list", "select * from dbstat",
+    "create temp table x(a)", "create table temp.x(a)", "create virtual table x using fts5(a)",
+    "create trigger temp.x after insert on t begin select 1; end", "delete from sqlite_schema",
+    f"insert into t(rowid) values({2**63 - 1}), (null)", f"update t set rowid = {2**63 - 1}",
+    "delete from t; select 1", "select ?", "select '\0'", "select total_changes()", "select date('now', 'local' || 'time')",
+    "select randomblob(1e9)", "insert into t values(zeroblob(1e9))", "select 'a' like hex(zeroblob(600))",
+    "delete from t returning cast(x'ff' as text)", COUNT.format(10**12) + "insert into t select n from r",
+    "create index i on t(date('now'))", "create index i on t(date(a, '+1 day'))", "create index i on t(random())",
+])
+def test_a_bad_statement_is_a_result_and_changes_nothing(db, sql, tmp_path):
+    assert "error" in db(sql, steps=10**5) and "error" in db.query(sql)
+    ticket = db.apply(op="begin")["ticket"]
+    assert "error" in db(sql, ticket=ticket, steps=10**5)
+    db.apply(op="commit", ticket=ticket)
+    assert db("select rowid, a from t")["rows"] == [[1, 1]] and not (tmp_path / "other.db").exists()
+
+
+@pytest.mark.parametrize("sql", ["select value from json_each('[1]')", "select value from jsonb_each('[1]')",
+    "select count(*) from pragma_table_info('t')", "select 1; -- end", "/* first */ ; select 1"])
+def test_table_functions_and_comments_work_in_writes_and_queries(db, sql):
+    assert db(sql).get("rows") == db.query(sql).get("rows") == [[1]]
+
+
+def test_time_comes_from_the_log(db):
+    db.at.wall_us = 86_400 * 10**6
+    db("create table x(a default current_date, b default (date('now', '+1 day')))", "create index i on x(date(a))")
+    assert db("insert into x default values returning *")["rows"] == [["1970-01-02", "1970-01-03"]]
+
+
+def test_invalid_text_is_stored(db):
+    assert db("insert into t values(cast(x'ff' as text)) returning hex(a)")["rows"] == [["FF"]]
+
+
+def test_a_full_database_is_a_result_and_can_be_emptied(db):
+    db.at.max_state_bytes, insert = 100_000, "insert into t values(zeroblob(60000))"
+    assert [db(sql).get("error") for sql in (insert, insert, "delete from t", insert)] == [None, "FullError", None, None]
+    db("create table s(id integer primary key autoincrement)", f"insert into sqlite_sequence values('s', {2**63 - 1})")
+    assert db("insert into s default values")["error"] == "FullError"
+
+
+def test_a_dead_writer_is_rolled_back_at_the_end_of_its_lease(db):
+    ticket = db.apply(op="begin")["ticket"]
+    db("delete from t", ticket=ticket)
+    assert (db.query("select * from t")["rows"], db.query("select * from t", ticket=ticket)["rows"]) == ([[1]], [])
+    db.at.time_us = 10**7
+    db.machine.tick(db.at)
+    assert db.apply(op="commit", ticket=ticket)["error"] == "Ended" and db("select * from t")["rows"] == [[1]]
+
+
+def test_a_long_query_runs_beside_writes(db):
+    sql = COUNT.format(10**12) + "select count(*) from r, t"
+    running = db.machine.query({"op": "query", "sql": sql, "parameters": [], "steps": 2 * 10**9})
+    assert db("insert into t values(2)")["changes"] == 1 and db.query("select sum(a) from t")["rows"] == [[3]]
+    assert running.cancel()
+
+
+def image(sql):
+    local = apsw.Connection(":memory:")
+    local.execute(sql).fetchall()
+    return local.serialize("main")
+
+
+def test_a_load_is_all_or_nothing(db):
+    good = image("pragma page_size=1024; pragma auto_vacuum=1; create table t(a); insert into t values(5)")
+    bad = [b"", b"text", good[:-1024], good[:-1024] + b"x" * 1024, good[:18] + b"\7" + good[19:],
+        image("create virtual table x using fts5(a)"), image(f"create table x(a); insert into x(rowid) values({2**63 - 1})"),
+        image("create table x(a); create index i on x(date(a, '+1 day'))")]
+    for number, data in enumerate(bad):
+        assert "error" in db.load(data) and db.query("select * from t")["rows"] == [[1]], number
+    assert db.load(good) == {} and db.query("select * from t")["rows"] == [[5]]
+
+
+def test_entries_of_another_sqlite_stop_the_replica(db):
+    db.at.version = 304000101
+    with pytest.raises(LocalFailure, match=r"accept_sqlite=3\.40\.1"):
+        db("select 1")
