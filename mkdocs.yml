@@ -57,6 +57,7 @@ nav:
       - raftplug-primitives: primitives.md
       - raftplug-queue: queue.md
       - The sql command: sql-command.md
+      - raftplug-sqlite: sqlite.md
       - rqlite's HTTP API: rqlite.md
       - raftplug-http: http.md
       - raftplug-grpc: grpc.md

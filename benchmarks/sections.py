@@ -258,6 +258,21 @@ def work_queue(smoke: bool) -> Section:
     )
 
 
+def sql(smoke: bool) -> Section:
+    found = script("sql.py", scale=0.02 if smoke else 1, megabytes=1 if smoke else 200)
+    pairs = {
+        "inserts per second, 256 in flight; a local SQLite": ("inserts", "local"),
+        "p50 of a lone insert, µs; a kv put": ("insert_us", "put_us"),
+        "µs per statement in a transaction of 5,000; of 500": ("of_5000_us", "of_500_us"),
+    }
+    rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
+    return Section(
+        table(["", "measured", "compared with", "ratio"], rows)
+        + f"\n\nA database of {cell(found['megabytes'])} MB reaches a new node under load in {cell(found['join_s'])} s,\n"
+        f"with at most {cell(found['peak_mb'])} MB of memory per node and {found['elections'][0]} elections."
+    )
+
+
 def memory(smoke: bool) -> Section:
     found = script("kv.py", only="memory", keys=1000 if smoke else 100_000)["memory"]
     rows = [
@@ -306,6 +321,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "redundancy": redundancy,
     "locks": locking,
     "queue": work_queue,
+    "sqlite": sql,
     "memory": memory,
     "journal": journal,
     "groups": many_groups,

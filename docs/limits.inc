@@ -108,6 +108,22 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | range in key order; watched revision without `fragment` | 256 MiB | `RESOURCE_EXHAUSTED` |
 | response to another range, txn or `prev_kv` | 8 MiB | `RESOURCE_EXHAUSTED` |
 
+## raftplug-sqlite
+
+| limit | value | beyond it |
+| --- | --- | --- |
+| database, or a file to load | `max_state_bytes` | an error |
+| value or stored row; LIKE pattern | 2 MiB; 1,000 bytes | an error |
+| steps of a call | `steps`, at most 2,000,000,000 | it is stopped and undone |
+| statements of a call | 50,000, `max_transition_bytes` | refused |
+| statements of a transaction | 1 GiB | it is rolled back |
+| rows that a call returns through the log | 4 MiB | its transaction is rolled back |
+| answer to a query; one of its rows | 1 GiB, in pages of 256 KiB; 4 MiB | `DataError` |
+| unfinished answers per node | 64, 4 GiB plus the newest, 10 min idle | the least recently read is dropped |
+| temporary file of a statement | 4 GiB | "database is full" |
+| waiting transactions | 10,000 | "database is locked" |
+| reads that a transaction repeats after giving way | 1,000 | `TransactionEnded` |
+
 ## rqlite's HTTP API
 
 | limit | value | beyond it |

@@ -33,5 +33,7 @@ class Cluster(ExitStack):
 
     def start(self, id, *options):
         place = "--redis", self.server.url, "--data-dir", str(self.directory / id)
-        self.nodes[id] = Running(self.directory / f"{id}.log", "node", "--id", id, "--machine", self.machine, *place, *options)
+        self.nodes[id] = Running(
+            self.directory / f"{id}.log", "node", "--id", id, "--machine", self.machine, *place, *options
+        )
         self.callback(self.nodes[id].end)

@@ -36,9 +36,18 @@ def statement(chance):
         ["delete from a where n % 7 = ?", [x]],
         ["select * from c order by rowid limit 5", []],
     ]
-    rare = [f"alter table c add column x{x} default {y}", f"alter table c drop column x{x}", "analyze",
-        f"create index i{x % 3} on c(v, p)", f"drop index i{x % 3}", "delete from b", "nonsense",
-        "create table d(p references a deferrable initially deferred)", f"insert into d values({x})", "drop table d"]
+    rare = [
+        f"alter table c add column x{x} default {y}",
+        f"alter table c drop column x{x}",
+        "analyze",
+        f"create index i{x % 3} on c(v, p)",
+        f"drop index i{x % 3}",
+        "delete from b",
+        "nonsense",
+        "create table d(p references a deferrable initially deferred)",
+        f"insert into d values({x})",
+        "drop table d",
+    ]
     return chance.choice(common) if chance.random() < 0.88 else [chance.choice(rare), []]
 
 
@@ -95,7 +104,11 @@ def history(chance, length):
                 local(end)
                 local("rollback")
         last = [[f"select * from {table} order by 1, 2", []] for table in "abc"]
-        return [*log, (execute(*last), call(last)), (execute("select * from noise", "select * from sqlite_schema"), None)]
+        return [
+            *log,
+            (execute(*last), call(last)),
+            (execute("select * from noise", "select * from sqlite_schema"), None),
+        ]
 
 
 def replica(log, chance, widest, faults):
@@ -127,7 +140,12 @@ def run(seed, length=300):
     for transition, wanted, first, *others in zip(log, expected, *results, strict=True):
         assert others == [first, first], (seed, transition, first, others)
         if wanted is not None:
-            assert [each.get("message", each.get("rows")) for each in first] == wanted, (seed, transition, first, wanted)
+            assert [each.get("message", each.get("rows")) for each in first] == wanted, (
+                seed,
+                transition,
+                first,
+                wanted,
+            )
     assert len(set(digests)) == 1, seed
     return len(log)
 

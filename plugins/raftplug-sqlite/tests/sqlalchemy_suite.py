@@ -18,10 +18,14 @@ UNSUPPORTED = {
     "parens_in_union_contained_select_w_limit_offset parens_in_union_contained_select_wo_limit_offset": "SQLite's syntax",
 }
 SUPPORTED = "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_"
-Requirements = type("Requirements", (SuiteRequirements,), {
-    **{name: property(lambda _: exclusions.closed()) for names in UNSUPPORTED for name in names.split()},
-    **{name: property(lambda _: exclusions.open()) for name in SUPPORTED.split()},
-})
+Requirements = type(
+    "Requirements",
+    (SuiteRequirements,),
+    {
+        **{name: property(lambda _: exclusions.closed()) for names in UNSUPPORTED for name in names.split()},
+        **{name: property(lambda _: exclusions.open()) for name in SUPPORTED.split()},
+    },
+)
 FILES = {
     "setup.cfg": "[sqla_testing]\nrequirement_cls=sqlalchemy_suite:Requirements\nprofile_file=profiles.txt\n[db]\n",
     # Without this, the suite would rewrite the URL to a local file and attach another.
@@ -36,4 +40,8 @@ if __name__ == "__main__":
             (cluster.directory / name).write_text(text)
         url = f"sqlite+raftplug:///default?timeout=5&url={cluster.server.url}"
         command = [sys.executable, "-m", "pytest", "-q", "test_suite.py", "--dburi", url, *sys.argv[1:]]
-        sys.exit(subprocess.call(command, cwd=cluster.directory, env={**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parent)}))
+        sys.exit(
+            subprocess.call(
+                command, cwd=cluster.directory, env={**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parent)}
+            )
+        )

@@ -49,17 +49,40 @@ def test_replicas_agree_with_a_local_sqlite(seed):
     assert sql_oracle.run(seed) > 300
 
 
-@pytest.mark.parametrize("sql", [
-    "attach 'other.db' as x", "vacuum into 'other.db'", "vacuum", "COMMIT", "select load_extension('./none')",
-    "pragma writable_schema=on", "pragma database_list", "select * from pragma_database_list", "select * from dbstat",
-    "create temp table x(a)", "create table temp.x(a)", "create virtual table x using fts5(a)",
-    "create trigger temp.x after insert on t begin select 1; end", "delete from sqlite_schema",
-    f"insert into t(rowid) values({2**63 - 1}), (null)", f"update t set rowid = {2**63 - 1}",
-    "delete from t; select 1", "select ?", "select '\0'", "select total_changes()", "select date('now', 'local' || 'time')",
-    "select randomblob(1e9)", "insert into t values(zeroblob(1e9))", "select 'a' like hex(zeroblob(600))",
-    "delete from t returning cast(x'ff' as text)", COUNT.format(10**12) + "insert into t select n from r",
-    "create index i on t(date('now'))", "create index i on t(date(a, '+1 day'))", "create index i on t(random())",
-])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "attach 'other.db' as x",
+        "vacuum into 'other.db'",
+        "vacuum",
+        "COMMIT",
+        "select load_extension('./none')",
+        "pragma writable_schema=on",
+        "pragma database_list",
+        "select * from pragma_database_list",
+        "select * from dbstat",
+        "create temp table x(a)",
+        "create table temp.x(a)",
+        "create virtual table x using fts5(a)",
+        "create trigger temp.x after insert on t begin select 1; end",
+        "delete from sqlite_schema",
+        f"insert into t(rowid) values({2**63 - 1}), (null)",
+        f"update t set rowid = {2**63 - 1}",
+        "delete from t; select 1",
+        "select ?",
+        "select '\0'",
+        "select total_changes()",
+        "select date('now', 'local' || 'time')",
+        "select randomblob(1e9)",
+        "insert into t values(zeroblob(1e9))",
+        "select 'a' like hex(zeroblob(600))",
+        "delete from t returning cast(x'ff' as text)",
+        COUNT.format(10**12) + "insert into t select n from r",
+        "create index i on t(date('now'))",
+        "create index i on t(date(a, '+1 day'))",
+        "create index i on t(random())",
+    ],
+)
 def test_a_bad_statement_is_a_result_and_changes_nothing(db, sql, tmp_path):
     assert "error" in db(sql, steps=10**5) and "error" in db.query(sql)
     ticket = db.apply(op="begin")["ticket"]
@@ -68,8 +91,16 @@ def test_a_bad_statement_is_a_result_and_changes_nothing(db, sql, tmp_path):
     assert db("select rowid, a from t")["rows"] == [[1, 1]] and not (tmp_path / "other.db").exists()
 
 
-@pytest.mark.parametrize("sql", ["select value from json_each('[1]')", "select value from jsonb_each('[1]')",
-    "select count(*) from pragma_table_info('t')", "select 1; -- end", "/* first */ ; select 1"])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "select value from json_each('[1]')",
+        "select value from jsonb_each('[1]')",
+        "select count(*) from pragma_table_info('t')",
+        "select 1; -- end",
+        "/* first */ ; select 1",
+    ],
+)
 def test_table_functions_and_comments_work_in_writes_and_queries(db, sql):
     assert db(sql).get("rows") == db.query(sql).get("rows") == [[1]]
 
@@ -86,7 +117,12 @@ def test_invalid_text_is_stored(db):
 
 def test_a_full_database_is_a_result_and_can_be_emptied(db):
     db.at.max_state_bytes, insert = 100_000, "insert into t values(zeroblob(60000))"
-    assert [db(sql).get("error") for sql in (insert, insert, "delete from t", insert)] == [None, "FullError", None, None]
+    assert [db(sql).get("error") for sql in (insert, insert, "delete from t", insert)] == [
+        None,
+        "FullError",
+        None,
+        None,
+    ]
     db("create table s(id integer primary key autoincrement)", f"insert into sqlite_sequence values('s', {2**63 - 1})")
     assert db("insert into s default values")["error"] == "FullError"
 
@@ -115,9 +151,16 @@ def image(sql):
 
 def test_a_load_is_all_or_nothing(db):
     good = image("pragma page_size=1024; pragma auto_vacuum=1; create table t(a); insert into t values(5)")
-    bad = [b"", b"text", good[:-1024], good[:-1024] + b"x" * 1024, good[:18] + b"\7" + good[19:],
-        image("create virtual table x using fts5(a)"), image(f"create table x(a); insert into x(rowid) values({2**63 - 1})"),
-        image("create table x(a); create index i on x(date(a, '+1 day'))")]
+    bad = [
+        b"",
+        b"text",
+        good[:-1024],
+        good[:-1024] + b"x" * 1024,
+        good[:18] + b"\7" + good[19:],
+        image("create virtual table x using fts5(a)"),
+        image(f"create table x(a); insert into x(rowid) values({2**63 - 1})"),
+        image("create table x(a); create index i on x(date(a, '+1 day'))"),
+    ]
     for number, data in enumerate(bad):
         assert "error" in db.load(data) and db.query("select * from t")["rows"] == [[1]], number
     assert db.load(good) == {} and db.query("select * from t")["rows"] == [[5]]

@@ -33,6 +33,7 @@ from raftplug import Client, Node
 from raftplug.errors import InvalidTransition, OutcomeUnknown, RaftplugError, TooLarge
 from raftplug.kit.state import size_of
 from raftplug_sqlite.client import STEPS, Database, Result, TransactionEnded, checked
+from raftplug_sqlite.scripts import split
 from raftplug_sqlite.session import Session
 
 __all__ = [
@@ -75,7 +76,6 @@ STRING, BINARY, NUMBER, DATETIME, ROWID = str, bytes, float, Timestamp, int
 
 _COMMENT = r"--[^\n]*|/\*.*?(?:\*/|\Z)"
 _VERB = re.compile(rf"(?:[\s;\ufeff]|{_COMMENT})*+(\w*)", re.S)
-_TOKEN = re.compile(rf"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*]|{_COMMENT}|;""", re.S)
 _CONTROL = re.compile(r"(?:begin(?: deferred| immediate| exclusive)?|commit|end|rollback)(?: transaction)?")
 _FOREIGN_KEYS = re.compile(r"pragma foreign_keys(?: ?[=(] ?['\"]?(on|true|yes|1|off|false|no|0)['\"]? ?\)?)?")
 _QUERIES = {"select", "values", "with", "explain", "pragma"}
@@ -125,15 +125,6 @@ def _values(parameters: Any) -> Any:
 def _verb(sql: str) -> str:
     match = _VERB.match(sql)
     return match[1].lower() if match else ""
-
-
-def _split(script: str) -> Iterator[str]:
-    start = 0
-    for token in _TOKEN.finditer(script):
-        if token[0] == ";" and sqlite3.complete_statement(script[start : token.end()]):
-            yield script[start : token.end()]
-            start = token.end()
-    yield script[start:]
 
 
 class Connection:
@@ -187,6 +178,15 @@ class Connection:
         if value:
             self.commit()
         self._autocommit = value
+
+    @property
+    def isolation_level(self) -> str | None:
+        """As in `sqlite3`, None means autocommit."""
+        return None if self._autocommit else ""
+
+    @isolation_level.setter
+    def isolation_level(self, value: str | None) -> None:
+        self.autocommit = value is None
 
     @property
     def in_transaction(self) -> bool:
@@ -295,7 +295,7 @@ class Cursor:
         self._check()
         self._clear()
         self.description, self.rowcount = None, -1
-        if ";" in sql and sum(not _is_blank(each) for each in _split(sql)) > 1:
+        if ";" in sql and sum(not _is_blank(each.sql) for each in split(sql)) > 1:
             raise ProgrammingError("You can only execute one statement at a time.")
         return _verb(sql)
 
@@ -338,8 +338,8 @@ class Cursor:
         self._check()
         before, self.connection.autocommit = self.connection.autocommit, True
         try:
-            for sql in _split(script):
-                self.execute(sql)
+            for statement in split(script):
+                self.execute(statement.sql)
         finally:
             self.connection._autocommit = before
         return self
