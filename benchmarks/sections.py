@@ -268,8 +268,8 @@ def sql(smoke: bool) -> Section:
     rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
     return Section(
         table(["", "measured", "compared with", "ratio"], rows)
-        + f"\n\nA database of {cell(found['megabytes'])} MB reaches a new node under load in {cell(found['join_s'])} s,\n"
-        f"with at most {cell(found['peak_mb'])} MB of memory per node and {found['elections'][0]} elections."
+        + f"\n\nA database of {cell(found['megabytes'])} MB reaches a new node in {cell(found['join_s'])} s,\n"
+        f"under load, with {cell(found['peak_mb'])} MB of peak memory per node and {found['elections'][0]} elections."
     )
 
 

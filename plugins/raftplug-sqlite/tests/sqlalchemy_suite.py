@@ -15,9 +15,13 @@ from sqlalchemy.testing.requirements import SuiteRequirements
 UNSUPPORTED = {
     "schemas": "ATTACH is refused",
     "temporary_tables temp_table_reflection": "temporary tables are refused",
-    "parens_in_union_contained_select_w_limit_offset parens_in_union_contained_select_wo_limit_offset": "SQLite's syntax",
+    "parens_in_union_contained_select_w_limit_offset": "SQLite's syntax lacks it",
+    "parens_in_union_contained_select_wo_limit_offset": "SQLite's syntax lacks it",
+    "implicitly_named_constraints": "SQLite does not name constraints",
 }
-SUPPORTED = "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_"
+SUPPORTED = (
+    "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_ reflects_pk_names"
+)
 Requirements = type(
     "Requirements",
     (SuiteRequirements,),

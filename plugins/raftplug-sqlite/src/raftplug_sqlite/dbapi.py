@@ -295,6 +295,8 @@ class Cursor:
         self._check()
         self._clear()
         self.description, self.rowcount = None, -1
+        if "\0" in sql:
+            raise ProgrammingError("the statement contains a null character")
         if ";" in sql and sum(not _is_blank(each.sql) for each in split(sql)) > 1:
             raise ProgrammingError("You can only execute one statement at a time.")
         return _verb(sql)
@@ -336,6 +338,8 @@ class Cursor:
     def executescript(self, script: str) -> Self:
         """Commit, then run the statements in autocommit mode."""
         self._check()
+        if "\0" in script:
+            raise ValueError("the script contains a null character")
         before, self.connection.autocommit = self.connection.autocommit, True
         try:
             for statement in split(script):
