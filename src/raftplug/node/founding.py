@@ -15,9 +15,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftplug import codec
+from raftplug import codec, threads
 from raftplug import core as chosen_core
-from raftplug import threads
 from raftplug.errors import InvalidArgument, TransportError, Unavailable, WrongDirectory
 from raftplug.ids import NO_CLUSTER, Id, as_known, listed, names_digest
 from raftplug.node.announcements import interval_us
