@@ -2,6 +2,7 @@
 
 server.py   grpcio's server, with rights, limits and errors
 calls.py    etcd's methods, on raftplug_kv.etcd
+bursts.py   holds concurrent calls, so that they form one batch
 relay.py    carries the listener's connections to grpcio
 """
 
