@@ -142,7 +142,7 @@ def gateway(smoke: bool) -> Section:
 
 
 def grpc(smoke: bool) -> Section:
-    found = script("etcd_grpc.py", runs=1 if smoke else 3, seconds=0.3 if smoke else 1)["calls"]
+    found = script("etcd_grpc.py", runs=1 if smoke else 3, seconds=0.3 if smoke else 0.8)["calls"]
     labels = {"per_s": "per second", "server_us": "CPU of the server, µs", "cluster_us": "CPU of the cluster, µs"}
     rows = []
     for method in ("Put", "Range"):
