@@ -25,6 +25,7 @@ knows bugs by their names: after a change to the sources or to a bug, begin a ne
 from __future__ import annotations
 
 import argparse
+import fcntl
 import json
 import os
 import random
@@ -167,6 +168,17 @@ def _planted(mutant: Mutant | None, core: str = "python") -> Iterator[Path]:
 
 @cache
 def _switched_core() -> bytes:
+    """Built once, also for all processes whose MUTANTS_BUILD names the same file."""
+    shared = os.environ.get("MUTANTS_BUILD")
+    with open(shared, "a+b") if shared else tempfile.TemporaryFile() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if not file.seek(0, os.SEEK_END):
+            file.write(_build())
+        file.seek(0)
+        return file.read()
+
+
+def _build() -> bytes:
     """The extension module with all of `COMPILED` in it, each behind its number."""
     with _planted(None) as tree:
         for number, mutant in enumerate(COMPILED, 1):

@@ -160,7 +160,9 @@ def test_a_machine_that_is_not_deterministic_is_found(monkeypatch: pytest.Monkey
         *(each.name for each in mutation_gate.COMPILED),
     ],
 )
-def test_a_planted_bug_is_found(name: str) -> None:
+def test_a_planted_bug_is_found(name, monkeypatch, tmp_path_factory, worker_id):
+    if worker_id != "master":
+        monkeypatch.setenv("MUTANTS_BUILD", str(tmp_path_factory.getbasetemp().parent / "mutants.so"))
     mutant = next(each for each in MUTANTS if each.name == name)
     result = mutation_gate.run(mutant, seeds=100)
     assert result["outcome"] == "killed", result

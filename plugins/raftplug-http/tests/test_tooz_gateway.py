@@ -43,7 +43,7 @@ def test_tooz_passes_its_own_tests(url: str, monkeypatch: pytest.MonkeyPatch) ->
     tests: list[Any] = [test for case in CASES for test in load(case)]
     results = [run(test) for test in tests if "process" in test.id()]
     others = [test for test in tests if "process" not in test.id()]
-    with ThreadPoolExecutor(len(others)) as pool:
+    with ThreadPoolExecutor(20) as pool:  # With all at once, a test can outlast its unrenewed membership.
         results += pool.map(run, others)
     failed = [text for result in results for _, text in (*result.errors, *result.failures)]
     assert not failed, "\n".join(failed)
