@@ -4,6 +4,7 @@ python plugins/raftplug-sqlite/tests/sqlalchemy_suite.py [PYTEST OPTIONS]
 """
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +21,8 @@ UNSUPPORTED = {
     "implicitly_named_constraints": "SQLite does not name constraints",
 }
 SUPPORTED = (
-    "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_ reflects_pk_names"
+    "views savepoints ctes window_functions autocommit isolation_level json_type intersect except_"
+    " reflects_pk_names reflect_table_options"
 )
 Requirements = type(
     "Requirements",
@@ -30,6 +32,7 @@ Requirements = type(
         **{name: property(lambda _: exclusions.open()) for name in SUPPORTED.split()},
     },
 )
+SELECTED = "not (test_metadata and -True])"  # These need ATTACH, but do not declare it.
 FILES = {
     "setup.cfg": "[sqla_testing]\nrequirement_cls=sqlalchemy_suite:Requirements\nprofile_file=profiles.txt\n[db]\n",
     # Without this, the suite would rewrite the URL to a local file and attach another.
@@ -43,7 +46,8 @@ if __name__ == "__main__":
         for name, text in FILES.items():
             (cluster.directory / name).write_text(text)
         url = f"sqlite+raftplug:///default?timeout=5&url={cluster.server.url}"
-        command = [sys.executable, "-m", "pytest", "-q", "test_suite.py", "--dburi", url, *sys.argv[1:]]
+        command = [sys.executable, "-m", "pytest", "-q", "test_suite.py", "--dburi", url, "-k", SELECTED, *sys.argv[1:]]
+        signal.signal(signal.SIGINT, lambda *_: None)  # Let pytest report after Ctrl-C.
         sys.exit(
             subprocess.call(
                 command, cwd=cluster.directory, env={**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parent)}
