@@ -28,7 +28,8 @@ plugins:
       handlers:
         python:
           paths: [src, plugins/raftplug-tcp/src,
-                  plugins/raftplug-http/src, plugins/raftplug-kv/src, plugins/raftplug-primitives/src]
+                  plugins/raftplug-http/src, plugins/raftplug-kv/src, plugins/raftplug-primitives/src,
+                  plugins/raftplug-queue/src, plugins/raftplug-sqlite/src, plugins/raftplug-grpc/src]
           options:
             show_root_heading: true
             show_root_full_path: false
