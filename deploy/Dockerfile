@@ -8,7 +8,7 @@ RUN python -m venv /opt/raftplug \
     && RAFTPLUG_REQUIRE_EXT=1 /opt/raftplug/bin/pip install --no-cache-dir . \
     && /opt/raftplug/bin/pip install --no-cache-dir \
         ./plugins/raftplug-kv ./plugins/raftplug-primitives ./plugins/raftplug-http ./plugins/raftplug-tcp \
-        ./plugins/raftplug-queue ./plugins/raftplug-grpc
+        ./plugins/raftplug-queue ./plugins/raftplug-grpc ./plugins/raftplug-sqlite
 
 FROM python:3.11-slim-bookworm
 RUN useradd --uid 10001 --no-log-init --home-dir /var/lib/raftplug raftplug \
