@@ -1,4 +1,4 @@
-"""Generates docs/reference/ from the code.  Needs raftplug and its three plugin packages installed.
+"""Generates docs/reference/ from the code.  Needs raftplug and its plugin packages installed.
 
 python docs/generate.py [--check]
 """

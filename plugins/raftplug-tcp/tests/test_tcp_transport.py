@@ -110,7 +110,8 @@ def test_a_refusal_is_reported_and_a_broken_connection_is_not(net):
     net.flow(a, c)
     net.flow(client, c)
     for link in c._links.values():
-        link.socket.shutdown(socket.SHUT_RDWR)
+        with suppress(OSError):  # Its peer may have closed it already, unseen by `c`.
+            link.socket.shutdown(socket.SHUT_RDWR)
     net.flow(a, c)
     net.flow(client, c)
     assert net.gone == []
