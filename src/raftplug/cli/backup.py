@@ -16,14 +16,7 @@ from raftplug.ids import Id, listed
 @click.option("--id", type=options.NODE_ID, metavar="ID", help="Node to take the backup from. Default: the leaders.")
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @options.redis
-@click.option(
-    "--group",
-    "only",
-    type=options.GROUP,
-    multiple=True,
-    metavar="NAME",
-    help="Back up only this group; repeatable. Default: all groups of the cluster, or of the node --id.",
-)
+@options.only_groups("Back up only this group; repeatable. Default: all groups of the cluster, or of the node --id.")
 @options.prefix
 @options.key
 @options.timeout(600.0)

@@ -238,6 +238,11 @@ key = configured("key_file", "--key-file", "key", type=_KeyFile(), metavar="FILE
 as_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object, as the last line of stdout.")
 
 
+def only_groups(text: str) -> Callable[[_Command], _Command]:
+    """A repeatable --group, as the argument `only`, that the configuration does not set.  `text` is its help."""
+    return click.option("--group", "only", type=GROUP, multiple=True, metavar="NAME", help=text)
+
+
 def timeout(default: float) -> Callable[[_Command], _Command]:
     """The option --timeout, in seconds."""
     return click.option(

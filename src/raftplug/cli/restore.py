@@ -32,14 +32,7 @@ from raftplug.ids import Id
     metavar="DIR",
     help="Data directory to create. It must be empty or not exist.",
 )
-@click.option(
-    "--group",
-    "only",
-    type=options.GROUP,
-    multiple=True,
-    metavar="NAME",
-    help="Restore only this group; repeatable. Default: all groups in the backup.",
-)
+@options.only_groups("Restore only this group; repeatable. Default: all groups in the backup.")
 @options.as_json
 def command(
     id: Id, peers: tuple[Id, ...], files: tuple[str, ...], data_dir: Path, only: tuple[str, ...], as_json: bool
