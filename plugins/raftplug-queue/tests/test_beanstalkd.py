@@ -51,12 +51,16 @@ def test_random_commands_get_the_replies_of_beanstalkd(tmp_path):
 
 
 @on_both
-def test_delays_and_reservations_end_on_time(port, connect):
+def test_delays_and_reservations_end_on_time(processes, port, connect):
     first, second = connect(), connect()
     id = first("put 0 1 3 1\r\nx").split()[1]
     assert first("reserve") == f"RESERVED {id} 1\r\nx"
     assert first("reserve") == "DEADLINE_SOON"
-    assert second("reserve") == f"RESERVED {id} 1\r\nx"
+    second.send("reserve")
+    if port != processes.ports["n1"]:
+        # beanstalkd 1.12 drops a timer that fires in the microsecond of its deadline, until the holder's next command.
+        wait_until(lambda: "timeouts: 1" in first(f"stats-job {id}"), "the end of the reservation")
+    assert second.reply() == f"RESERVED {id} 1\r\nx"
     assert "timeouts: 1" in second(f"stats-job {id}")
     assert [first(f"delete {id}"), second(f"delete {id}")] == ["NOT_FOUND", "DELETED"]
     assert first("reserve-with-timeout 1") == "TIMED_OUT"
