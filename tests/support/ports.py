@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import atexit
-import contextlib
+import errno
+import secrets
 import socket
 
 _held = socket.socket()
@@ -14,14 +15,34 @@ REFUSED = f"127.0.0.1:{_held.getsockname()[1]}"
 """An address that refuses connections: this process holds the port and never listens.  Keep it out of test ids."""
 REFUSED_URL = f"redis://{REFUSED}"
 
+_PORTS = range(20_000, 32_768)  # Below those that the kernel assigns.
+_CLAIMS = 40
+_claims: list[socket.socket] = []
+atexit.register(lambda: [each.close() for each in _claims])
+
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback interface that nothing uses."""
-    with contextlib.ExitStack() as sockets:
-        listeners = [sockets.enter_context(socket.socket()) for _ in range(count)]
-        for listener in listeners:
-            listener.bind(("127.0.0.1", 0))
-        return [listener.getsockname()[1] for listener in listeners]
+    """Loopback ports that stay free until their server starts, and while it restarts.
+
+    The UDP port of the same number stays bound, which keeps parallel tests from choosing it.
+    """
+    while len(_claims) > _CLAIMS:
+        _claims.pop(0).close()
+    ports = []
+    while len(ports) < count:
+        claim, port = socket.socket(type=socket.SOCK_DGRAM), secrets.choice(_PORTS)
+        try:
+            claim.bind(("127.0.0.1", port))
+            with socket.socket() as probe:
+                probe.bind(("127.0.0.1", port))
+        except OSError as error:
+            claim.close()
+            if error.errno != errno.EADDRINUSE:
+                raise
+        else:
+            _claims.append(claim)
+            ports.append(port)
+    return ports
 
 
 def redirect_port_one(monkeypatch):
