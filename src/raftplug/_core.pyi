@@ -2,6 +2,9 @@
 from collections.abc import Callable
 from typing import Any
 
+from raftplug.client.loan import Loan as Loan
+from raftplug.client.loop import ClientLoop as ClientLoop
+from raftplug.client.loop import ClientView as ClientView
 from raftplug.codec import decode as decode
 from raftplug.codec import encode as encode
 from raftplug.codec import pack as pack
@@ -25,6 +28,8 @@ from raftplug.core.log import end_of_block as end_of_block
 from raftplug.core.notices import Notices as Notices
 from raftplug.core.outbox import Outbox as Outbox
 from raftplug.core.outbox import Sender as Sender
+from raftplug.core.outbox import address as address
+from raftplug.core.outbox import addressed as addressed
 from raftplug.core.outbox import ids_bytes as ids_bytes
 from raftplug.core.pipeline import Calls as Calls
 from raftplug.core.pipeline import Waker as Waker
@@ -44,6 +49,9 @@ from raftplug.core.sessions import decode_open as decode_open
 from raftplug.core.sessions import decode_transition as decode_transition
 from raftplug.core.sessions import encode_open as encode_open
 from raftplug.core.sessions import encode_transition as encode_transition
+from raftplug.core.signing import has_mac as has_mac
+from raftplug.core.signing import is_signed as is_signed
+from raftplug.core.signing import mac_of as mac_of
 from raftplug.node.admission import Admission as Admission
 from raftplug.node.admission import Process as Process
 from raftplug.node.deadlines import Agenda as Agenda
@@ -59,6 +67,11 @@ from raftplug.replica.pace import Pace as Pace
 from raftplug.replica.pace import used_by_thread as used_by_thread
 from raftplug.replica.proposals import Proposals as Proposals
 from raftplug.replica.quiescence import Quiescence as Quiescence
+from raftplug.replica.reads import Read as Read
+from raftplug.replica.reads import Reads as Reads
+from raftplug.replica.remote_caller import RemoteCaller as RemoteCaller
+from raftplug.replica.remote_caller import decode_reply as decode_reply
+from raftplug.replica.requests import Requests as Requests
 from raftplug.replica.stuck import Stuck as Stuck
 from raftplug.replica.stuck import heard as heard
 from raftplug.replica.ticks import Ticks as Ticks

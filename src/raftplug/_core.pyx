@@ -1209,12 +1209,13 @@ include "core/sessions.py"
 include "core/requester.py"
 include "core/pipeline.py"
 include "core/notices.py"
+include "core/signing.py"
 include "core/outbox.py"
 include "core/durations.py"
 include "transport/redis_fast_path.py"
 include "node/admission.py"
 
-# The hot classes of a replica, and the turn: `replica/compiled.py` chooses them.
+# The hot classes of a replica, the turn, and a client's loop: `replica/compiled.py` chooses them.
 
 include "replica/pace.py"
 include "replica/applier.py"
@@ -1223,8 +1224,11 @@ include "replica/job.py"
 include "replica/leadership.py"
 include "replica/versions.py"
 include "replica/ticks.py"
+include "replica/remote_caller.py"
 include "replica/proposals.py"
+include "replica/reads.py"
 include "replica/execution.py"
+include "replica/requests.py"
 include "replica/stuck.py"
 include "replica/quiescence.py"
 include "replica/driver.py"
@@ -1232,24 +1236,32 @@ include "node/deadlines.py"
 include "node/gathering.py"
 include "node/group_commit.py"
 include "node/turn.py"
+include "client/loop.py"
+include "client/loan.py"
 
 
 def import_interpreted():
     """Import what they use of modules that import the core themselves, and so cannot be loaded before it."""
-    global Compaction, Context, DirectoryIds, Divergences, Installer, LocalCaller, Membership, PLAIN, REMEDY, Reads
-    global RemoteCaller, Repair, Requests, STREAM, SnapshotInstall, Snapshots, Stage, Upgrades, WITNESS, Waits, Write
-    global address, chosen_core, describe, encoded, encoded_exception, encoded_failure, failure, NO_OTHERS
+    global Compaction, Context, DirectoryIds, Divergences, Installer, LocalCaller, Membership, PLAIN, REMEDY
+    global Repair, STREAM, SnapshotInstall, Snapshots, Stage, Upgrades, WITNESS, Waits, Write
+    global chosen_core, describe, encoded, encoded_exception, encoded_failure, failure, NO_OTHERS
     global handled, inspect, is_exhausted, local, no_state, recover, results, rules, snapshots, status, stops
+    global Discovery, Lanes, Releases, StatusRequest, Subscriber, Waiting, WaitingClient
+    global boot_to_use, decode_frame, info_in, trust
     from raftplug import core as chosen_core
+    from raftplug.client.discovery import Discovery
+    from raftplug.client.status import info_in
+    from raftplug.client.status_request import StatusRequest
+    from raftplug.client.waiting import Waiting
+    from raftplug.node.leader_news import Subscriber
+    from raftplug.node.releases import Releases
     from raftplug.replica import results, snapshots
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.directory_ids import DirectoryIds
     from raftplug.replica.environment import Context
     from raftplug.replica.install import Installer, SnapshotInstall, Stage
+    from raftplug.replica.lanes import Lanes
     from raftplug.replica.membership import Membership, describe, no_state
-    from raftplug.replica.reads import Reads
-    from raftplug.replica.remote_caller import RemoteCaller
-    from raftplug.replica.requests import Requests
     from raftplug.replica.results import (
         encoded, encoded_exception, encoded_failure, failure, handled, is_exhausted, local, stops,
     )
@@ -1258,9 +1270,11 @@ def import_interpreted():
     from raftplug.replica.state_digests import Divergences
     from raftplug.replica.status import REMEDY, inspect, status
     from raftplug.replica.upgrades import Upgrades
-    from raftplug.replica.waits import LocalCaller, Waits
+    from raftplug.replica.waits import LocalCaller, WaitingClient, Waits
     from raftplug.storage.interface import NO_OTHERS, Repair, Write
-    from raftplug.transport.frames import address
+    from raftplug.transport.cluster import trust
+    from raftplug.transport.frames import decode_frame
+    from raftplug.transport.renewal import boot_to_use
 
 
 guard_attributes()

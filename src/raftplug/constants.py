@@ -45,7 +45,8 @@ LARGEST_MESSAGE: Final = 8 << 20
 """Bytes of the largest message that a transport delivers; see `Cluster.largest_message`."""
 FRAME_PURPOSE: Final = b"raftplug frame"
 """For the MAC of a frame, which is then valid for nothing else."""
-NO_MAC: Final = bytes(16)
+MAC_BYTES: Final = 16
+NO_MAC: Final = bytes(MAC_BYTES)
 """In its place in a frame without a signature."""
 MESSAGE_OVERHEAD: Final = 4 << 10
 """An upper bound for the bytes of a message besides the data of its one item: header, ids, MAC, the item's fields."""

@@ -107,6 +107,21 @@ def test_it_finds_the_group_and_writes_and_reads() -> None:
         world.until(world.read("bad"))
 
 
+def test_the_directory_is_read_each_second_only_while_no_request_succeeds(monkeypatch):
+    world, reads = World(), []
+    world.nodes.append(world.node("n1", founded=UUID.hex()))
+    world.until(world.read())
+    directory = world.cluster.directory
+    monkeypatch.setattr(world.cluster, "directory", lambda: reads.append(world.now // SECOND) or directory())
+    while world.now < 5.5 * SECOND:
+        world.read()
+        world.run(1)
+    world.nodes.clear()
+    world.read()
+    world.run(3_000)
+    assert reads == [4, 6, 7, 8]
+
+
 def test_it_waits_for_a_group_that_comes_later() -> None:
     world = World()
     future = world.propose(1)

@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug import forks, threads
+from raftplug import core, forks, threads
 from raftplug.arguments import check_consistency, seconds
 from raftplug.client.backup import Archive, File, describe
 from raftplug.client.download import Download
@@ -34,6 +34,7 @@ from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, is_cli
 from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
 from raftplug.protocol import CLOSES_SESSIONS
 from raftplug.replica.bulk import Request, gather, proposals
+from raftplug.replica.compiled import on_core
 from raftplug.replica.membership import Members
 from raftplug.replica.snapshots import from_fields
 from raftplug.settings import Settings, settings_of
@@ -140,7 +141,7 @@ class Client(forks.OfOneProcess):
                 )
             )
         try:
-            self._loop = ClientLoop(
+            self._loop = on_core(core, ClientLoop)(
                 cluster=cluster,
                 own_id=own_id,
                 group=group,
@@ -693,7 +694,7 @@ class _Runner:
         self._stopping = False
         self._ended = False
         self.callbacks = threads.Worker(f"raftplug-callbacks-{group}")
-        self.loan = Loan(loop, self.callbacks)
+        self.loan = on_core(core, Loan)(loop, self.callbacks)
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
         self._loop.call(function, *arguments)

@@ -5,8 +5,6 @@ loan: a concurrent call, a blocking wait, a timer, or a transport with other wor
 only the reply to its own request, by `_LOAN_US` at most.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]  # `signal.getsignal` formats the handler, which is slow.
 import contextvars
 import select
@@ -18,15 +16,21 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftplug import forks
-from raftplug.client.loop import ClientLoop
-from raftplug.core import now_us
+from raftplug.core import _cy as cython
 from raftplug.threads import Worker, here
+
+if not cython.compiled:
+    from raftplug.client.loop import ClientLoop
+    from raftplug.core import now_us
 
 _LOAN_US: Final = 200_000
 _IN_A_ROW: Final = 8  # Lone requests of one event loop, after which it asks for a loan.
 _SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGALRM", "SIGUSR1", "SIGUSR2", "SIGCHLD")
 
 
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
 class Loan:
     """Decides who runs a client's loop.  The client's thread calls `lend` and `close`; any thread calls the rest.
 
@@ -35,20 +39,40 @@ class Loan:
         callbacks: runs the callbacks of futures.
     """
 
+    _borrower: Any = cython.declare(object, visibility="readonly")
+    _candidate: Any = cython.declare(object, visibility="readonly")
+    _epoll: Any = cython.declare(object, visibility="readonly")
+    __weakref__: object
+    _loop: ClientLoop
+    _cluster: Any
+    _callbacks: Worker
+    _lock: Any
+    _ended: Any
+    _is_possible: cython.bint
+    _is_wanted: cython.bint
+    _is_main: cython.bint
+    _row: cython.longlong
+    _asked_at: cython.longlong
+    _thread: int
+    _due: cython.longlong
+    _until: cython.longlong
+    _fd: Any
+    _error: Any
+
     def __init__(self, loop: ClientLoop, callbacks: Worker) -> None:
         self._loop, self._cluster, self._callbacks = loop, loop.cluster, callbacks
         self._lock = threading.Lock()  # Held during a borrower's turn, and to change what it watches.
-        self._ended: SimpleQueue[None] = SimpleQueue()  # Reentrant, as finalizers and signal handlers need.
+        self._ended = SimpleQueue()  # Reentrant, as finalizers and signal handlers need.
         self._is_possible = hasattr(select, "epoll")
         self._is_wanted = self._is_main = False
-        self._borrower: Any = None
-        self._candidate: Any = None
+        self._borrower = None
+        self._candidate = None
         self._row = self._asked_at = self._thread = 0
         self._due = self._until = 0  # When the next turn is due, and when the thread wakes, µs.
         # The event loop watches this epoll instead of the transport's descriptor, which another thread may close.
-        self._epoll: Any = None
-        self._fd: int | None = None
-        self._error: Exception | None = None
+        self._epoll = None
+        self._fd = None
+        self._error = None
         forks.follow(self)
 
     def send(self, method: Callable[..., None], arguments: tuple[Any, ...]) -> bool:
@@ -173,6 +197,7 @@ class Loan:
             except RuntimeError:  # It is closed.
                 epoll.close()
 
+    @cython.ccall
     def _turn(self, method: Callable[..., None] | None = None, arguments: tuple[Any, ...] = ()) -> bool:
         """The borrower makes a request, or takes what has arrived.  Returns False if the loan is over."""
         loop, cluster = self._loop, self._cluster

@@ -3,8 +3,6 @@
 It has no thread and no clock of its own: `Client` runs it in a thread, a test or the simulator calls `turn`.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import random
@@ -12,17 +10,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftplug import core
-from raftplug.client.discovery import Discovery
-from raftplug.client.download import Download
-from raftplug.client.status import info_in
-from raftplug.client.status_request import StatusRequest
-from raftplug.client.waiting import Waiting
 from raftplug.constants import (
     FRAGMENT,
     LINEARIZABLE,
     NO_GROUP,
     NODE_HEARTBEAT,
+    OK,
     PIECE,
     PIECE_REQUEST,
     RECEIPT,
@@ -31,29 +24,38 @@ from raftplug.constants import (
     REQUEST,
     UNKNOWN,
 )
-from raftplug.core import Future, Requester, decode
+from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
 from raftplug.foreign import described
-from raftplug.ids import NO_CLUSTER, Id, as_known, group_number
-from raftplug.node.leader_news import Subscriber
-from raftplug.node.releases import Releases
+from raftplug.ids import NO_CLUSTER, Id, Name, as_known, group_number
 from raftplug.operations import Ask, Operation, ShowStatus
-from raftplug.replica.bulk import Request
-from raftplug.replica.lanes import Lanes
-from raftplug.replica.results import decode_reply
 from raftplug.settings import Settings
-from raftplug.transport.cluster import Cluster, trust
-from raftplug.transport.cluster_key import Key
-from raftplug.transport.frames import Frame, Sender, address, decode_frame
-from raftplug.transport.renewal import boot_to_use
+
+if not cython.compiled:
+    from raftplug.client.discovery import Discovery
+    from raftplug.client.download import Download
+    from raftplug.client.status import info_in
+    from raftplug.client.status_request import StatusRequest
+    from raftplug.client.waiting import Waiting
+    from raftplug.core import Future, Outbox, Requester, decode
+    from raftplug.core import Future as AnyFuture
+    from raftplug.node.leader_news import Subscriber
+    from raftplug.node.releases import Releases
+    from raftplug.replica.bulk import Request
+    from raftplug.replica.lanes import Lanes
+    from raftplug.replica.remote_caller import decode_reply
+    from raftplug.transport.cluster import Cluster, trust
+    from raftplug.transport.cluster_key import Key
+    from raftplug.transport.frames import Frame, Sender, address, decode_frame
+    from raftplug.transport.renewal import boot_to_use
 
 _logger = logging.getLogger("raftplug")
 
-_FRAME_BYTES: Final = 256 << 10
+_CLIENT_FRAME_BYTES: Final = 256 << 10
 _SEARCH_US: Final = 20_000
 """How often the directory is read while a request waits and no cluster is found."""
 _LOOK_US: Final = 1_000_000
-"""How often it is read while requests are pending."""
+"""How often it is read while requests are pending and none succeeds."""
 _IDLE_LOOK_US: Final = 4_000_000
 """How often it is read otherwise."""
 _GONE_US: Final = 10_000_000
@@ -76,6 +78,8 @@ class ClientView(NamedTuple):
     held: dict[str, int]
 
 
+@cython.final
+@cython.cclass
 class ClientLoop:
     """The loop of a client, a turn at a time.
 
@@ -94,17 +98,54 @@ class ClientLoop:
 
     Attributes:
         sleeping: True while the thread waits in the transport, so that `call` must wake it; see `threads.sleep`.
+        now: the time of this turn, µs.
+        patience_us: the time after which a node's answer is late.
+        waiting: how many queries wait for a change of the state.
     """
+
+    cluster: Cluster = cython.declare(object, visibility="readonly")
+    requester: Requester = cython.declare(Requester, visibility="readonly")
+    lanes: Lanes = cython.declare(object, visibility="readonly")
+    sleeping: bool = cython.declare(cython.bint, visibility="public")
+    now: int = cython.declare(cython.longlong, visibility="readonly")
+    patience_us: int = cython.declare(cython.longlong, visibility="readonly")
+    waiting: int = cython.declare(cython.longlong, visibility="public")
+    _wall_ms: Callable[[], int]
+    _own_id: Id
+    _group: Name
+    _number: int
+    _settings: Settings
+    _keys: Sequence[Key]
+    _sender: Sender
+    _outbox: Outbox
+    _discovery: Discovery
+    _nodes: list[Id]
+    _hint: Id | None
+    _refused: Name | None
+    _nonces: dict[Id, int]
+    _boots: dict[Id, int]
+    _look_at: cython.longlong
+    _read_at: cython.longlong
+    _served_until: cython.longlong
+    _gone_since: Any
+    _releases: Releases
+    _greeted: set[int]
+    _calls: deque[tuple[Any, ...]]
+    _status_requests: list[StatusRequest]
+    _downloads: list[Download]
+    _sleeps: list[Any]
+    _slept: cython.longlong
+    _subscriber: Subscriber
 
     def __init__(
         self,
         *,
         cluster: Cluster,
         own_id: Id,
-        group: str,
+        group: Name,
         settings: Settings,
         generator: random.Random,
-        session: str | None = None,
+        session: Name | None = None,
         keys: Sequence[Key] = (),
         wall_ms: Callable[[], int] = lambda: 0,
     ) -> None:
@@ -119,21 +160,20 @@ class ClientLoop:
         self._settings = settings
         self._keys = keys
         self._sender = Sender(own_id, NO_CLUSTER, bytes(16), 0, generator.getrandbits(63), keys[0] if keys else None)
-        self._outbox = core.Outbox(cluster, self._sender, _FRAME_BYTES)
+        self._outbox = Outbox(cluster, self._sender, _CLIENT_FRAME_BYTES)
         self._discovery = Discovery(group, keys)
-        self._nodes: list[Id] = []
-        self._hint: Id | None = None  # The leader that the directory named last.
-        self._refused: str | None = None  # Why the newest frame was refused.
-        self._nonces: dict[Id, int] = {}  # Of each node's process; 0 where it is not known.
-        self._boots: dict[Id, int] = {}  # Of those processes, once they were heard.
+        self._nodes = []
+        self._hint = None  # The leader that the directory named last.
+        self._refused = None  # Why the newest frame was refused.
+        self._nonces = {}  # Of each node's process; 0 where it is not known.
+        self._boots = {}  # Of those processes, once they were heard.
         self._look_at = self._read_at = 0
-        self._gone_since: int | None = None
+        self._served_until = 0  # A reply shows for so long that the right node is known.
+        self._gone_since = None
         self.now = 0
-        """The time of this turn, µs."""
         self.patience_us = 1000 * settings.election_timeout_ms
-        """The time after which a node's answer is late, µs."""
         self._releases = Releases(own_id, lambda id: self._nonces.get(id, 0), self._send_release)
-        self._greeted: set[int] = set()  # The nonces of the nodes that were asked anything since the last look.
+        self._greeted = set()  # The nonces of the nodes that were asked anything since the last look.
         self.lanes = Lanes(
             self._outbox,
             self._sender.nonce,
@@ -142,13 +182,12 @@ class ClientLoop:
             self._releases.protocol_of,
             self._on_progress,
         )
-        self._calls: deque[tuple[Any, ...]] = deque()
-        self._status_requests: list[StatusRequest] = []
-        self._downloads: list[Download] = []
-        self._sleeps: list[tuple[int, int, Future]] = []  # A heap: when, a number, and what ends then.
+        self._calls = deque()
+        self._status_requests = []
+        self._downloads = []
+        self._sleeps = []  # A heap: when, a number, and what ends then.
         self._slept = 0
         self.waiting = 0
-        """How many queries wait for a change of the state."""
         self.requester = Requester(
             settings=settings, generator=generator, send=self._queue, name=session, explain=self._explain
         )
@@ -180,13 +219,13 @@ class ClientLoop:
         for encoded, future, method, *others in requests:
             method(encoded, future, deadline_us, *others)
 
-    def propose(self, transition: bytes, future: Future, deadline_us: int, sequence: int | None = None) -> None:
+    def propose(self, transition: bytes, future: AnyFuture, deadline_us: int, sequence: Any = None) -> None:
         """Propose an encoded transition; see `Requester.propose`."""
         if not self._refuses(future):
             self.requester.propose(transition, future, deadline_us, sequence)
 
     def read(
-        self, query: bytes, future: Future, deadline_us: int, consistency: str = LINEARIZABLE, at: Id | None = None
+        self, query: bytes, future: AnyFuture, deadline_us: int, consistency: str = LINEARIZABLE, at: Id | None = None
     ) -> None:
         """Send an encoded query to the group, or only to the node `at`; see `Requester.read`."""
         if self._refuses(future):
@@ -196,27 +235,27 @@ class ClientLoop:
             return
         self.requester.ask(Ask(query, consistency), _converting(decode, future), deadline_us, at)
 
-    def info(self, future: Future, deadline_us: int) -> None:
+    def info(self, future: AnyFuture, deadline_us: int) -> None:
         """Ask one node, the leader if it is known; the future gets what `Client.info` returns."""
         self.ask(ShowStatus(), _converting(info_in, future), deadline_us)
 
-    def wait(self, query: bytes, future: Future, deadline_us: int) -> None:
+    def wait(self, query: bytes, future: AnyFuture, deadline_us: int) -> None:
         """Ask until the answer is more than "not yet"; the future gets it, or the answer as it is at the deadline."""
         if not self._refuses(future):
             Waiting(self, query, future, deadline_us).ask()
 
-    def ask(self, operation: Operation, future: Future, deadline_us: int, to: Id | None = None) -> None:
+    def ask(self, operation: Operation, future: AnyFuture, deadline_us: int, to: Id | None = None) -> None:
         """Send the leader, or `to`, a request that may be executed twice; see `Requester.ask`."""
         if not self._refuses(future):
             self.requester.ask(operation, future, deadline_us, to)
 
-    def status(self, future: Future, deadline_us: int) -> None:
+    def status(self, future: AnyFuture, deadline_us: int) -> None:
         """Ask every node of the group for its status; the future gets what `Client.status` returns, or Unavailable."""
         if not self._refuses(future):
             timeout_us = 1000 * self._settings.election_timeout_ms
             self._status_requests.append(StatusRequest(self._group, future, deadline_us, timeout_us))
 
-    def sleep(self, future: Future, deadline_us: int) -> None:
+    def sleep(self, future: AnyFuture, deadline_us: int) -> None:
         """End the future at its deadline, with None."""
         self._slept += 1
         heapq.heappush(self._sleeps, (deadline_us, self._slept, future))
@@ -243,7 +282,8 @@ class ClientLoop:
 
     # -- a turn ----------------------------------------------------------------------------------------------------
 
-    def turn(self, now: int) -> int:
+    @cython.ccall
+    def turn(self, now: cython.longlong) -> cython.longlong:
         """Do what is due at `now`, µs.  Returns: when the next turn is due if nothing arrives."""
         self.now = now
         for data in self.cluster.receive_messages():
@@ -253,7 +293,8 @@ class ClientLoop:
             function(*arguments)
         if now >= self._look_at or self._searches():
             self._look_at = now + _LOOK_US
-            if now >= self._read_at or self.requester.pending() > self.waiting or not self._discovery.cluster_id:
+            is_stalled = now >= self._served_until and self.requester.pending() > self.waiting
+            if now >= self._read_at or is_stalled or not self._discovery.cluster_id:
                 self._look(now)
             if self._greeted or self.waiting:  # Not for idle clients, nor for commands that end within a second.
                 self._subscribe()
@@ -267,13 +308,14 @@ class ClientLoop:
         deadline = min(deadline, now + _SEARCH_US if self._searches() else self._look_at)
         if self._status_requests or self._downloads or self._sleeps:
             dues = [each.due() for each in self._status_requests] + [each.due() for each in self._downloads]
-            deadline = min([deadline, *dues, *(due for due, _, _ in self._sleeps[:1])])
+            deadline = min(deadline, *dues, self._sleeps[0][0] if self._sleeps else deadline)
         return deadline
 
-    def send(self, now: int) -> int:
+    @cython.ccall
+    def send(self, now: cython.longlong) -> cython.longlong:
         """The end of a turn: send the requests.  Returns: when the requester is due next, µs."""
         self.requester.tick(now)
-        deadline: int = self.requester.deadline()
+        deadline: cython.longlong = self.requester.deadline()
         self._outbox.flush()
         return deadline
 
@@ -298,7 +340,7 @@ class ClientLoop:
         for future in ended:
             future.set_result(None)
 
-    def close(self, reason: str = "the client was closed") -> None:
+    def close(self, reason: Name = "the client was closed") -> None:
         """End what is pending, and refuse what comes later.  The transport stays open.
 
         A write that may have been executed ends with OutcomeUnknown, everything else with Unavailable.
@@ -345,7 +387,8 @@ class ClientLoop:
 
     # -- the group's nodes -----------------------------------------------------------------------------------------
 
-    def _searches(self) -> bool:
+    @cython.cfunc
+    def _searches(self) -> cython.bint:
         """Whether a request waits until the cluster's id is known."""
         if self._discovery.cluster_id:
             return False
@@ -407,10 +450,11 @@ class ClientLoop:
     def _ages_ms(self) -> dict[Id, float]:
         """How long ago each node wrote its record, by its own clock; without the nodes that do not say."""
         written = {id: record.when_ms for id, record in self._discovery.nodes.items()}
-        newest = max([*written.values(), self._wall_ms()])
+        newest = max(0, self._wall_ms(), *written.values())
         return {id: newest - at for id, at in written.items() if at > 0}
 
-    def _refuses(self, future: Future) -> bool:
+    @cython.cfunc
+    def _refuses(self, future: AnyFuture) -> cython.bint:
         """Refuse a request while it is not known which cluster is meant."""
         if self._discovery.conflict is None:
             return False
@@ -432,6 +476,7 @@ class ClientLoop:
 
     # -- frames ----------------------------------------------------------------------------------------------------
 
+    @cython.cfunc
     def _receive(self, data: bytes) -> None:
         """Take the answers out of a frame; one that is damaged, late or not for this client changes nothing."""
         try:
@@ -480,9 +525,11 @@ class ClientLoop:
     def _send_release(self, node: Id, body: bytes) -> None:
         self._outbox.add(node, NO_GROUP, NODE_HEARTBEAT, body)
 
+    @cython.cfunc
     def _address_sender_of(self, frame: Frame) -> None:
         self._nonces[frame.source], self._boots[frame.source] = frame.nonce, frame.boot
 
+    @cython.cfunc
     def _take_reply(self, frame: Frame, body: bytes) -> None:
         try:
             nonce, counter, code, value = decode_reply(body)
@@ -491,6 +538,8 @@ class ClientLoop:
         if nonce == self._sender.nonce:
             if code == UNKNOWN:  # We may address the wrong process: a replaced node counts its boots anew.
                 self._address_sender_of(frame)
+            elif code == OK:
+                self._served_until = self.now + self.patience_us // 4
             self.requester.on_reply(frame.source, counter, code, value)
 
     def _queue(self, target: Id, body: bytes) -> bool:
@@ -506,7 +555,7 @@ class ClientLoop:
         return nonce != 0
 
 
-def _converting(convert: Callable[[Any], Any], future: Future) -> Future:
+def _converting(convert: Callable[[Any], Any], future: AnyFuture) -> Future:
     """Return a future that passes its converted result, or its error, on to `future`."""
     raw = Future()
 

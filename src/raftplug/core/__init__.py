@@ -73,6 +73,7 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
     from raftplug.core.sessions import decode_transition as decode_transition
     from raftplug.core.sessions import encode_open as encode_open
     from raftplug.core.sessions import encode_transition as encode_transition
+    from raftplug.core.signing import has_mac as has_mac
 
     name: str
     why: str
@@ -83,7 +84,7 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
 
 _NAMES = (
     *("Log", "Progress", "Message", "Configuration", "Raft", "Ready", "Future", "Calls", "Waker", "Notices", "Outbox"),
-    *("Sender", "ids_bytes"),
+    *("Sender", "ids_bytes", "has_mac"),
     *("now_us", "ends_at", "append_proposals", "execute", "answer", "block_sums", "block_parity"),
     *("encode_changes", "encode_record", "end_of_block", "join_frame", "split_frame", "pack_command", "take_sent"),
     *("encode", "decode"),
@@ -134,6 +135,7 @@ def _python() -> SimpleNamespace:
             "durations",
             "blocks",
             "frames",
+            "signing",
         )
     ]
     return _namespace("python", *modules, import_module("raftplug.codec"))

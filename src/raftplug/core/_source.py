@@ -10,6 +10,8 @@ from pathlib import Path
 
 SOURCES = (
     "_core.pyx",
+    "client/loan.py",
+    "client/loop.py",
     "core/configuration.py",
     "core/durations.py",
     "core/frames.pxi",
@@ -23,6 +25,7 @@ SOURCES = (
     "core/raft.py",
     "core/requester.py",
     "core/sessions.py",
+    "core/signing.py",
     "node/admission.py",
     "transport/channel.pxi",
     "transport/redis_fast_path.py",
@@ -38,6 +41,9 @@ SOURCES = (
     "replica/pace.py",
     "replica/proposals.py",
     "replica/quiescence.py",
+    "replica/reads.py",
+    "replica/remote_caller.py",
+    "replica/requests.py",
     "replica/stuck.py",
     "replica/ticks.py",
     "replica/transition_states.py",

@@ -14,6 +14,7 @@ from raftplug.core import error_texts as refusals
 
 if not cython.compiled:
     from raftplug.core.frames import join_frame
+    from raftplug.core.signing import mac_of
 
 _TARGETS: Final = 4_096
 
@@ -85,7 +86,7 @@ class Sender:
             self.ids_to(target),
             items,
         )
-        mac: bytes = NO_MAC if key is None else key.mac_of(data, FRAME_PURPOSE)
+        mac: bytes = NO_MAC if key is None else mac_of(key, data, FRAME_PURPOSE)
         return data + mac
 
     @cython.ccall
@@ -98,6 +99,18 @@ class Sender:
             found = ids_bytes(self.source, target)
             self._ids[target] = found
         return found
+
+
+@cython.ccall
+def address(body: bytes, nonce: int) -> bytes:
+    """Return the item of a request that only the incarnation with `nonce` handles; 0 addresses any."""
+    return nonce.to_bytes(8, "little") + body
+
+
+@cython.ccall
+def addressed(item: bytes) -> tuple[int, bytes]:
+    """Return the nonce and the body that `address` joined."""
+    return int.from_bytes(item[:8], "little"), item[8:]
 
 
 def ids_bytes(source: Any, target: Any) -> bytes:

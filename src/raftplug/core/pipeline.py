@@ -25,6 +25,7 @@ _LEAST: Final = -(1 << 63)
 _MOST: Final = (1 << 63) - 1
 
 
+@cython.ccall
 def now_us() -> cython.longlong:
     """Monotonic time, microseconds."""
     now: cython.longlong = monotonic_ns()

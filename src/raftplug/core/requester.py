@@ -386,7 +386,8 @@ class Requester:
             call.state = _READY
             self._ready.append(call)
 
-    def pending(self) -> int:
+    @cython.ccall
+    def pending(self) -> cython.longlong:
         """How many calls have no answer yet."""
         return len(self._calls)
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgpack
 
-from raftplug.codec import pack as pack_message
+from raftplug.core import pack as pack_message
 from raftplug.kit.ops import short
 
 __all__ = [

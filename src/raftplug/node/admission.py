@@ -7,7 +7,7 @@ Like the rules this is written in Cython's pure-Python mode, and both cores run 
 """
 
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftplug.constants import DISPLACED, NO_MAC, NODE_HEARTBEAT, RENEW
@@ -17,6 +17,7 @@ from raftplug.errors import MalformedMessage
 
 if not cython.compiled:
     from raftplug.core.frames import frame_ids, frame_items, frame_origin, frame_sequence, has_ids
+    from raftplug.core.signing import has_mac
 
 _SLOTS = cython.declare(cython.longlong, 251)  # A prime: a sender numbers its frames to all receivers in one series.
 _FRAMES_BEHIND = cython.declare(cython.longlong, 1_000)  # An older frame is dropped, also if it never arrived before.
@@ -82,7 +83,7 @@ class Admission:
         peers: the `Peers`; learns when a node was heard.
         traffic: frames and bytes received from each peer that the owner has put in.
         nonces: gets the nonce of the process that was last heard under each id.
-        is_signed: whether a frame has a valid MAC; None without a cluster key.
+        keys: the accepted ones; without any, frames are unsigned.
         ahead: the most that one frame may raise a sequence number.
 
     Attributes:
@@ -99,7 +100,7 @@ class Admission:
     _lost: set[Any]
     _traffic: dict[Any, Any]
     _nonces: dict[Any, Any]
-    _is_signed: Any
+    _keys: Any
     _ahead: cython.longlong
     _processes: dict[Any, Any]  # By id and data directory; the same keys as `Incarnations`, at most.
     _by_origin: dict[Any, Any]
@@ -110,7 +111,7 @@ class Admission:
         peers: Any,
         traffic: dict[Any, Any],
         nonces: dict[Any, Any],
-        is_signed: Callable[[bytes], bool] | None,
+        keys: Sequence[Any],
         ahead: cython.longlong,
     ) -> None:
         self.items = []
@@ -121,7 +122,7 @@ class Admission:
         self._lost = peers.lost
         self._traffic = traffic
         self._nonces = nonces
-        self._is_signed = is_signed
+        self._keys = keys
         self._ahead = ahead
         self._processes = {}
         self._by_origin = {}
@@ -166,7 +167,7 @@ class Admission:
 
     @cython.cfunc
     def _is_authentic(self, data: bytes) -> cython.bint:
-        return data.endswith(NO_MAC) if self._is_signed is None else bool(self._is_signed(data))
+        return has_mac(data, self._keys) if self._keys else data.endswith(NO_MAC)
 
     @cython.cfunc
     def _identify(self, data: bytes, now: cython.longlong) -> Process | None:

@@ -61,7 +61,6 @@ from raftplug.storage.interface import Storage, Write
 from raftplug.threads import Executor, run_here
 from raftplug.transport.cluster import Cluster, room_in_messages, trust
 from raftplug.transport.cluster_key import Key
-from raftplug.transport.frames import has_mac
 from raftplug.transport.renewal import FRAMES_AHEAD
 from raftplug.version import VERSION
 
@@ -254,7 +253,6 @@ class NodeLoop:
         return Lanes(self._outbox, nonce, timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress)
 
     def _make_admission(self, keys: Sequence[Key]) -> Admission:
-        is_signed = (lambda data: has_mac(data, keys)) if keys else None
         handshake = Handshake(
             identity=self._identity,
             cluster_identity=self._cluster_identity,
@@ -266,7 +264,7 @@ class NodeLoop:
             keys=keys,
         )
         return on_core(self.core, Admission)(
-            handshake, self._peers, self._measurements.received, self._nonces, is_signed, FRAMES_AHEAD
+            handshake, self._peers, self._measurements.received, self._nonces, keys, FRAMES_AHEAD
         )
 
     def _open_groups(

@@ -47,7 +47,6 @@ if not cython.compiled:
     from raftplug import core as chosen_core
     from raftplug.core import Configuration, Future, Message, Notices, Raft, Ready, Requester, Sessions
     from raftplug.core import Future as AnyFuture
-    from raftplug.replica import results
     from raftplug.replica.applier import Applier, Query
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.directory_ids import DirectoryIds
@@ -61,6 +60,7 @@ if not cython.compiled:
     from raftplug.replica.proposals import Proposals
     from raftplug.replica.quiescence import Quiescence
     from raftplug.replica.reads import Reads
+    from raftplug.replica.remote_caller import decode_reply
     from raftplug.replica.requests import Requests
     from raftplug.replica.snapshots import ReadPiece, Snapshots
     from raftplug.replica.startup import recover, rules
@@ -139,12 +139,12 @@ class Driver:
     upgrades: Upgrades = cython.declare(object, visibility="readonly")
     ticks: Ticks | None = cython.declare(Ticks, visibility="readonly")
     proposals: Proposals = cython.declare(Proposals, visibility="readonly")
-    reads: Reads = cython.declare(object, visibility="readonly")
+    reads: Reads = cython.declare(Reads, visibility="readonly")
     waits: Waits = cython.declare(object, visibility="readonly")
     installer: Installer = cython.declare(object, visibility="readonly")
     compaction: Compaction = cython.declare(object, visibility="readonly")
     execution: Execution = cython.declare(Execution, visibility="readonly")
-    requests: Requests = cython.declare(object, visibility="readonly")
+    requests: Requests = cython.declare(Requests, visibility="readonly")
     _may_have_pieces: cython.bint
     _has_news: cython.bint
     _on_event: Callable[..., None]
@@ -523,12 +523,12 @@ class Driver:
 
         Until the first part besides the rules is due, a turn in which only appends or their answers arrive is short.
         """
-        due = 0 if has_work else self._parts_due()
+        due = self._parts_due()
         if not self.quiet_until:
             self._may_have_pieces = True
         if self.quiet_until or self._is_settled():
             self.quiet_until = due
-        return min(due, self.raft.deadline())
+        return 0 if has_work else min(due, self.raft.deadline())
 
     def _is_settled(self) -> bool:
         """Whether no part of the driver waits for a change of the log or the commit index."""
@@ -678,7 +678,7 @@ class Driver:
         return nonce != 0
 
     def _on_reply(self, source: Id, body: bytes) -> None:
-        nonce, counter, code, value = results.decode_reply(body)
+        nonce, counter, code, value = decode_reply(body)
         if nonce == self.nonce:  # Else an earlier process of this node asked.
             self.requester.on_reply(source, counter, code, value)
 

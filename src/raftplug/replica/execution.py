@@ -141,6 +141,7 @@ class Execution:
             self._installer.loading = SnapshotInstall(reader.snapshot, Stage.LOADING, reader=reader)
         self.applied = self._applier.applied
 
+    @cython.ccall
     def may_answer(self) -> bool:
         """Whether there is a state here that may be shown."""
         return not self._membership.is_witness and self._divergences.own is None

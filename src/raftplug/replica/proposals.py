@@ -97,6 +97,7 @@ class Proposals:
             self.failed += 1
             proposals.popleft()[2].set_exception(Overloaded(error))
 
+    @cython.ccall
     def append(self, kind: int, payload: bytes, caller: Caller) -> None:
         """Append one entry, whose outcome `caller` gets without a deadline.
 

@@ -8,8 +8,6 @@ While a query of another process is slow, its caller gets progress reports inste
 `Keep`.  So the query runs once, and lasts as long as its caller waits.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
@@ -17,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug.constants import FAILED, LEADER, LEASE, NEVER, OK, REFUSED_NOT_LEADER, REFUSED_TOO_LARGE, STALE
-from raftplug.core import Future, Requester
+from raftplug.core import _cy as cython
 from raftplug.errors import (
     InvalidArgument,
     InvariantViolated,
@@ -28,12 +26,17 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.foreign import text_of, type_name
-from raftplug.ids import Id
+from raftplug.ids import Name
 from raftplug.operations import ReadIndex
-from raftplug.replica import results
-from raftplug.replica.applier import Query
-from raftplug.replica.environment import Context
-from raftplug.replica.remote_caller import RemoteCaller
+from raftplug.settings import Settings
+
+if not cython.compiled:
+    from raftplug.core import Future, Raft, Requester
+    from raftplug.core import Future as AnyFuture
+    from raftplug.replica import results
+    from raftplug.replica.applier import Query
+    from raftplug.replica.environment import Context
+    from raftplug.replica.remote_caller import RemoteCaller
 
 _REMOTE_TIMEOUTS: Final = 4  # Election timeouts after which another process has asked again.
 _QUEUED_TIMEOUTS: Final = 8  # Behind a query that has run for so long, callers are left to try another node.
@@ -44,6 +47,8 @@ Refusal = Callable[[], RaftplugError]
 """Makes the error that says why this replica answers no reads."""
 
 
+@cython.final
+@cython.cclass
 class Read:
     """A read under way: it waits for its index, for the entries up to there, or for the state machine.
 
@@ -56,15 +61,19 @@ class Read:
         index: the entry that must be applied first; 0 while it is unknown, and for a stale read.
     """
 
-    __slots__ = ("_finish", "deadline", "index", "look")
+    look: Query | None = cython.declare(object, visibility="readonly")
+    deadline: int = cython.declare(cython.longlong, visibility="public")
+    index: int = cython.declare(cython.longlong, visibility="readonly")
+    _finish: Any
 
     def __init__(self, look: Query | None, finish: Finish, deadline: int) -> None:
         self.look = look
         self.deadline = deadline
         self.index = 0
-        self._finish: Finish | None = finish
+        self._finish = finish
 
-    def answer(self, error: RaftplugError | None, value: Any = None) -> None:
+    @cython.ccall
+    def answer(self, error: Any, value: Any = None) -> None:
         """Answer; only the first answer counts."""
         finish, self._finish = self._finish, None
         self.look = None  # The rules may hold the read for longer.
@@ -76,6 +85,8 @@ class Read:
         return self._finish is not None
 
 
+@cython.final
+@cython.cclass
 class Reads:
     """The reads of one replica, each in one of five queues.  The loop's thread calls all of it.
 
@@ -93,12 +104,31 @@ class Reads:
         closed: whether a read that this replica could not answer is not tried again.
     """
 
+    confirming: dict[Read, None] = cython.declare(dict, visibility="readonly")
+    waiting: deque[Read] = cython.declare(object, visibility="readonly")
+    ready: deque[Read] = cython.declare(object, visibility="readonly")
+    looking: list[Read] = cython.declare(list, visibility="readonly")
+    deferred: dict[Read, futures.Future[Any]] = cython.declare(dict, visibility="readonly")
+    expires_at: int = cython.declare(cython.longlong, visibility="readonly")
+    closed: bool = cython.declare(cython.bint, visibility="public")
+    _raft: Raft
+    _settings: Settings
+    _requester: Requester
+    _call: Callable[..., None]
+    _election_us: cython.longlong
+    _count: cython.longlong
+    _bytes: cython.longlong
+    _remote: dict[Any, Any]
+    _finished: Any
+    _report_at: cython.longlong
+    _looked_at: cython.longlong
+
     def __init__(self, context: Context, requester: Requester) -> None:
-        self.confirming: dict[Read, None] = {}
-        self.waiting: deque[Read] = deque()
-        self.ready: deque[Read] = deque()
-        self.looking: list[Read] = []
-        self.deferred: dict[Read, futures.Future[Any]] = {}
+        self.confirming = {}
+        self.waiting = deque()
+        self.ready = deque()
+        self.looking = []
+        self.deferred = {}
         self.expires_at = NEVER
         self.closed = False
         self._raft = context.raft
@@ -107,26 +137,26 @@ class Reads:
         self._call = context.environment.call
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._count = self._bytes = 0  # Of the admitted reads that have no answer.
-        self._remote: dict[tuple[Id, int, int], tuple[Read, RemoteCaller, int]] = {}  # With the time of arrival.
-        self._finished: deque[tuple[Read, Any, BaseException | None]] = deque()  # Any thread appends.
+        self._remote = {}  # With the time of arrival.
+        self._finished = deque()  # Any thread appends.
         self._report_at = NEVER
         self._looked_at = -NEVER  # When the state machine last began to look.
 
     # -- asking ------------------------------------------------------------------------------------------------------
 
-    def read(self, query: Query, future: Future, deadline: int, consistency: str, size: int = 0) -> None:
+    def read(self, query: Query, future: AnyFuture, deadline: int, consistency: Name, size: int = 0) -> None:
         """See `Driver.read`."""
         try:
             self._admit(self._attempt(query, future, deadline, consistency, size), consistency, size)
         except (InvalidArgument, Overloaded) as error:
             future.set_exception(error)
 
-    def _attempt(self, query: Query, future: Future, deadline: int, consistency: str, size: int) -> Read:
+    def _attempt(self, query: Query, future: AnyFuture, deadline: int, consistency: Name, size: int) -> Read:
         """`finish` must not refer to itself: the cycle would keep each answer until the next garbage collection."""
 
         def finish(error: RaftplugError | None, value: Any) -> None:
             if isinstance(error, NotLeader) and self._raft.now < deadline and not self.closed:
-                self.begin(self._attempt(query, future, deadline, consistency, size), consistency)
+                self._begin(self._attempt(query, future, deadline, consistency, size), consistency)
                 return
             self._release(size)
             if error is not None:
@@ -136,7 +166,7 @@ class Reads:
 
         return Read(query, finish, deadline)
 
-    def answer_query(self, caller: RemoteCaller, query: bytes, consistency: str) -> None:
+    def answer_query(self, caller: RemoteCaller, query: bytes, consistency: Name) -> None:
         """Answer a query of another process, as plain data.
 
         Raises:
@@ -168,15 +198,17 @@ class Reads:
         if (found := self._remote.get(caller.key())) is not None:
             found[0].deadline = self._raft.now + _REMOTE_TIMEOUTS * self._election_us
 
-    def _admit(self, read: Read, consistency: str, size: int) -> None:
+    @cython.cfunc
+    def _admit(self, read: Read, consistency: Name, size: cython.longlong) -> None:
         settings = self._settings
         if self._count >= settings.max_pending or self._bytes > settings.max_uncommitted_bytes:
             raise Overloaded(f"{self._count} reads of {self._bytes} bytes wait on this node already: try again later")
-        self.begin(read, consistency)
+        self._begin(read, consistency)
         self._count += 1
         self._bytes += size
 
-    def _release(self, size: int) -> None:
+    @cython.cfunc
+    def _release(self, size: cython.longlong) -> None:
         self._count -= 1
         self._bytes -= size
 
@@ -192,12 +224,16 @@ class Reads:
         read = Read(None, finish, NEVER)
         self._raft.read(read, lease)
 
-    def begin(self, read: Read, consistency: str) -> None:
-        """Begin a read; its `answer` gives NotLeader if it must be begun again.
+    def begin(self, look: Query, finish: Finish, deadline: int, consistency: Name) -> None:
+        """Begin a read outside the bounds; `finish` gets NotLeader if it must be begun again.
 
         Raises:
             InvalidArgument: there are no leases.
         """
+        self._begin(Read(look, finish, deadline), consistency)
+
+    @cython.cfunc
+    def _begin(self, read: Read, consistency: Name) -> None:
         lease = consistency == LEASE
         if lease and not self._settings.lease_ms:
             raise InvalidArgument("leases are off: set lease_ms on every node, and read what it assumes of clocks")
@@ -222,14 +258,17 @@ class Reads:
         read.index = index.result(0)
         self._wait(read)
 
+    @cython.cfunc
     def _wait(self, read: Read) -> None:
         self.waiting.append(read)
         self.expires_at = min(self.expires_at, read.deadline)
 
     # -- confirmed or failed -----------------------------------------------------------------------------------------
 
+    @cython.ccall
     def confirm(self, confirmed: Sequence[tuple[Read, int]]) -> None:
         """A quorum confirmed reads, each at an index."""
+        read: Read
         for read, index in confirmed:
             self.confirming.pop(read, None)
             read.index = index
@@ -246,17 +285,20 @@ class Reads:
 
     # -- looking at the state machine --------------------------------------------------------------------------------
 
-    def may_look(self, applied: int) -> bool:
+    @cython.ccall
+    def may_look(self, applied: cython.longlong) -> cython.bint:
         """Whether the entries that the first read waits for are applied."""
         return bool(self.waiting) and self.waiting[0].index <= applied
 
     def begin_to_look(self, applied: int) -> list[Query]:
         """The first queries that the state machine may answer now; `end_to_look` must follow."""
+        read: Read
         self._looked_at = self._raft.now
         while self.may_look(applied):
             self.ready.append(self.waiting.popleft())
         while self.ready and len(self.looking) < _MOST_LOOKS:
-            if (read := self.ready.popleft()).is_open():
+            read = self.ready.popleft()
+            if read.is_open():
                 self.looking.append(read)
         return [read.look for read in self.looking if read.look is not None]
 
@@ -267,13 +309,14 @@ class Reads:
             found: a value or an exception for each.
             refusal: makes the answers instead, where the state turned out to be wrong.
         """
+        read: Read
         looking, self.looking = self.looking, []
         self.ready.extendleft(filter(Read.is_open, reversed(looking[len(found) :])))
         for read, (value, raised) in zip(looking, found, strict=False):
             if refusal is not None:
                 read.answer(refusal())
             elif type(value) is not results.Deferred:
-                _answer(read, value, raised)
+                _answer_read(read, value, raised)
             elif read.is_open():
                 self.deferred[read] = value.future
                 self._arm_report()
@@ -297,8 +340,9 @@ class Reads:
         while self._finished and not self.closed:
             read, value, raised = self._finished.popleft()
             self.deferred.pop(read, None)
-            _answer(read, value, raised)
+            _answer_read(read, value, raised)
 
+    @cython.cfunc
     def _arm_report(self) -> None:
         if self._report_at == NEVER:
             self._report_at = self._raft.now + self._election_us // 4
@@ -345,7 +389,7 @@ class Reads:
         if now >= self._report_at:
             self._report_progress(now)
         reads = (*self.confirming, *self.waiting, *self.ready, *self.looking, *self.deferred)
-        self.expires_at = min([self._report_at, *(read.deadline for read in reads if read.deadline > now)])
+        self.expires_at = min([self._report_at] + [read.deadline for read in reads if read.deadline > now])
 
     def close(self, failed: Sequence[Read], refusal: Refusal) -> None:
         """Answer all; `failed` are those that the rules had.
@@ -357,5 +401,6 @@ class Reads:
         self.refuse(refusal)
 
 
-def _answer(read: Read, value: Any, raised: BaseException | None) -> None:
+@cython.cfunc
+def _answer_read(read: Read, value: Any, raised: Any) -> None:
     read.answer(None if raised is None else QueryFailed(type_name(raised), text_of(raised)), value)

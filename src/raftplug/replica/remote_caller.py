@@ -1,15 +1,21 @@
 """A request of another process, and where its reply goes."""
 
-from __future__ import annotations
-
 from typing import Any
 
+import msgpack
+
 from raftplug.constants import LIMIT, OK, REPLY
-from raftplug.core import pack
+from raftplug.core import _cy as cython
+from raftplug.errors import MalformedMessage
 from raftplug.ids import Id
-from raftplug.replica.environment import Send
+
+if not cython.compiled:
+    from raftplug.core import pack
+    from raftplug.replica.environment import Send
 
 
+@cython.final
+@cython.cclass
 class RemoteCaller:
     """Waits for one reply.
 
@@ -20,7 +26,10 @@ class RemoteCaller:
         counter: of the request.
     """
 
-    __slots__ = ("_send", "counter", "nonce", "source")
+    source: Id = cython.declare(object, visibility="readonly")
+    nonce: int = cython.declare(object, visibility="readonly")
+    counter: int = cython.declare(object, visibility="readonly")
+    _send: Send
 
     def __init__(self, send: Send, source: Id, nonce: int, counter: int) -> None:
         self._send = send
@@ -28,7 +37,8 @@ class RemoteCaller:
         self.nonce = nonce
         self.counter = counter
 
-    def reply(self, code: int, value: Any) -> None:
+    @cython.ccall
+    def reply(self, code: object, value: Any) -> None:
         """Send the reply: OK or another code of a REPLY, and its value."""
         self._send(self.source, REPLY, pack([self.nonce, self.counter, code, value]))
 
@@ -37,6 +47,23 @@ class RemoteCaller:
         if 0 < self.counter < LIMIT:
             self._send(self.source, REPLY, pack([self.nonce, -self.counter, OK, None]))
 
+    @cython.ccall
     def key(self) -> tuple[Id, int, int]:
         """Identifies the request."""
         return self.source, self.nonce, self.counter
+
+
+@cython.ccall
+def decode_reply(body: bytes) -> tuple[int, int, int, Any]:
+    """Decode the body of a REPLY.
+
+    Returns: the nonce of the process that asked, the counter of its request, a code of `constants`, and the value.
+
+    Raises:
+        MalformedMessage: the body is no reply.
+    """
+    try:
+        nonce, counter, code, value = msgpack.unpackb(body, strict_map_key=False)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        raise MalformedMessage("a reply that cannot be read") from None
+    return nonce, counter, code, value

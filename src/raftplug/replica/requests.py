@@ -1,7 +1,5 @@
 """Requests of other processes: decoded, answered by the part of the driver that is asked, or held for a while."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -23,7 +21,7 @@ from raftplug.constants import (
     SESSION_TRANSITION,
     UNKNOWN,
 )
-from raftplug.core import decode, encode_open, encode_transition
+from raftplug.core import _cy as cython
 from raftplug.errors import ChangeRefused, MalformedMessage, NotLeader, Overloaded, RaftplugError
 from raftplug.ids import Id
 from raftplug.operations import (
@@ -43,22 +41,28 @@ from raftplug.operations import (
     operation_of,
 )
 from raftplug.protocol import CLOSES_SESSIONS
-from raftplug.replica.compaction import Compaction
-from raftplug.replica.environment import Context
-from raftplug.replica.execution import Execution
-from raftplug.replica.leadership import Leadership
-from raftplug.replica.membership import Membership, no_state
-from raftplug.replica.proposals import Proposals
-from raftplug.replica.reads import Reads
-from raftplug.replica.remote_caller import RemoteCaller
-from raftplug.replica.upgrades import Upgrades
-from raftplug.replica.waits import WaitingClient, Waits
-from raftplug.transport.frames import addressed
+from raftplug.settings import Settings
+
+if not cython.compiled:
+    from raftplug.core import Raft, decode, encode_open, encode_transition
+    from raftplug.replica.compaction import Compaction
+    from raftplug.replica.environment import Context, Send
+    from raftplug.replica.execution import Execution
+    from raftplug.replica.leadership import Leadership
+    from raftplug.replica.membership import Membership, no_state
+    from raftplug.replica.proposals import Proposals
+    from raftplug.replica.reads import Reads
+    from raftplug.replica.remote_caller import RemoteCaller
+    from raftplug.replica.upgrades import Upgrades
+    from raftplug.replica.waits import WaitingClient, Waits
+    from raftplug.transport.frames import addressed
 
 _FOR_THE_RULES: Final = frozenset(("propose", "read", "open", "index"))
 _LONGEST_HOLD_MS: Final = 600_000  # A client asks again long before; one that has ended leaves its query for so long.
 
 
+@cython.final
+@cython.cclass
 class Requests:
     """Answers the requests that arrive.  The loop's thread calls all of it.
 
@@ -70,7 +74,27 @@ class Requests:
         leadership, membership, proposals, reads: answer what concerns them.
         execution, compaction, waits, upgrades: likewise.
         status: answers ShowStatus.
+
+    Attributes:
+        held: source, its nonce and the request, in the order in which they came.
     """
+
+    held: list[tuple[Id, int, bytes]] = cython.declare(list, visibility="readonly")
+    _held_bytes: cython.longlong
+    _raft: Raft
+    _settings: Settings
+    _bounds: Any
+    _nonce: int
+    _send: Send
+    _leadership: Leadership
+    _membership: Membership
+    _proposals: Proposals
+    _reads: Reads
+    _execution: Execution
+    _compaction: Compaction
+    _waits: Waits
+    _upgrades: Upgrades
+    _status: Callable[[], dict[str, Any]]
 
     def __init__(
         self,
@@ -85,8 +109,7 @@ class Requests:
         upgrades: Upgrades,
         status: Callable[[], dict[str, Any]],
     ) -> None:
-        self.held: list[tuple[Id, int, bytes]] = []
-        """Source, its nonce and the request, in the order in which they came."""
+        self.held = []
         self._held_bytes = 0
         self._raft = context.raft
         self._settings = context.settings
@@ -103,7 +126,8 @@ class Requests:
         self._upgrades = upgrades
         self._status = status
 
-    def receive(self, source: Id, nonce: int, request: bytes) -> bool:
+    @cython.ccall
+    def receive(self, source: Id, nonce: int, request: bytes) -> cython.bint:
         """Take the body of a REQUEST from the process `source` with that nonce.
 
         Returns: whether only the rules have something to do for it.
@@ -166,66 +190,75 @@ class Requests:
         for request in held:
             self.receive(*request)
 
+    @cython.cfunc
     def _answer(self, caller: RemoteCaller, operation: Operation) -> None:
         leadership = self._leadership
-        match operation:
-            case Propose():  # The usual two come first, and unpack: patterns with fields are slow.
-                session, sequence, below, transition = operation
-                limit = self._settings.max_transition_bytes
-                if len(transition) > limit:
-                    caller.reply(REFUSED_TOO_LARGE, f"a transition may have {limit} bytes")
-                    return
-                leadership.require()
-                payload = encode_transition(leadership.logged_us(), session, sequence, below, transition)
-                self._proposals.append(SESSION_TRANSITION, payload, caller)
-            case Ask():
-                self._ask(caller, operation.query, check_consistency(operation.consistency))
-            case OpenSession(name):
-                leadership.require()
-                payload = encode_open(leadership.logged_us(), name or "", self._bounds)
-                self._proposals.append(SESSION_OPEN, payload, caller)
-            case CloseSession(session):
-                leadership.require()
-                if session > 0 and self._upgrades.reach(CLOSES_SESSIONS):
-                    self._proposals.append(SESSION_CLOSE, session.to_bytes(8, "little"), caller)
-                else:
-                    caller.reply(OK, None)  # It expires.
-            case ReadIndex(lease):
-                leadership.require()
-                self._reads.answer_index(caller, lease)
-            case Await(query, hold_ms, seen):
-                self._wait(caller, query, hold_ms, seen)
-            case Keep():
-                self._reads.keep(caller)
-            case ChangeMembers(action, members, index):
-                leadership.require()
-                self._membership.change(caller, action, members, index)
-            case ShowLeadership():
-                leadership.require()
-                caller.reply(OK, [self._raft.id, self._raft.term, leadership.transfers])
-            case TransferLeadership(target, term, transfers):
-                leadership.require()
-                if (term, transfers) == (self._raft.term, leadership.transfers):
-                    caller.reply(OK, leadership.transfer(target))
-                else:
-                    caller.reply(MOVED, "leadership has moved, or was asked to move, since the request")
-            case MakeSnapshot(least):
-                if self._membership.is_witness:
-                    raise no_state(self._raft.id)
-                caller.reply(OK, self._compaction.ask(least, self._execution.applied))
-            case ShowStatus():
-                caller.reply(OK, self._status())
+        if type(operation) is Propose:
+            session, sequence, below, transition = operation
+            limit = self._settings.max_transition_bytes
+            if len(transition) > limit:
+                caller.reply(REFUSED_TOO_LARGE, f"a transition may have {limit} bytes")
+                return
+            leadership.require()
+            payload = encode_transition(leadership.logged_us(), session, sequence, below, transition)
+            self._proposals.append(SESSION_TRANSITION, payload, caller)
+        elif type(operation) is Ask:
+            self._ask(caller, operation.query, check_consistency(operation.consistency))
+        elif type(operation) is OpenSession:
+            name = operation.name
+            leadership.require()
+            payload = encode_open(leadership.logged_us(), name or "", self._bounds)
+            self._proposals.append(SESSION_OPEN, payload, caller)
+        elif type(operation) is CloseSession:
+            session = operation.session
+            leadership.require()
+            if session > 0 and self._upgrades.reach(CLOSES_SESSIONS):
+                self._proposals.append(SESSION_CLOSE, session.to_bytes(8, "little"), caller)
+            else:
+                caller.reply(OK, None)  # It expires.
+        elif type(operation) is ReadIndex:
+            lease = operation.lease
+            leadership.require()
+            self._reads.answer_index(caller, lease)
+        elif type(operation) is Await:
+            query, hold_ms, seen = operation
+            self._wait(caller, query, hold_ms, seen)
+        elif type(operation) is Keep:
+            self._reads.keep(caller)
+        elif type(operation) is ChangeMembers:
+            action, members, index = operation
+            leadership.require()
+            self._membership.change(caller, action, members, index)
+        elif type(operation) is ShowLeadership:
+            leadership.require()
+            caller.reply(OK, [self._raft.id, self._raft.term, leadership.transfers])
+        elif type(operation) is TransferLeadership:
+            target, term, transfers = operation
+            leadership.require()
+            if (term, transfers) == (self._raft.term, leadership.transfers):
+                caller.reply(OK, leadership.transfer(target))
+            else:
+                caller.reply(MOVED, "leadership has moved, or was asked to move, since the request")
+        elif type(operation) is MakeSnapshot:
+            least = operation.least
+            if self._membership.is_witness:
+                raise no_state(self._raft.id)
+            caller.reply(OK, self._compaction.ask(least, self._execution.applied))
+        elif type(operation) is ShowStatus:
+            caller.reply(OK, self._status())
 
+    @cython.cfunc
     def _ask(self, caller: RemoteCaller, query: bytes, consistency: str) -> None:
         if self._may_ask(caller, query):
             self._reads.answer_query(caller, query, consistency)
 
-    def _wait(self, caller: RemoteCaller, query: bytes, hold_ms: int, seen: int) -> None:
+    def _wait(self, caller: RemoteCaller, query: bytes, hold_ms: Any, seen: Any) -> None:
         if self._may_ask(caller, query):
             deadline = self._raft.now + 1000 * min(max(0, hold_ms), _LONGEST_HOLD_MS)
             self._waits.wait(query, WaitingClient(caller, deadline, self._raft), seen)
 
-    def _may_ask(self, caller: RemoteCaller, query: bytes) -> bool:
+    @cython.cfunc
+    def _may_ask(self, caller: RemoteCaller, query: bytes) -> cython.bint:
         """Whether the state machine can answer; else the caller has its reply.
 
         Raises:

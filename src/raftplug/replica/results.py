@@ -23,11 +23,11 @@ from raftplug.errors import (
     InvalidTransition,
     LocalFailure,
     MachineFailed,
-    MalformedMessage,
     RaftplugError,
     TransitionFailed,
 )
 from raftplug.foreign import described, is_a, is_interrupt, text_of, type_name
+from raftplug.replica.remote_caller import decode_reply as decode_reply
 from raftplug.state_machine import NotOverridden, Wait
 
 _ERRNO: Final = OSError.__dict__["errno"]  # A subclass can have a property of that name.
@@ -171,21 +171,6 @@ def local(value: Any, outside: BaseException | None = None) -> tuple[int, Any]:
     if code == UNDELIVERABLE:
         return FAILED, result_too_large(data)
     return FAILED, TransitionFailed(*decode(data))
-
-
-def decode_reply(body: bytes) -> tuple[int, int, int, Any]:
-    """Decode the body of a REPLY.
-
-    Returns: the nonce of the process that asked, the counter of its request, a code of `constants`, and the value.
-
-    Raises:
-        MalformedMessage: the body is no reply.
-    """
-    try:
-        nonce, counter, code, value = msgpack.unpackb(body, strict_map_key=False)
-    except (ValueError, TypeError, msgpack.UnpackException):
-        raise MalformedMessage("a reply that cannot be read") from None
-    return nonce, counter, code, value
 
 
 def undeliverable(reply: bytes) -> bytes:

@@ -21,7 +21,7 @@ from raftplug.core import Future, decode
 from raftplug.errors import NotLeader, Overloaded, QueryFailed, RaftplugError, Unavailable
 from raftplug.replica import results
 from raftplug.replica.environment import Context
-from raftplug.replica.reads import Read, Reads, Refusal
+from raftplug.replica.reads import Reads, Refusal
 from raftplug.replica.remote_caller import RemoteCaller
 from raftplug.state_machine import Wait
 
@@ -208,8 +208,8 @@ class Waits:
     def _look(self, query: _Query, consistency: str) -> None:
         """Have the state machine look, until the first deadline of a caller."""
         deadline = max(query.callers[0][0], self._raft.now + self._patience_us)
-        read = Read(partial(_ask, query.encoded), partial(self._take_answer, query, consistency), deadline)
-        self._reads.begin(read, consistency)
+        finish = partial(self._take_answer, query, consistency)
+        self._reads.begin(partial(_ask, query.encoded), finish, deadline, consistency)
 
     def _take_answer(self, query: _Query, consistency: str, error: RaftplugError | None, found: Any) -> None:
         if isinstance(error, QueryFailed):

@@ -14,23 +14,22 @@ or a bar is refused: two keys with the wrong separator would be read as one, whi
 from __future__ import annotations
 
 import hashlib
-import hmac
 import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Final
 
 from raftplug import reading, urls
+from raftplug.constants import MAC_BYTES as MAC_BYTES
+from raftplug.core import signing
+from raftplug.core.signing import is_signed as is_signed
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import type_name
 
 VARIABLE: Final = "RAFTPLUG_CLUSTER_KEY"
 LEAST_BYTES: Final = 16
-MAC_BYTES: Final = 16
 _MOST_KEYS: Final = 2
-_KEYS_REMEMBERED: Final = 16
 _FILE_BYTES: Final = 4096
 _MAKE: Final = 'make one with: python -c "import secrets; print(secrets.token_hex(32))"'
 _SEPARATOR: Final = re.compile(r"[,\s]+")
@@ -59,23 +58,7 @@ class Key:
             data: to sign.
             purpose: at most 16 bytes; a MAC made for one purpose is invalid for another.
         """
-        mac = _keyed(self.secret, purpose).copy()
-        mac.update(data)
-        return mac.digest()
-
-
-def is_signed(data: bytes, mac: bytes, key_id: int, keys: Sequence[Key], purpose: bytes) -> bool:
-    """Return whether `mac` is that of `data` with the one of the `keys` that `key_id` names."""
-    for key in keys:  # noqa: SIM110  # `any` would create a generator for each frame.
-        if key.id == key_id and hmac.compare_digest(mac, key.mac_of(data, purpose)):
-            return True
-    return False
-
-
-@lru_cache(_KEYS_REMEMBERED)
-def _keyed(secret: bytes, purpose: bytes) -> hashlib.blake2b:
-    """Return a hash that has read only its key: a copy takes a third of the time of a new one."""
-    return hashlib.blake2b(key=secret, digest_size=MAC_BYTES, person=purpose)
+        return signing.mac_of(self, data, purpose)
 
 
 def cluster_keys(given: KeyInput | None = None, environ: Mapping[str, str] = os.environ) -> tuple[Key, ...]:

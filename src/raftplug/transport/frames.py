@@ -19,25 +19,17 @@ from typing import Final, NamedTuple
 import msgpack
 
 from raftplug import core
-from raftplug.constants import FRAME_PURPOSE, LIMIT, NO_MAC
+from raftplug.constants import LIMIT, MAC_BYTES, NO_MAC
 from raftplug.core import Sender as Sender
 from raftplug.core.frames import HEADER, MAGIC, VERSION
+from raftplug.core.outbox import address as address
+from raftplug.core.outbox import addressed as addressed
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id
-from raftplug.transport.cluster_key import MAC_BYTES, Key, is_signed
+from raftplug.transport.cluster_key import Key
 
 _BEGINNING: Final = MAGIC + bytes((VERSION,))
 _IDS_REMEMBERED: Final = 4_096
-
-
-def address(body: bytes, nonce: int) -> bytes:
-    """Return the item of a request that only the incarnation with `nonce` handles; 0 addresses any."""
-    return nonce.to_bytes(8, "little") + body
-
-
-def addressed(item: bytes) -> tuple[int, bytes]:
-    """Return the nonce and the body that `address` joined."""
-    return int.from_bytes(item[:8], "little"), item[8:]
 
 
 class Item(NamedTuple):
@@ -82,7 +74,7 @@ def decode_frame(data: bytes, keys: Sequence[Key] = ()) -> Frame:
     if not data.startswith(_BEGINNING):
         raise MalformedMessage("not a frame of this version")
     # One text for every sender: an unverified frame proves nothing about its sender, and status shows one line.
-    if keys and not has_mac(data, keys):
+    if keys and not core.has_mac(data, keys):
         raise MalformedMessage(
             "a frame that our cluster key did not sign: every node and client needs the same RAFTPLUG_CLUSTER_KEY"
         )
@@ -91,11 +83,6 @@ def decode_frame(data: bytes, keys: Sequence[Key] = ()) -> Frame:
     if not keys and not data.endswith(NO_MAC):
         raise MalformedMessage("a frame whose MAC is wrong")
     return _frame(core.split_frame(data, len(data) - MAC_BYTES, _read_id, _item))
-
-
-def has_mac(data: bytes, keys: Sequence[Key]) -> bool:
-    """Whether one of the keys signed a frame."""
-    return is_signed(data[:-MAC_BYTES], data[-MAC_BYTES:], data[3], keys, FRAME_PURPOSE)
 
 
 _frame = partial(tuple.__new__, Frame)  # Quicker than `Frame(...)`: there are some for every transition.
