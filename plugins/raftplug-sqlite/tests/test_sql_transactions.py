@@ -46,6 +46,31 @@ def test_a_transaction_survives_its_leader(three, db):
         assert other.execute("select a from t").fetchall() == [(1,), (2,), (3,)]
 
 
+@pytest.mark.parametrize("isolation_level", [None, ""])
+def test_the_last_rowid_and_changes_belong_to_the_connection(three, db, isolation_level):
+    db.isolation_level = isolation_level
+    db.execute("insert into t(rowid, a) values(40, 2), (41, 3)")
+    db.commit()
+    Database(three.client).execute([("insert into t values(4)", ())])
+    assert db.execute("select last_insert_rowid(), changes()").fetchone() == (41, 2)
+    assert db.execute("insert into t values(last_insert_rowid()) returning a").fetchone() == (41,)
+
+
+@pytest.mark.parametrize("between", ["select 1", "insert into t values(9), (1)", "create index ta on t(a)"])
+def test_the_last_rowid_passes_between_the_statements_of_a_request(three, db, between):
+    statements = ["insert into t(rowid) values(41)", between, "select last_insert_rowid()"]
+    assert Database(three.client).execute([(sql, ()) for sql in statements], atomic=False)[-1]["rows"] == [[41]]
+
+
+def test_the_pragmas_that_programs_send_after_connecting_are_taken(db):
+    assert db.execute("PRAGMA journal_mode = WAL;").fetchone() == ("wal",)
+    for each in ("synchronous=NORMAL", "busy_timeout(5000)", "optimize", "user_version", "foreign_keys=ON"):
+        db.execute(f"PRAGMA {each}")
+    db.execute("create table child(a references t(a))")
+    with pytest.raises(sqlite3.IntegrityError):
+        db.execute("insert into child values(7)")
+
+
 def test_concurrent_writers_lose_no_update(engine, monkeypatch):
     monkeypatch.setattr(session, "PATIENCE", 60)
 

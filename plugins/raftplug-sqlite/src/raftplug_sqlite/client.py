@@ -3,7 +3,7 @@
 import sqlite3
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import IO, Any
 
@@ -12,6 +12,7 @@ from raftplug.errors import RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import Hold, clock, keepalive
 from raftplug.kit.state import unpacked
+from raftplug_sqlite.engine import last_after
 from raftplug_sqlite.turns import LEASE_US
 
 Result = dict[str, Any]
@@ -55,6 +56,10 @@ class _Calls:
     group: of a node.
     timeout: seconds for each request, and for the wait behind other transactions.
     steps: of SQLite's virtual machine that one call may take.
+
+    Attributes:
+    last: set to [0, 0], it carries last_insert_rowid() and changes() from call to call, as a connection does.
+    foreign_keys: of the open transaction; its first write fixes them.
     """
 
     def __init__(
@@ -63,7 +68,8 @@ class _Calls:
         self._target, self._group, self.timeout, self.steps = target, group, timeout, steps
         self._ticket = 0
         self._failed = False
-        self._foreign_keys = True
+        self.foreign_keys = True
+        self.last: Sequence[int] = ()
         self._stop_renewing: Callable[[], object] = bool
 
     @property
@@ -112,7 +118,7 @@ class _Calls:
         if self._ticket:
             raise sqlite3.OperationalError("cannot start a transaction within a transaction")
         self._ticket = yield from self._turn(patience=int(patience * 1e6))
-        self._foreign_keys = foreign_keys
+        self.foreign_keys = foreign_keys
         if isinstance(self._target, Client):
             keeper, hold = keepalive(self._target, _renew), Hold(self._ticket, _LEASE)
             keeper.add(hold, clock())
@@ -159,20 +165,26 @@ class _Calls:
             "statements": [[sql, _plain(each)] for sql, each in statements],
             "steps": self.steps,
         }
+        if self.last:
+            call["last"] = self.last
         if not atomic:
             call["atomic"] = False
-        if not (self._foreign_keys if self._ticket else foreign_keys):
+        if not (self.foreign_keys if self._ticket else foreign_keys):
             call["foreign_keys"] = False
         if self._ticket:
             answer = yield from self._inside(call)
         elif type(answer := (yield self._propose(call))) is dict:
             ticket = yield from self._turn(single=True)
             answer = yield self._propose({**call, "ticket": ticket})
-        return answer if type(answer) is list else [checked(answer)]
+        results = answer if type(answer) is list else [checked(answer)]
+        self.last = self.last and last_after(results, self.last)
+        return results
 
     def _query(self, sql: str, parameters: Any = (), consistency: str = "linearizable") -> Steps[Result]:
         """Read without a log entry.  If the result has a "cursor", `fetch` gives more rows."""
         query = {"op": "query", "sql": sql, "parameters": _plain(parameters), "steps": self.steps}
+        if self.last:
+            query["last"] = self.last
         if self._ticket:
             query["ticket"], consistency = self._ticket, "linearizable"
         result: Result = yield self._read(query, consistency)

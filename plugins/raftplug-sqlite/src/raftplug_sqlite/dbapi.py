@@ -33,7 +33,7 @@ from raftplug import Client, Node
 from raftplug.errors import InvalidTransition, OutcomeUnknown, RaftplugError, TooLarge
 from raftplug.kit.state import size_of
 from raftplug_sqlite.client import STEPS, Database, Result, TransactionEnded, checked
-from raftplug_sqlite.scripts import split
+from raftplug_sqlite.scripts import split, tuning
 from raftplug_sqlite.session import Session
 
 __all__ = [
@@ -164,7 +164,7 @@ class Connection:
             self._client = url if isinstance(url, Client) else Client(url, group, **options)
         self._session = Session(Database(self._client, group, timeout, steps))
         self._session.foreign_keys = foreign_keys
-        self._autocommit, self._closed, self._rowid = autocommit, False, 0
+        self._autocommit, self._closed = autocommit, False
         self.serializable, self.total_changes = serializable, 0
         self.row_factory: Callable[[Cursor, tuple[Any, ...]], Any] | None = None
 
@@ -209,9 +209,10 @@ class Connection:
             if match := _FOREIGN_KEYS.fullmatch(text):
                 if not match[1]:
                     return {"columns": ["foreign_keys"], "rows": [[int(session.foreign_keys)]]}
-                if not session.is_open:
-                    session.foreign_keys = match[1] in ("on", "true", "yes", "1")
+                session.set_foreign_keys(match[1] in ("on", "true", "yes", "1"))
                 return {}
+            if name := tuning(text):
+                return {"columns": [name], "rows": [["wal"]]} if name == "journal_mode" else {}
         if verb in _QUERIES:
             if self.serializable and not self._autocommit and not session.is_open:
                 session.begin()
@@ -311,9 +312,7 @@ class Cursor:
         self.description = tuple((name, *[None] * 6) for name in result.get("columns", ())) or None
         if verb in _CHANGES and not result["readonly"]:
             self.rowcount = result["changes"]
-            if result["rowid"] or (self.rowcount and verb in ("insert", "replace")):
-                connection._rowid = result["rowid"]
-        self.lastrowid = connection._rowid
+        self.lastrowid = self._database.last[0]
         return self
 
     def executemany(self, sql: str, rows: Iterable[Any]) -> Self:

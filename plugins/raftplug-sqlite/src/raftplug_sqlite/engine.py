@@ -1,7 +1,7 @@
 """An SQLite connection for users' statements: bounded, confined to its file, with given time and randomness."""
 
 import enum
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import shake_128
 from pathlib import Path
@@ -101,6 +101,14 @@ class Refused(ValueError):
 
 def failure(kind: str, message: str) -> Result:
     return {"error": kind, "message": message[:1000]}
+
+
+def last_after(results: list[Result], last: Sequence[int]) -> Sequence[int]:
+    """last_insert_rowid() and changes() after some statements, from their values before."""
+    for result in reversed(results):
+        if "error" not in result and not result["readonly"]:
+            return [result["rowid"], result["changes"]]
+    return last
 
 
 def _unsupported(what: str, *_: Any) -> Any:
@@ -247,10 +255,10 @@ class Engine:
         """Keeps the steps of reading the schema out of the next statement's count."""
         self.control("SELECT 1 FROM sqlite_schema LIMIT 1")
 
-    def forget(self) -> None:
-        """Hide what earlier transactions left in the connection."""
-        self.db.set_last_insert_rowid(0)
-        self._changes = 0
+    def resume(self, last: Sequence[int]) -> None:
+        """Give last_insert_rowid() and changes() the caller's values, in place of what others left."""
+        rowid, self._changes = last
+        self.db.set_last_insert_rowid(rowid)
 
     def allow(self, steps: int, wall_us: int, seed: Callable[[], bytes]) -> None:
         """Begin a call of one or more statements."""

@@ -23,8 +23,7 @@ _GZIP: Final = b"\x1f\x8b"
 _BATCH_BYTES: Final = 64 << 10
 _BATCH_STATEMENTS: Final = 500
 _SKIPPED: Final = re.compile(  # What dumps say about the local file and the planner's statistics, and not about data.
-    r"""(?:PRAGMA\s+(?:main\.)?(?:journal_mode|synchronous|cache_size|page_size|temp_store|locking_mode|auto_vacuum
-        |busy_timeout|encoding|writable_schema|optimize)
+    r"""(?:PRAGMA\s+(?:main\.)?(?:encoding|writable_schema)
     |ANALYZE|VACUUM(?=\s*;?\s*\Z)|INSERT\s+INTO\s+"?sqlite_stat\d
     |CREATE\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?"?sqlite_(?:sequence|stat\d))\b""",
     re.IGNORECASE | re.VERBOSE,
@@ -131,7 +130,9 @@ def _effective(statements: Iterable[scripts.Statement]) -> Iterator[scripts.Stat
                 begun_at = 0
             case "ROLLBACK":
                 raise InvalidArgument(f"line {each.line}: ROLLBACK; nothing was loaded")
-            case _ if scripts.foreign_keys(each.sql) is None and not _SKIPPED.match(each.sql):
+            case _ if scripts.foreign_keys(each.sql) is None and not (
+                scripts.tuning(each.sql) or _SKIPPED.match(each.sql)
+            ):
                 yield each
     if each is None:
         raise InvalidArgument("the file has no statements")

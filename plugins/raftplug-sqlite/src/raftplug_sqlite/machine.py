@@ -17,7 +17,7 @@ import apsw
 
 from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure
-from raftplug.kit.ops import Ops, list_of, of_type, optional, whole
+from raftplug.kit.ops import Ops, int64, list_of, of_type, optional, whole
 from raftplug.kit.state import digest_of, read_stream, write_stream
 from raftplug_sqlite.engine import MAX_STEPS, Result, failure
 from raftplug_sqlite.files import Copy, Spool, new_path, remove
@@ -49,10 +49,18 @@ def _steps(value: Any, what: str) -> Any:
     return value
 
 
+def _last(value: Any, what: str) -> None:
+    if type(value) is not list or len(value) != 2:
+        raise ValueError(f"{what} must be [rowid, changes]")
+    for each in value:
+        int64(each, what)
+
+
 _YES, _ZERO = optional(of_type(bool), True), optional(whole, 0)
+_CALL: dict[str, Any] = {"steps": _steps, "ticket": _ZERO, "last": optional(_last, (0, 0))}
 OPS = Ops(
     {
-        "execute": {"statements": _statements, "steps": _steps, "atomic": _YES, "foreign_keys": _YES, "ticket": _ZERO},
+        "execute": {"statements": _statements, "atomic": _YES, "foreign_keys": _YES, **_CALL},
         "begin": {"single": optional(of_type(bool), False), "patience": _ZERO},
         "renew": {"tickets": list_of(whole)},
         "stage": {"ticket": whole, "data": of_type(bytes)},
@@ -61,7 +69,7 @@ OPS = Ops(
 )
 QUERIES = Ops(
     {
-        "query": {"sql": of_type(str), "parameters": _parameters, "steps": _steps, "ticket": _ZERO},
+        "query": {"sql": of_type(str), "parameters": _parameters, **_CALL},
         "turn": {"ticket": whole},
         "export": {},
         "fetch": {"cursor": of_type(str), "offset": whole},
@@ -133,7 +141,7 @@ class Machine:
             raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
 
     def _call(self, fields: Result, at: ApplyContext, position: int | None) -> Call:
-        settings = fields["atomic"], fields["foreign_keys"], fields["steps"]
+        settings = fields["atomic"], fields["foreign_keys"], fields["steps"], fields["last"]
         return Call(fields["statements"], *settings, at.wall_us, at.max_state_bytes, partial(_seed, at, position))
 
     def _flush(self, calls: list[Call]) -> list[Any]:

@@ -62,6 +62,7 @@ class Readers:
             engine.control("BEGIN")
             try:
                 engine.load_schema()
+                engine.resume(fields["last"])
                 engine.given_up = given_up
                 return refusal() or self.read(engine, fields)
             finally:

@@ -25,6 +25,11 @@ _LONG_BLOB: Final = 4096
 _BLOB: Final = re.compile(rf"\b[xX]'([0-9a-fA-F]{{{_LONG_BLOB},}})'|{_QUOTED}|{_COMMENT}", re.DOTALL)
 _CONTROL: Final = re.compile(r"(BEGIN( DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END|ROLLBACK)( TRANSACTION)?")
 _FOREIGN_KEYS: Final = re.compile(r"""PRAGMA\s+foreign_keys\s*[=(]\s*['"]?(\w+)""", re.IGNORECASE)
+_TUNING: Final = re.compile(
+    r"""PRAGMA\s+(?:main\.)?(?:optimize\b|(journal_mode|synchronous|cache_size|page_size|temp_store|locking_mode
+    |auto_vacuum|busy_timeout|mmap_size|journal_size_limit|wal_autocheckpoint)\s*[=(])""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 class Statement(NamedTuple):
@@ -137,6 +142,12 @@ def foreign_keys(sql: str) -> bool | None:
     """The value that the statement gives to PRAGMA foreign_keys, if it does so."""
     match = _FOREIGN_KEYS.match(sql)
     return reading.boolean(match[1]) if match else None
+
+
+def tuning(sql: str) -> str:
+    """The name of the pragma, if the statement only tunes a local file; else empty."""
+    match = _TUNING.match(sql)
+    return (match[1] or "optimize").lower() if match else ""
 
 
 def with_bound_blobs(sql: str) -> tuple[str, list[bytes]]:

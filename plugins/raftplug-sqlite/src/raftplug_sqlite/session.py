@@ -17,7 +17,7 @@ MAX_READS = 1000
 
 class Session:
     def __init__(self, database: Database) -> None:
-        self.database = database
+        self.database, database.last = database, [0, 0]
         self.foreign_keys = self.is_open = self._written = self._conflict = False
         self._reads: list[tuple[str, Any, Any]] = []
         self._reading = 0.0
@@ -25,6 +25,11 @@ class Session:
     def begin(self, immediate: bool = False) -> None:
         self.database.begin(self.foreign_keys, 0 if immediate else PATIENCE)
         self.is_open, self._written = True, immediate
+
+    def set_foreign_keys(self, enforced: bool) -> None:
+        """As in `sqlite3`, this has no effect in a transaction that has written."""
+        if not self._written:
+            self.foreign_keys = self.database.foreign_keys = enforced
 
     def end(self, commit: bool) -> None:
         written, conflict = self._written, self._conflict

@@ -4,7 +4,7 @@
 `together` shares one commit and cached statements among calls, and gives up wherever that could show in a result.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,7 +14,7 @@ import msgpack
 
 from raftplug.errors import LocalFailure
 from raftplug.kit.state import unpacked
-from raftplug_sqlite.engine import MAX_ROWID, MAX_STEPS, STRIDE, Engine, Mode, Result, failure
+from raftplug_sqlite.engine import MAX_ROWID, MAX_STEPS, STRIDE, Engine, Mode, Result, failure, last_after
 from raftplug_sqlite.files import Spool, new_path, remove
 
 MAX_JOURNAL_BYTES = 1 << 30
@@ -26,6 +26,7 @@ class Call(NamedTuple):
     atomic: bool
     foreign_keys: bool
     steps: int
+    last: Sequence[int]
     wall_us: int
     quota: int
     seed: Callable[[], bytes]
@@ -92,14 +93,12 @@ class Writer:
             return None
         engine, outcomes, mode = self.engine, [], Mode.ROWS
         self._begin(calls[0])
-        for statements, atomic, _, steps, wall_us, _, seed in calls:
+        for statements, _, _, steps, last, wall_us, _, seed in calls:
             # A cached statement's count of steps is off by up to one stride.
             engine.allow(min(steps - 2 * STRIDE * len(statements), _SHARED_STEPS), wall_us, seed)
-            engine.forget()
+            engine.resume(last)
             results = []
             for sql, parameters in statements:
-                if not atomic:
-                    engine.forget()
                 result = engine.run(sql, parameters, mode)
                 if "error" in result or engine.steps < 0:
                     self.end(False)
@@ -110,13 +109,15 @@ class Writer:
 
     def alone(self, call: Call) -> list[Result]:
         results: list[Result] = []
+        last = call.last
         self.engine.allow(call.steps, call.wall_us, call.seed)
         for statements in [call.statements] if call.atomic else [[each] for each in call.statements]:
             self._begin(call)
-            self.engine.forget()
+            self.engine.resume(last)
             results += self._run(statements, True, Mode.SCHEMA)
             if error := self.end(bool(results) and "error" not in results[-1]):
                 results[-1] = error
+            last = last_after(results[-1:], last)
         return results
 
     def inside(self, call: Call) -> list[Result]:
@@ -125,7 +126,7 @@ class Writer:
         if self.journal is None:
             self.journal = Spool(self.path.parent)
             self._begin(call)
-            engine.forget()
+            engine.resume(call.last)
         self.journal.append(msgpack.packb([*call[:-1], call.seed()]))
         if self.journal.size > MAX_JOURNAL_BYTES:
             self.end(False)

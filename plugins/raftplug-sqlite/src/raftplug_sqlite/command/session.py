@@ -19,7 +19,7 @@ class Session:
 
     def __init__(self, database: Database, consistency: str, as_json: bool) -> None:
         self._database, self._consistency, self.as_json = database, consistency, as_json
-        self._foreign_keys = True
+        self._foreign_keys, database.last = True, [0, 0]
 
     @property
     def in_transaction(self) -> bool:
@@ -45,6 +45,8 @@ class Session:
 
     def run(self, sql: str) -> None:
         """Run a statement, and print its result."""
+        if scripts.tuning(sql):
+            return
         if control := scripts.control(sql):
             self._control(control)
         elif (enforced := scripts.foreign_keys(sql)) is not None:
