@@ -259,7 +259,7 @@ def work_queue(smoke: bool) -> Section:
 
 
 def sql(smoke: bool) -> Section:
-    found = script("sql.py", scale=0.02 if smoke else 1, megabytes=1 if smoke else 200)
+    found = script("sql.py", scale=0.02 if smoke else 1, megabytes=1 if smoke else 2000)
     pairs = {
         "inserts per second, 256 in flight; a local SQLite": ("inserts", "local"),
         "p50 of a lone insert, µs; a kv put": ("insert_us", "put_us"),

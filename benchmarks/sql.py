@@ -63,7 +63,7 @@ def speed(cluster: Any, kv: KV, found: Figures, scale: float) -> None:
             found["inserts"].append(asyncio.run(in_flight(cluster.client, int(60 * scale))))
             found["put_us"].append(statistics.median(timed(lambda: kv.put(b"key", b"x" * 20), 500 * scale)))
             found["insert_us"].append(statistics.median(timed(lambda: db.execute(INSERT, ROW), 500 * scale)))
-    for count in (500, 5000):
+    for count in (500, 5000) * 3:
         db.execute("BEGIN")
         times = timed(lambda: db.execute(INSERT, ROW), count * scale) + timed(db.commit, 1)
         found[f"of_{count}_us"].append(statistics.mean(times))
