@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from typing import Final
 
 from raftplug.kit.listener import Connection
+from raftplug_grpc.bursts import Bursts, CallCounter
 
 _CHUNK: Final = 256 << 10
 _FIRST_BYTES_S: Final = 30.0
@@ -24,6 +26,7 @@ class Relay:
 
     def __init__(self, directory: str) -> None:
         self.path = f"{directory}/grpc"
+        self.bursts = Bursts()
         self._numbers = count()
         self._connections: dict[str, Connection] = {}
 
@@ -41,9 +44,16 @@ class Relay:
             os.unlink(f"{self.path}-{name}")
             await asyncio.get_running_loop().sock_connect(inner, self.path)
             answers, requests = await asyncio.open_unix_connection(sock=inner)
-            requests.write(first)
+            counter = CallCounter()
+
+            def forward(data: bytes) -> None:
+                self.bursts.expected += counter.count(data)
+                requests.write(data)
+
+            forward(first)
             self._connections[name] = connection
-            copies = [asyncio.create_task(_copy(*ends)) for ends in ((reader, requests), (answers, writer))]
+            ways = (reader, forward, requests), (answers, writer.write, writer)
+            copies = [asyncio.create_task(_copy(*way)) for way in ways]
             try:
                 await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -53,8 +63,8 @@ class Relay:
                     each.cancel()
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy(reader: asyncio.StreamReader, write: Callable[[bytes], None], writer: asyncio.StreamWriter) -> None:
     with suppress(OSError):
         while data := await reader.read(_CHUNK):
-            writer.write(data)
+            write(data)
             await writer.drain()

@@ -19,7 +19,6 @@ from raftplug_kv.etcd.responses import status_of
 from raftplug import Node
 from raftplug.errors import RaftplugError
 from raftplug.kit.listener import Connection, Listener, Right, token_of
-from raftplug_grpc.bursts import Bursts
 from raftplug_grpc.calls import Calls
 from raftplug_grpc.relay import Relay
 
@@ -68,7 +67,7 @@ class _Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
         self._tokens, self._relay, self._budget = listener.tokens, relay, Budget()
         self._calls = Calls(node, group, listener, self._budget)
         self._free = {name: listener.options[name] for name in ("requests", "streams")}
-        self._most_requests, self._bursts = self._free["requests"], Bursts()
+        self._most_requests, self._bursts = self._free["requests"], relay.bursts
         self._handlers: dict[str, tuple[Right, Any]] = {}
         for service in rpc_pb2.DESCRIPTOR.services_by_name.values():
             for each in service.methods:
@@ -121,7 +120,7 @@ class _Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
         connection = self._relay.connection(context.peer()) if method.right else None
         try:
             self._enter("requests", connection, len(data))
-            if self._free["requests"] < self._most_requests - 1:  # A lone call never waits.
+            if self._bursts.take() and self._free["requests"] < self._most_requests - 1:  # A lone call never waits.
                 await self._bursts.end()
             response = method.encoded(await method.call(method.decoded(data)))
         except (KVError, RaftplugError) as error:
@@ -140,6 +139,7 @@ class _Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
         requires_leader = dict(context.invocation_metadata()).get("hasleader") == "true"
         try:
             self._enter("streams", connection)
+            self._bursts.take()
             messages = (method.decoded(each) async for each in requests)
             async with aclosing(method.call(messages, requires_leader)) as responses:
                 async for response in responses:
