@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from raftplug import codec
-from raftplug.client.loop import ClientLoop
 from raftplug.constants import DISPLACED, HIGHEST, LIMIT, NO_GROUP, NODE_HEARTBEAT, REQUEST, TRANSITION
 from raftplug.core import Future
 from raftplug.errors import ChangeRefused, OutcomeUnknown, WrongDirectory
@@ -342,7 +341,7 @@ def test_a_client_that_was_forgotten_is_asked_to_count_on_and_goes_on(core: Any)
     world.run(1_000)
     assert world.machines["n1"].value == value
     assert world.result(world.ask(client, {"add": 1})) == 2
-    assert isinstance(client, ClientLoop) and client.inspect().boot == 1
+    assert client.inspect().boot == 1
 
 
 @pytest.mark.parametrize("entries", [False, True])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import msgpack
@@ -20,7 +21,7 @@ from raftplug.constants import (
     STALE,
     UNKNOWN,
 )
-from raftplug.errors import Diverged, NotLeader, OutcomeUnknown, Unavailable
+from raftplug.errors import Diverged, MalformedMessage, NotLeader, OutcomeUnknown, Unavailable
 from raftplug.replica.state_digests import encode_digests
 from raftplug.settings import Settings
 from raftplug.transport.frames import address
@@ -268,3 +269,28 @@ def test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown(wo
     world.result(world.propose(new, {"add": 1}))
     world.until(own.done)
     assert isinstance(error_of(own), NotLeader)
+
+
+def test_no_field_of_a_request_or_reply_stops_a_replica(core):
+    """The compiled core checks annotated types, which must not turn a peer's odd value into a TypeError."""
+    world = World(core)
+    leader = world.elect()
+    driver = world.driver(leader)
+    requests = {"propose": [1, 1, 1, b"\1"], "read": [b"\1", "stale"], "wait": [b"\1", 1, 1], "index": [False]}
+    requests |= {"open": ["name"], "close": [1], "snapshot": [1], "members": ["list", [], 0]}
+
+    def varied(fields):
+        for place in range(len(fields)):
+            for odd in (None, True, -1, 2**64 - 1, 0.5, "x", b"x", [], {}):
+                yield [*fields[:place], odd, *fields[place + 1 :]]
+
+    items = [(REPLY, msgpack.packb(each)) for each in varied([driver.nonce, 1, 0, None])]
+    for name, arguments in requests.items():
+        bodies = [*varied([1, name, arguments]), *([1, name, each] for each in varied(arguments))]
+        items += [(REQUEST, bytes(8) + msgpack.packb(each)) for each in bodies]
+    for kind, body in items:
+        world.nodes[leader].mark_ready(driver)
+        with contextlib.suppress(MalformedMessage):
+            driver.receive("~odd", 1, kind, body)
+        world.run(1)
+    assert world.result(world.propose(leader, {"add": 1})) == 1

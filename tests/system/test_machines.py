@@ -91,6 +91,8 @@ def client(odd: Odd) -> Iterator[raftplug.Client]:
 def test_an_apply_of_two_seconds_on_every_replica_costs_no_election(odd: Odd, client: raftplug.Client) -> None:
     odd.start()
     client.propose({"add": 1})
+    for name in PEERS:
+        client.read(None, 60, at=name)  # The last node to start may not be in the leader's term yet.
     before = client.status()
     began = time.monotonic()
     futures = [client.propose_async({"add": 1, "sleep": 2}), client.propose_async({"add": 1, "sleep": 2})]
