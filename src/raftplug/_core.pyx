@@ -1244,23 +1244,14 @@ def import_interpreted():
     """Import what they use of modules that import the core themselves, and so cannot be loaded before it."""
     global Compaction, Context, DirectoryIds, Divergences, Installer, LocalCaller, Membership, PLAIN, REMEDY
     global Repair, STREAM, SnapshotInstall, Snapshots, Stage, Upgrades, WITNESS, Waits, Write
-    global chosen_core, describe, encoded, encoded_exception, encoded_failure, failure, NO_OTHERS
+    global chosen_core, describe, encoded, encoded_exception, encoded_failure, failure, NO_OTHERS, WaitingClient
     global handled, inspect, is_exhausted, local, no_state, recover, results, rules, snapshots, status, stops
-    global Discovery, Lanes, Releases, StatusRequest, Subscriber, Waiting, WaitingClient
-    global boot_to_use, decode_frame, info_in, trust
     from raftplug import core as chosen_core
-    from raftplug.client.discovery import Discovery
-    from raftplug.client.status import info_in
-    from raftplug.client.status_request import StatusRequest
-    from raftplug.client.waiting import Waiting
-    from raftplug.node.leader_news import Subscriber
-    from raftplug.node.releases import Releases
     from raftplug.replica import results, snapshots
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.directory_ids import DirectoryIds
     from raftplug.replica.environment import Context
     from raftplug.replica.install import Installer, SnapshotInstall, Stage
-    from raftplug.replica.lanes import Lanes
     from raftplug.replica.membership import Membership, describe, no_state
     from raftplug.replica.results import (
         encoded, encoded_exception, encoded_failure, failure, handled, is_exhausted, local, stops,
@@ -1272,6 +1263,18 @@ def import_interpreted():
     from raftplug.replica.upgrades import Upgrades
     from raftplug.replica.waits import LocalCaller, WaitingClient, Waits
     from raftplug.storage.interface import NO_OTHERS, Repair, Write
+
+
+def import_for_client():
+    """The same for a client's loop, whose modules a node does not need."""
+    global Discovery, Lanes, Releases, StatusRequest, Subscriber, Waiting, boot_to_use, decode_frame, info_in, trust
+    from raftplug.client.discovery import Discovery
+    from raftplug.client.status import info_in
+    from raftplug.client.status_request import StatusRequest
+    from raftplug.client.waiting import Waiting
+    from raftplug.node.leader_news import Subscriber
+    from raftplug.node.releases import Releases
+    from raftplug.replica.lanes import Lanes
     from raftplug.transport.cluster import trust
     from raftplug.transport.frames import decode_frame
     from raftplug.transport.renewal import boot_to_use

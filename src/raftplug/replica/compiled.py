@@ -13,6 +13,9 @@ def on_core(core: Any, source: type[_T]) -> type[_T]:
     if core.name != "cython":
         return source
     module = import_module("raftplug._core")
-    module.import_interpreted()
+    if source.__module__.startswith("raftplug.client."):
+        module.import_for_client()
+    else:
+        module.import_interpreted()
     compiled: type[_T] = getattr(module, source.__name__)
     return compiled

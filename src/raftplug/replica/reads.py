@@ -137,7 +137,7 @@ class Reads:
         self._call = context.environment.call
         self._election_us = 1000 * context.settings.election_timeout_ms
         self._count = self._bytes = 0  # Of the admitted reads that have no answer.
-        self._remote = {}  # With the time of arrival.
+        self._remote = {}  # The read, its caller and the time of arrival.
         self._finished = deque()  # Any thread appends.
         self._report_at = NEVER
         self._looked_at = -NEVER  # When the state machine last began to look.
