@@ -314,6 +314,25 @@ def test_a_snapshot_comes_in_pieces_and_counts_when_all_are_there(disk: Disk) ->
     assert loaded(disk.open()).leftovers == ()
 
 
+def test_no_write_leaves_the_current_snapshot_without_one_of_its_pieces(disk: Disk) -> None:
+    opened = disk.found()
+    opened.commit([Write(GROUP, 1, None, 1, block_of(1, [1, 1]))])
+    made = snapshot_of(2, 1, log_of(loaded(opened)).checksum_at(2), b"four, four and three")
+    *first, last = made["pieces"]
+    leftovers = [Discarded(0, 0, len(first))]
+
+    def is_refused(**parts: Any) -> None:
+        with pytest.raises(errors.InvariantViolated, match="pieces are not all there"):
+            opened.commit([Write(GROUP, 1, None, **parts)])
+
+    is_refused(snapshot=made["snapshot"], pieces=[last])
+    opened.commit([Write(GROUP, 1, None, pieces=first)])
+    is_refused(snapshot=made["snapshot"], pieces=[last], discard=leftovers)
+    opened.commit([Write(GROUP, 1, None, **made, discard=leftovers)])
+    is_refused(discard=[Discarded(0, len(first), len(first) + 1)])
+    assert data_of(disk.open()) == b"four, four and three"
+
+
 def test_what_was_fetched_is_there_after_a_reopen(disk: Disk) -> None:
     opened = disk.found()
     fetched = snapshot_of(9, 3, 77, b"of somebody else's", slot=2)
@@ -957,7 +976,8 @@ while True:
     snapshot, pieces, discard = None, [], ()
     if first % 7 == 0:
         discard = store.load("default").leftovers
-        slot, data = first % (1 << 31), b"state at %d" % first
+        # A new slot, as a replica takes: a killed writer may have left pieces of the snapshot at this very index.
+        slot, data = max([first, *(each.slot + 1 for each in discard)]), b"state at %d" % first
         pieces = [Piece(slot, number, data[number : number + 1]) for number in range(len(data))]
         for piece in pieces[:-1]:
             store.commit([Write("default", first - 1, "n1", pieces=[piece])])

@@ -566,19 +566,29 @@ class RecordStorage(Storage):
             if not 0 < snapshot.index <= last or snapshot.term > write.term:
                 text = f"a snapshot at {snapshot.index}, term {snapshot.term}"
                 raise _wrong(write, f"{text}, with a log that ends at {last}, term {write.term}")
-            comes = (snapshot.slot, snapshot.count - 1) in {(slot, number) for slot, number, _ in write.pieces}
-            if not comes and self._pieces_in(group, snapshot.slot) != snapshot.count:
-                raise _wrong(write, f"a snapshot at {snapshot.index}, whose pieces are not all there")
             changes.append(self._sealed("snapshot", group, _SNAPSHOT.pack(*_fields(snapshot)), _CURRENT))
             if resets:
                 changes.append(Delete("snapshot", group, _INCOMING, _INCOMING))
             base, base_checksum = snapshot.index, snapshot.checksum
+        if snapshot is not None or write.discard:
+            self._check_pieces(write, snapshot or self.snapshot(group))
         covered = min(write.compact, base)
         if covered:
             self._compact(group, covered, last, starts, changes)
         after = _State(write.term, write.vote, last, checksum, base, base_checksum, *(write.repair or (0, 0)))
         changes.append(self._seal_state(group, after))
         return after
+
+    def _check_pieces(self, write: Write, snapshot: StoredSnapshot | None) -> None:
+        """Refuse a write after which the current snapshot would lack a piece."""
+        if snapshot is None:
+            return
+        discarded = [low for slot, low, _ in write.discard if slot == snapshot.slot]
+        if write.snapshot is snapshot or discarded:
+            kept = min([self._pieces_in(write.group, snapshot.slot), *discarded])
+            written = {number for slot, number, _ in write.pieces if slot == snapshot.slot}
+            if not written.issuperset(range(kept, snapshot.count)):
+                raise _wrong(write, f"a snapshot at {snapshot.index}, whose pieces are not all there")
 
     def _cut(self, group: str, first: int, base_checksum: int, changes: list[Put | Delete]) -> int:
         """Delete the entries from `first` on; return the checksum of the entry before."""
