@@ -114,6 +114,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | --- | --- | --- |
 | database, or a file to load | `max_state_bytes` | an error |
 | value or stored row; LIKE pattern | 2 MiB; 1,000 bytes | an error |
+| value in a result with N > 32 computed or repeated columns | 64 MiB / N | `DataError` |
 | steps of a call | `steps`, at most 2,000,000,000 | it is stopped and undone |
 | statements of a call | 50,000, `max_transition_bytes` | refused |
 | statements of a transaction | 1 GiB | it is rolled back |

@@ -1,5 +1,6 @@
 """The machine by itself."""
 
+import tracemalloc
 from concurrent.futures import Future
 
 import apsw
@@ -109,6 +110,37 @@ def test_time_comes_from_the_log(db):
     db.at.wall_us = 86_400 * 10**6
     db("create table x(a default current_date, b default (date('now', '+1 day')))", "create index i on x(date(a))")
     assert db("insert into x default values returning *")["rows"] == [["1970-01-02", "1970-01-03"]]
+
+
+def test_every_function_gives_the_same_result_on_every_replica(db, tmp_path):
+    (tmp_path / "other").mkdir()
+    other = Driven(tmp_path / "other")
+    other.at.index = db.at.index
+    functions = apsw.Connection(":memory:").execute("select distinct name, narg from pragma_function_list").fetchall()
+    assert len(functions) > 150
+    for name, count in functions:
+        for value in ("'now'", "2", "'[1]'"):
+            sql = f"select \"{name}\"({', '.join([value] * (count if count >= 0 else 2))})"
+            assert db(sql, last=[0, 0]) == other(sql, last=[0, 0]), sql
+    other.machine.close()
+
+
+@pytest.mark.parametrize("column", ["a", "zeroblob(2000000)", "a || ''"])
+def test_a_wide_row_of_large_values_is_refused_before_it_takes_the_memory(db, column):
+    db("update t set a = zeroblob(2000000)")
+    sql = f"select {', '.join([column] * 100)} from t"
+    tracemalloc.start()
+    try:
+        assert db(sql)["error"] == db.query(sql)["error"] == "TooBigError"
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()
+    assert db("select a from t")["rows"] == db.query("select a from t")["rows"] == [[bytes(2_000_000)]]
+
+
+def test_a_large_value_in_a_wide_table_can_be_read_back(db):
+    db(f"create table wide({', '.join(f'c{n}' for n in range(500))})", "insert into wide(c7) values(zeroblob(2000000))")
+    assert db.query("select *, 1 from wide, t")["rows"][0][7] == bytes(2_000_000)
 
 
 def test_invalid_text_is_stored(db):

@@ -71,6 +71,26 @@ def test_the_pragmas_that_programs_send_after_connecting_are_taken(db):
         db.execute("insert into child values(7)")
 
 
+def test_rows_of_sqlite3_know_their_columns(db):
+    db.row_factory = sqlite3.Row
+    row = db.execute("""select a, a + 1 as "b""; --", count(*) from t""").fetchone()
+    assert (row["A"], row[1], dict(row)) == (1, 2, {"a": 1, 'b"; --': 2, "count(*)": 1})
+
+
+@pytest.mark.parametrize("begin", ["begin", "BEGIN IMMEDIATE"])
+def test_begin_may_follow_a_query_but_not_a_write_or_another_begin(db, begin):
+    db.execute("select * from t")
+    db.execute(begin)
+    for _ in range(2):
+        with pytest.raises(sqlite3.OperationalError, match="within a transaction"):
+            db.execute(begin)
+        db.execute("insert into t select max(a) + 1 from t")
+        db.rollback()
+        db.execute("insert into t values(5)")
+    db.commit()
+    assert db.execute("select a from t").fetchall() == [(1,), (5,)]
+
+
 def test_concurrent_writers_lose_no_update(engine, monkeypatch):
     monkeypatch.setattr(session, "PATIENCE", 60)
 

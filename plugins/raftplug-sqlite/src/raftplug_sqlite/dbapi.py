@@ -4,8 +4,9 @@ import re
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import datetime as Timestamp
+from functools import lru_cache
 from itertools import islice
 from sqlite3 import (
     Binary,
@@ -20,6 +21,7 @@ from sqlite3 import (
     NotSupportedError,
     OperationalError,
     ProgrammingError,
+    Row,
     Time,
     TimeFromTicks,
     TimestampFromTicks,
@@ -57,6 +59,7 @@ __all__ = [
     "NotSupportedError",
     "OperationalError",
     "ProgrammingError",
+    "Row",
     "Time",
     "TimeFromTicks",
     "Timestamp",
@@ -122,6 +125,14 @@ def _values(parameters: Any) -> Any:
     return [_value(parameters[index]) for index in range(len(parameters))]
 
 
+@lru_cache(256)
+def _described(description: tuple[tuple[Any, ...], ...]) -> sqlite3.Cursor:
+    """A cursor of `sqlite3` with these columns: `Row` takes its names from no other kind."""
+    names = (column[0].replace('"', '""') for column in description)
+    with closing(sqlite3.connect(":memory:")) as db:
+        return db.execute("SELECT " + ", ".join(f'0 AS "{name}"' for name in names) + " WHERE 0")
+
+
 def _verb(sql: str) -> str:
     match = _VERB.match(sql)
     return match[1].lower() if match else ""
@@ -166,7 +177,7 @@ class Connection:
         self._session.foreign_keys = foreign_keys
         self._autocommit, self._closed = autocommit, False
         self.serializable, self.total_changes = serializable, 0
-        self.row_factory: Callable[[Cursor, tuple[Any, ...]], Any] | None = None
+        self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
 
     @property
     def autocommit(self) -> bool:
@@ -202,7 +213,7 @@ class Connection:
             text = " ".join(re.sub(_COMMENT, " ", sql, flags=re.S).lower().split()).strip("; \ufeff")
             if _CONTROL.fullmatch(text):
                 if verb == "begin":
-                    session.begin("immediate" in text or "exclusive" in text)
+                    session.begin("immediate" in text or "exclusive" in text, explicit=True)
                 else:
                     session.end(verb != "rollback")
                 return {}
@@ -359,6 +370,8 @@ class Cursor:
                 self._page = self._database.fetch(self._page)
             self._rows.extend(self._page["rows"])
         row = tuple(self._rows.popleft())
+        if isinstance(self.row_factory, type) and issubclass(self.row_factory, Row):
+            return self.row_factory(_described(self.description), row)
         return self.row_factory(self, row) if self.row_factory else row
 
     def fetchone(self) -> Any:

@@ -1,6 +1,7 @@
 """An SQLite connection for users' statements: bounded, confined to its file, with given time and randomness."""
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import shake_128
@@ -23,6 +24,7 @@ MAX_ROWID = 2**63 - 1
 MAX_STEPS = 2_000_000_000
 STRIDE = 1000
 """Steps between two calls of the progress handler."""
+_MAX_RESULT_ROW_BYTES = 64 << 20  # In memory, before its size can be checked.
 _PREPARE_STEPS = 1_000_000
 _MAX_ARGUMENTS = 127
 _STATEMENT_ERRORS = (
@@ -53,6 +55,7 @@ _REFUSED = {
 _LOCAL_FUNCTIONS = {
     "load_extension": (1, 2),
     "fts3_tokenizer": (1, 2),
+    "fts5_locale": (2,),  # Its result begins with random bytes of the connection.
     "total_changes": (0,),
     "sqlite_log": (2,),
     "sqlite_compileoption_get": (1,),
@@ -111,6 +114,13 @@ def last_after(results: list[Result], last: Sequence[int]) -> Sequence[int]:
     return last
 
 
+def _copies(description: Iterable[Sequence[Any]]) -> int:
+    """How many times `MAX_ROW_BYTES` a row of a result can take: the columns of one stored row share that size."""
+    origins = Counter(tuple(column[3:5]) for column in description)
+    computed = origins.pop((None, None), 0)
+    return computed + sum({table: count for (table, _), count in reversed(origins.most_common())}.values())
+
+
 def _unsupported(what: str, *_: Any) -> Any:
     raise Refused(f"{what} is not supported in a replicated database")
 
@@ -139,7 +149,7 @@ class Engine:
         db.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
         db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # No plan depends on the parameters of an earlier run.
         db.drop_modules(["json_each", "json_tree"])
-        db.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
+        self._limit_values(MAX_ROW_BYTES)
         db.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 1000)
         db.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, _MAX_ARGUMENTS)
         db.limit(apsw.SQLITE_LIMIT_VDBE_OP, 1_000_000)
@@ -174,7 +184,7 @@ class Engine:
     def _random(self, size: Any) -> bytes:
         if type(size) is not int:
             size = self._builtins.execute("SELECT CAST(? AS INTEGER)", (size,)).get or 1
-        if size > MAX_ROW_BYTES:
+        if size > self._value_bytes:
             raise apsw.TooBigError("string or blob too big")
         if not self._draws:
             self._entropy = self.seed()
@@ -244,8 +254,14 @@ class Engine:
                 self.room -= len(self._pack((name, declared)))
             if self.room < 0:
                 raise Refused(f"the results exceed {MAX_RESULT_BYTES} bytes")
+            if len(columns) * MAX_ROW_BYTES > _MAX_RESULT_ROW_BYTES:
+                self._limit_values(_MAX_RESULT_ROW_BYTES // _copies(cursor.description_full))
             self._result = {"columns": columns, "types": types, "rows": [], "readonly": readonly}
         return True
+
+    def _limit_values(self, size: int) -> None:
+        self._value_bytes = min(size, MAX_ROW_BYTES)
+        self.db.limit(apsw.SQLITE_LIMIT_LENGTH, self._value_bytes)
 
     def control(self, sql: str) -> Any:
         """Run a statement of our own.  The comment keeps users' statements from finding it in the cache."""
@@ -290,6 +306,8 @@ class Engine:
             return self._failed(error, mode)
         finally:
             self._mode = _OWN
+            if self._value_bytes != MAX_ROW_BYTES:
+                self._limit_values(MAX_ROW_BYTES)
         result["changes"] = changes = db.changes() if db.total_changes() != before else 0
         result["rowid"] = db.last_insert_rowid()
         if not result["readonly"] and mode is not _READ:

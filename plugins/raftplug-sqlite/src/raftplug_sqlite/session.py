@@ -18,13 +18,16 @@ MAX_READS = 1000
 class Session:
     def __init__(self, database: Database) -> None:
         self.database, database.last = database, [0, 0]
-        self.foreign_keys = self.is_open = self._written = self._conflict = False
+        self.foreign_keys = self.is_open = self._written = self._conflict = self._explicit = False
         self._reads: list[tuple[str, Any, Any]] = []
         self._reading = 0.0
 
-    def begin(self, immediate: bool = False) -> None:
+    def begin(self, immediate: bool = False, explicit: bool = False) -> None:
+        """As in `sqlite3`, an `explicit` BEGIN may follow queries: it ends the transaction that they opened."""
+        if explicit and self.is_open and not (self._written or self._explicit):
+            self.end(False)
         self.database.begin(self.foreign_keys, 0 if immediate else PATIENCE)
-        self.is_open, self._written = True, immediate
+        self.is_open, self._written, self._explicit = True, immediate, explicit
 
     def set_foreign_keys(self, enforced: bool) -> None:
         """As in `sqlite3`, this has no effect in a transaction that has written."""
