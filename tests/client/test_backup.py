@@ -237,6 +237,7 @@ def last_object(stdout: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_made_on_every_node_when_it_is_asked_for(three: Cluster) -> None:
     made = last_object(succeeded(three.run("snapshot", "--json")).stdout)["snapshots"]
     assert sorted(each["id"] for each in made) == list(PEERS)
@@ -274,6 +275,7 @@ def test_a_backup_of_a_group_that_no_node_serves_ends_at_its_timeout(tmp_path: P
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_is_restored_from_it(
     three: Cluster, tmp_path: Path
 ) -> None:

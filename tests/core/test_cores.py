@@ -128,6 +128,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(
     value=plain,
     places=st.lists(st.tuples(st.integers(0, 40), st.integers(0, 255)), max_size=2),
@@ -159,6 +160,7 @@ encoded = plain.map(lambda value: outcome(codec.encode, value)).map(
 entries = st.tuples(st.one_of(encoded, st.binary(max_size=3)), st.integers(0, 30), st.integers(0, 30))
 
 
+@pytest.mark.slow
 @given(run=st.lists(entries, min_size=1, max_size=8))
 @settings(parent=SHARED, max_examples=300)
 def test_to_decode_a_run_of_transitions_is_to_decode_each(both_cores: tuple[Any, Any], run: list[Any]) -> None:

@@ -259,6 +259,7 @@ def test_a_plugin_observes_what_a_subscription_does(valkey_server: EmbeddedServe
     assert [each.details["leader"] for each in told][:1] == ["n1"]
 
 
+@pytest.mark.slow
 def test_processes_tell_in_a_line_who_leads_who_is_a_member_and_who_is_silent(cluster: Cluster) -> None:
     cluster.start(*PEERS, bootstrap=True)
     cluster.propose({"op": "put", "key": "a", "value": 1})

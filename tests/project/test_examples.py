@@ -22,7 +22,7 @@ from support.ports import free_ports
 from support.servers import valkey_server  # noqa: F401  (a fixture)
 from support.waiting import wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.server]
+pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

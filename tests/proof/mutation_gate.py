@@ -11,7 +11,7 @@ first on the path (the child says where its modules came from, and that is check
 faults that the bug is about, if it names some; then its tests, if it names some, else seeds that choose their own
 faults.
 
-The mutants of the compiled core share one unoptimized build, in which a file beside the extension switches one on.
+The mutants of the compiled core share one unoptimized build, in which the variable MUTANT switches one on.
 
 Killed means that a named invariant or the liveness phase of the simulator failed, with a seed that finds nothing on the
 tree without the bug; or that a named test failed by an assertion, by `pytest.fail` or by an error of `raftplug.errors`,
@@ -25,6 +25,7 @@ knows bugs by their names: after a change to the sources or to a bug, begin a ne
 from __future__ import annotations
 
 import argparse
+import atexit
 import fcntl
 import json
 import os
@@ -44,7 +45,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from mutants import AREAS, EQUIVALENT, MUTANTS
 from mutants.mutant import Mutant
@@ -146,23 +147,50 @@ class _Failed(Exception):
     """Says nothing about the bug: the harness did not come to an end."""
 
 
+class _Tree(NamedTuple):
+    """A copy of the sources, and the number of the compiled mutant to switch on in it, or 0."""
+
+    path: Path
+    number: int = 0
+
+
+def _copied(directory: str) -> Path:
+    tree = Path(directory).resolve() / "src"
+    for source in SOURCES:
+        ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
+        shutil.copytree(source, tree, ignore=ignored, dirs_exist_ok=True)
+    return tree
+
+
+def _runnable(directory: str, core: str) -> Path:
+    """A copy of the sources, with the compiled core if `core` says so."""
+    tree = _copied(directory)
+    if core == "cython":  # Also without a bug: only an editable install has an extension among the sources.
+        (tree / f"raftplug/_core{sysconfig.get_config_var('EXT_SUFFIX')}").write_bytes(_switched_core())
+        (tree / "raftplug/_mutant.py").write_text("import os\nMUTANT = int(os.environ['MUTANT'])\n")
+        (tree / "raftplug/_core.pyx").unlink()  # As in an installed package, whose core is never stale.
+    return tree
+
+
+@cache
+def _unchanged(core: str) -> Path:
+    """One copy for all runs that change no file, so that they share its bytecode."""
+    directory = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    return _runnable(directory, core)
+
+
 @contextmanager
-def _planted(mutant: Mutant | None, core: str = "python") -> Iterator[Path]:
-    """A copy of the sources, with a bug in it, and with the compiled core if `core` says so."""
+def _planted(mutant: Mutant | None, core: str = "python") -> Iterator[_Tree]:
+    """Sources with a bug in them, or without one."""
     with tempfile.TemporaryDirectory() as directory:
-        tree = Path(directory).resolve() / "src"
-        for source in SOURCES:
-            ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
-            shutil.copytree(source, tree, ignore=ignored, dirs_exist_ok=True)
-        number = 1 + COMPILED.index(mutant) if mutant in COMPILED else 0
-        if core == "cython":  # Also without a bug: only an editable install has an extension among the sources.
-            with _BUILDING:
-                (tree / f"raftplug/_core{sysconfig.get_config_var('EXT_SUFFIX')}").write_bytes(_switched_core())
-            (tree / "raftplug/_mutant.py").write_text(f"MUTANT = {number}\n")
-            (tree / "raftplug/_core.pyx").unlink()  # As in an installed package, whose core is never stale.
-        if mutant is not None and not number:
-            path = tree / mutant.file
-            path.write_text(mutant.plant(path.read_text()))
+        with _BUILDING:
+            if mutant is None or mutant in COMPILED:
+                tree = _Tree(_unchanged(core), 0 if mutant is None else 1 + COMPILED.index(mutant))
+            else:
+                tree = _Tree(_runnable(directory, core))
+                path = tree.path / mutant.file
+                path.write_text(mutant.plant(path.read_text()))
         yield tree
 
 
@@ -180,7 +208,8 @@ def _switched_core() -> bytes:
 
 def _build() -> bytes:
     """The extension module with all of `COMPILED` in it, each behind its number."""
-    with _planted(None) as tree:
+    with tempfile.TemporaryDirectory() as directory:
+        tree = _copied(directory)
         for number, mutant in enumerate(COMPILED, 1):
             switched = replace(mutant, new=f"(({mutant.new}) if MUTANT == {number} else ({mutant.old}))")
             (tree / mutant.file).write_text(switched.plant((tree / mutant.file).read_text()))
@@ -197,7 +226,7 @@ def _build() -> bytes:
         return (tree / "so").read_bytes()
 
 
-def _run_seeds(tree: Path, count: int, faults: Sequence[str], core: str, result: dict[str, Any]) -> None:
+def _run_seeds(tree: _Tree, count: int, faults: Sequence[str], core: str, result: dict[str, Any]) -> None:
     """Run seeds until one finds something, which it must not find without the bug."""
     found = _child(tree, SEEDS_CHILD, ["0", str(count), *faults], core)
     result["seeds"] += found["seeds"]
@@ -210,7 +239,7 @@ def _run_seeds(tree: Path, count: int, faults: Sequence[str], core: str, result:
         result |= {"outcome": "killed", "by": "simulator", "why": found["violation"]}
 
 
-def _run_tests(tree: Path, tests: tuple[str, ...], core: str, result: dict[str, Any]) -> None:
+def _run_tests(tree: _Tree, tests: tuple[str, ...], core: str, result: dict[str, Any]) -> None:
     """Run tests, which must pass without the bug."""
     _must_pass(tests, core)
     found = _child(tree, TESTS_CHILD, list(tests), core)
@@ -232,9 +261,10 @@ def _must_pass(tests: tuple[str, ...], core: str) -> None:
             raise _Failed(f"without the bug: {test} does not run")
 
 
-def _child(tree: Path, program: str, arguments: list[str], core: str = "python") -> dict[str, Any]:
+def _child(tree: _Tree, program: str, arguments: list[str], core: str = "python") -> dict[str, Any]:
     """What a program printed that ran over a tree; raises _Failed."""
-    environment = {**os.environ, "PYTHONPATH": str(tree), "RAFTPLUG_CORE": core, "PYTHONHASHSEED": "0"}
+    environment = {**os.environ, "PYTHONPATH": str(tree.path), "RAFTPLUG_CORE": core, "PYTHONHASHSEED": "0"}
+    environment["MUTANT"] = str(tree.number)
     try:
         done = subprocess.run(
             [sys.executable, "-c", program, *arguments],
@@ -251,7 +281,7 @@ def _child(tree: Path, program: str, arguments: list[str], core: str = "python")
         found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     except (IndexError, ValueError):
         raise _Failed((done.stderr.strip().splitlines() or ["no output"])[-1]) from None
-    if not found["path"].startswith(str(tree)):
+    if not found["path"].startswith(str(tree.path)):
         raise _Failed(f"ran from {found['path']}")
     return found
 

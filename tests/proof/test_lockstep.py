@@ -30,6 +30,8 @@ from raftplug.errors import InvariantViolated, RaftplugError
 from rules import ELECTION, HEARTBEAT, Disk, Net, step
 from support.cores import load_core
 
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
+
 LOCKSTEP = settings(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None, max_examples=150
 )

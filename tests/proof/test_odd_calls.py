@@ -17,7 +17,7 @@ import fuzz
 import odd_calls
 import raftplug
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 LIMIT_S = 100
 LOOKED_AT = ("Raises", "RaisingInt", "Meddler", "MeddlingInt", "MeddlingStr", "self")
@@ -59,7 +59,6 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", odd_calls.SUBJECTS)
-@pytest.mark.slow
 def test_an_odd_call_raises_or_answers(core: Any, name: str, watched: Path) -> None:
     found = outcomes(core.name, name, watched)
     assert len(found) > 500

@@ -67,6 +67,7 @@ def test_every_path_of_production_runs(core: Any) -> None:
     assert not missing
 
 
+@pytest.mark.slow
 def test_the_trace_does_not_depend_on_the_hash_seed() -> None:
     traces = set()
     for hash_seed in ("0", "1", "12345"):

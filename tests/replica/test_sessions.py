@@ -402,6 +402,7 @@ class TableAgainstModel(RuleBasedStateMachine):
         assert len(self.table) == len(self.alive)
 
 
+@pytest.mark.slow
 def test_the_table_does_what_the_model_says() -> None:
     run_state_machine_as_test(TableAgainstModel, settings=settings(max_examples=150, stateful_step_count=40))
 

@@ -182,6 +182,7 @@ def witnessed(cluster: Cluster, tmp_path: Path) -> Iterator[tuple[Cluster, Any, 
         yield cluster, node, machine
 
 
+@pytest.mark.slow
 def test_writes_go_on_with_one_full_node_and_a_witness(witnessed: tuple[Cluster, Any, Full], tmp_path: Path) -> None:
     cluster, node, machine = witnessed
     assert "witness" in succeeded(cluster.run("members list")).stdout

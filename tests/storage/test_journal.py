@@ -37,7 +37,6 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", [1, 2])
-@pytest.mark.slow
 def test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way(seed: int) -> None:
     """More states: `python tests/proof/disk_states.py`."""
     count = 0

@@ -19,7 +19,7 @@ from support.processes import Cluster, Running, raftplug, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 CLIENTS = [
     ("propose", '{"op":"delete","key":"k"}', "--timeout", "2"),

@@ -72,6 +72,7 @@ def read(options: tuple[str, ...], key: str) -> Any:
 # -- the whole story -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_what_was_acknowledged_survives_the_leader_and_its_return(cluster: Cluster, core: SimpleNamespace) -> None:
     cluster.start(*PEERS, bootstrap=True, core=core.name)
@@ -100,6 +101,7 @@ def test_what_was_acknowledged_survives_the_leader_and_its_return(cluster: Clust
         assert node.end(signal.SIGTERM) == 0, node.stderr()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_everything_acknowledged_is_there_after_all_nodes_were_killed(three: Cluster) -> None:
     for number in range(3):
@@ -388,6 +390,7 @@ NODE = ["id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", 
 NODE += ["liveness", "problems"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Cluster) -> None:
     leader = three.leader()

@@ -12,7 +12,7 @@ import pytest
 from raftplug import Client
 from support.dev import COMMAND, dev
 
-pytestmark = [pytest.mark.process, pytest.mark.server]
+pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
 PUT, GET = {"op": "put", "key": "a", "value": 1}, {"op": "get", "key": "a"}
 PLUGIN = """
 import raftplug, raftplug_kv
@@ -57,7 +57,6 @@ def test_a_killed_leader_is_restarted_and_ctrl_c_leaves_nothing():
     assert not os.path.exists(re.search(r"data +(\S+)", text)[1])
 
 
-@pytest.mark.slow
 def test_a_directory_survives_sigkill_and_gains_a_group_for_a_new_machine(tmp_path):
     data = tmp_path / "my data"
     with dev(data, "--nodes", 1) as cluster:

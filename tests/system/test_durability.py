@@ -26,12 +26,13 @@ from raftplug.transport.frames import decode_frame
 from support.processes import PEERS, Cluster, cluster, server  # noqa: F401
 from support.waiting import wait_until
 
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
 CORES = ["python", "cython"]
 _ENTRY = Struct("<QQBII")
 
 
 @pytest.mark.parametrize("core_name", CORES)
-@pytest.mark.slow
 def test_what_was_acknowledged_survives_kill_9_of_all_nodes_under_load(
     cluster: Cluster,  # noqa: F811
     core_name: str,

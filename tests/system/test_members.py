@@ -19,6 +19,8 @@ from support.processes import cluster as cluster
 from support.processes import server as server
 from support.waiting import wait_until
 
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
 
 @pytest.fixture
 def three(cluster: Cluster) -> Cluster:
@@ -78,7 +80,6 @@ def test_a_node_joins_catches_up_and_votes_while_writes_go_on(three: Cluster) ->
     assert three.read("a") == "after"
 
 
-@pytest.mark.slow
 def test_every_node_is_replaced_one_by_one_and_nothing_is_lost(three: Cluster) -> None:
     load = Load(three)
     for old, new in (("n1", "m1"), ("n2", "m2"), ("n3", "m3")):
@@ -103,7 +104,6 @@ def test_a_removed_leader_hands_over_by_stepping_down(three: Cluster) -> None:
     three.propose({"op": "put", "key": "a", "value": "after"})
 
 
-@pytest.mark.slow
 def test_a_member_set_survives_a_restart_of_all(three: Cluster) -> None:
     three.start("n4", join=True)
     members(three, "add", "n4", "--learner")
@@ -123,7 +123,6 @@ def test_leadership_moves_to_a_named_node_at_once(three: Cluster) -> None:
     assert three.leader() == other
 
 
-@pytest.mark.slow
 def test_whoever_prefers_not_to_lead_leaves_it_to_the_others(cluster: Cluster) -> None:
     cluster.start("n3", bootstrap=True)  # First: whoever is alone with the other reluctant one leads at last.
     cluster.start("n1", "n2", bootstrap=True, RAFTPLUG_LEAD_RELUCTANCE="3")

@@ -35,7 +35,7 @@ from support.processes import LOG_LINE, Running, installed
 from support.processes import raftplug as run_raftplug
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 valkey_server = servers.valkey_server
 redis_server = servers.redis_server
@@ -84,7 +84,6 @@ FAR = ("9999999999999-0", "18446744073709551615-0", "18446744073709551615-184467
 
 
 @pytest.mark.parametrize("far", FAR)
-@pytest.mark.slow
 def test_an_entry_of_the_far_future_stops_neither_nodes_nor_clients_and_is_told(
     start: Start, redis_server: EmbeddedServer, far: str
 ) -> None:
@@ -148,7 +147,6 @@ def flood(control: Any, records: int) -> None:
             pipe.execute()
 
 
-@pytest.mark.slow
 def test_100_000_foreign_records_keep_no_client_and_no_new_node_from_the_group(
     start: Start, valkey_server: EmbeddedServer
 ) -> None:
@@ -249,7 +247,6 @@ def what_status_says(client: raftplug.Client) -> list[str]:
 
 
 @pytest.mark.parametrize("what", WHAT)
-@pytest.mark.slow
 def test_a_redis_that_refuses_is_named_by_nodes_their_logs_and_status_with_what_to_do(
     start: Start, valkey_server: EmbeddedServer, what: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -516,7 +513,6 @@ def paste(lines: list[str], tmp_path: Path, starts: int) -> tuple[list[str], lis
     return said.splitlines(), sorted(path.name for path in here.iterdir())
 
 
-@pytest.mark.slow
 def test_the_commands_of_the_operations_page_can_be_pasted(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
     block = next(each for each in (ROOT / "docs/operations.md").read_text().split("```") if "for n in n1 n2 n3" in each)
     lines = block.replace("redis://localhost:6379", valkey_server.url).splitlines()[1:]
@@ -532,7 +528,6 @@ def test_the_commands_of_the_operations_page_can_be_pasted(valkey_server: Embedd
         ("docs/groups.md", 4, "n3 ", ["groups-n1", "groups-n2", "groups-n3"]),
     ],
 )
-@pytest.mark.slow
 def test_the_first_commands_of_a_page_can_be_pasted(
     valkey_server: EmbeddedServer, tmp_path: Path, page: str, starts: int, last: str, directories: list[str]
 ) -> None:

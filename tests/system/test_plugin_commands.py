@@ -15,7 +15,7 @@ from raftplug.cli import main
 from raftplug.cli.new_plugin import KINDS
 from support.processes import installed, raftplug
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
 def new(name: str, kind: str) -> tuple[int, str]:

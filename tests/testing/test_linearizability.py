@@ -357,6 +357,7 @@ def arbitrary(chance: random.Random) -> list[Operation]:
     return history
 
 
+@pytest.mark.slow
 def test_it_says_what_trying_every_order_says() -> None:
     chance = random.Random(7)
     linearizable = 0
@@ -371,6 +372,7 @@ def test_it_says_what_trying_every_order_says() -> None:
     assert 1000 < linearizable < 3000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", [0, 3])
 @pytest.mark.parametrize(("keys", "clients"), [(1, 1), (1, 4), (3, 8), (20, 8)])
 def test_what_a_true_store_did_is_linearizable_and_with_a_value_nobody_wrote_is_not(

@@ -42,6 +42,7 @@ def failed(make: Callable[[], Any]) -> dict[str, str]:
     return {check: why for check, result, why in run(checks(make)) if result == FAILED}
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("make", [Reminders, InBatches, Streaming])
 def test_a_right_state_machine_passes_every_check(make: Any) -> None:
@@ -90,6 +91,7 @@ def test_a_garbage_collection_within_the_machine_is_no_fault_of_it() -> None:
         gc.callbacks.remove(look)
 
 
+@pytest.mark.slow
 def test_a_query_that_changes_the_state_is_found() -> None:
     assert "a query changes nothing" in failed(ChangesInAQuery)
 

@@ -69,6 +69,7 @@ def test_a_killed_frozen_full_or_flushed_server_is_named_and_costs_no_election_a
         assert {node.status()["term"] for node in nodes} == {term}
 
 
+@pytest.mark.slow
 def test_nodes_restart_while_a_frozen_server_holds_their_old_frames(pair, tmp_path):
     urls = [each.url for each in pair]
     with contextlib.ExitStack() as stack:

@@ -41,6 +41,7 @@ class Group:
         self.machine.restored(SimpleNamespace(serial=serial, touch=self.at.touch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_exact", [True, False])
 @pytest.mark.parametrize("seed", range(10))
 def test_a_watch_fails_if_it_missed_something_and_else_gets_every_event(seed, is_exact, monkeypatch):

@@ -14,6 +14,7 @@ import real_processes
 from fake_clock import fake_clock
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(4))
 def test_all_primitives_keep_their_promises_under_faults(seed: int) -> None:

@@ -65,6 +65,7 @@ def test_a_group_with_another_machine_is_named(url):
                 call()
 
 
+@pytest.mark.slow
 def test_a_paused_process_knows_that_it_lost_its_lock(url: str) -> None:
     command = [sys.executable, "-c", WORKER, url]
     with Client(url, "primitives") as client, subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as worker:

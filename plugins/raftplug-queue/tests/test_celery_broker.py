@@ -102,6 +102,7 @@ def test_options_are_checked_and_passwords_hidden(cluster):
     assert "secret" not in connect(cluster, url=[cluster.url.replace("//", "//:secret@")]).as_uri()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pool", ["prefork", *(pytest.param(each, marks=pytest.mark.slow) for each in ("threads", "solo"))]
 )

@@ -120,7 +120,7 @@ def test_every_function_gives_the_same_result_on_every_replica(db, tmp_path):
     assert len(functions) > 150
     for name, count in functions:
         for value in ("'now'", "2", "'[1]'"):
-            sql = f"select \"{name}\"({', '.join([value] * (count if count >= 0 else 2))})"
+            sql = f'select "{name}"({", ".join([value] * (count if count >= 0 else 2))})'
             assert db(sql, last=[0, 0]) == other(sql, last=[0, 0]), sql
     other.machine.close()
 
