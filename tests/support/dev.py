@@ -17,7 +17,7 @@ class Dev:
     def __init__(self, process, summary, env):
         self.process = process
         self.redis, self.data = summary["redis"], Path(summary["data"])
-        self.nodes, self.groups = summary["nodes"], summary["groups"]
+        self.nodes, self.groups, self.services = summary["nodes"], summary["groups"], summary["services"]
         self.http = self.nodes["n1"]["http"]
         path = f"{Path(sys.executable).parent}{os.pathsep}{env['PATH']}"
         self.env = {**env, "RAFTPLUG_REDIS": self.redis, "PATH": path}

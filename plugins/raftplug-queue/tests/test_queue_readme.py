@@ -18,6 +18,7 @@ README = (Path(__file__).parents[1] / "README.md").read_text()
 def cluster():
     text = README.replace("11300", str(*free_ports(1)))
     with dev("--nodes", "1", *re.search("(?m)^raftplug dev (.*)", text)[1].split()) as running:
+        assert [url.partition(":")[0] for url in running.services] == ["beanstalkd"]
         running.blocks = re.findall(r"(?ms)^```\w+\n(.*?)^```$", running.localized(text))
         yield running
 

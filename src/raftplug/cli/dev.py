@@ -152,6 +152,7 @@ class _Cluster:
             "data": str(self._processes.directory),
             "nodes": nodes,
             "groups": groups,
+            "services": list(self._services),
         }
 
     def supervise(self, delay_s: float) -> None:
@@ -287,6 +288,8 @@ def _print(summary: dict[str, Any], *, is_kept: bool) -> None:
     click.echo(f"data    {summary['data']}{'' if is_kept else ' (removed on exit)'}")
     for name, node in nodes.items():
         click.echo(f"node    {name}  pid {node['pid']}  {node['http'] or ''}".rstrip())
+    for url in summary["services"]:
+        click.echo(f"service {url}  on n1")
     for name, group in groups.items():
         leader = group["leader"]
         click.echo(f"group   {name}  machine {group['machine']}  leader {leader} (pid {nodes[leader]['pid']})")
