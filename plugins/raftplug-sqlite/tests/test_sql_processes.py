@@ -19,6 +19,34 @@ def test_the_python_quick_starts_run_as_printed(tmp_path):
         assert "[(1, 'hello')]\n['Oslo']\n" in running.shell("python start.py", tmp_path)
 
 
+FORKS = """
+import os, raftplug_sqlite
+db = raftplug_sqlite.connect("redis://127.0.0.1:7379", group="sqlite")
+db.executescript("create table t(a)")
+cursor = db.cursor()
+if not (pid := os.fork()):
+    cursor.execute("insert into t values('child')")
+    db.commit()
+    os._exit(0)
+assert os.waitpid(pid, 0)[1] == 0
+cursor.execute("insert into t values('never committed')")
+"""
+LOOKS = """
+import raftplug, raftplug_sqlite
+client = raftplug.Client("redis://127.0.0.1:7379", "sqlite")
+ticket = client.propose({"op": "begin"})
+client.propose({"op": "rollback", "ticket": ticket["ticket"]})
+print(ticket["ready"], raftplug_sqlite.connect(client).execute("select a from t").fetchall())
+"""
+
+
+def test_a_forked_child_goes_on_and_an_exit_rolls_back_at_once(tmp_path):
+    with dev("--nodes", "1") as running:
+        for name, text in (("forks.py", FORKS), ("looks.py", LOOKS)):
+            (tmp_path / name).write_text(running.localized(text))
+        assert "True [('child',)]\n" in running.shell("python forks.py && python looks.py", tmp_path)
+
+
 @pytest.mark.slow
 def test_every_acknowledged_transfer_is_there_once():
     assert sql_bank.run(0)["acknowledged"] > 20

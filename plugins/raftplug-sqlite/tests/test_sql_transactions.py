@@ -1,5 +1,6 @@
 """The driver and the dialect, on three nodes in this process."""
 
+import gc
 import io
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
-from raftplug_sqlite import TransactionEnded, connect, session
+from raftplug_sqlite import TransactionEnded, connect, machine, session, turns
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.machine import Machine
 
@@ -89,6 +90,38 @@ def test_begin_may_follow_a_query_but_not_a_write_or_another_begin(db, begin):
         db.execute("insert into t values(5)")
     db.commit()
     assert db.execute("select a from t").fetchall() == [(1,), (5,)]
+
+
+def test_the_arguments_of_sqlite3_are_taken(three, db):
+    with closing(connect(three.client, isolation_level=None, check_same_thread=False)) as other:
+        other.execute("insert into t values(2)")
+    assert db.execute("select a from t").fetchall() == [(1,), (2,)]
+
+
+@pytest.fixture
+def endless_leases(monkeypatch):
+    monkeypatch.setattr(turns, "LEASE_US", 10**12)
+    monkeypatch.setattr(machine, "LEASE_US", 10**12)
+
+
+def test_a_connection_that_becomes_garbage_rolls_back(three, db, endless_leases):
+    connect(next(iter(three.nodes.values()))).execute("insert into t values(2)")
+    gc.collect()
+    assert db.execute("select a from t").fetchall() == [(1,)]
+
+
+def test_a_thread_that_must_not_wait_can_roll_back(three, db, endless_leases):
+    other = connect(three.client)
+    other.execute("insert into t values(2)")
+    next(iter(three.nodes.values())).read(lambda _: other.close())
+    assert db.execute("select a from t").fetchall() == [(1,)]
+
+
+def test_the_machine_of_a_wrong_group_is_named():
+    with ThreeNodes("kv") as nodes:
+        for autocommit in (False, True):
+            with pytest.raises(sqlite3.OperationalError, match="runs the state machine 'kv', not 'sqlite'"):
+                connect(nodes.client, autocommit=autocommit).execute("select 1")
 
 
 def test_concurrent_writers_lose_no_update(engine, monkeypatch):

@@ -1,6 +1,7 @@
 """Calls of the sqlite machine, for threads and for asyncio."""
 
 import sqlite3
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -10,7 +11,7 @@ from typing import IO, Any
 from raftplug import Client, Node
 from raftplug.errors import RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.kit.keepalive import Hold, clock, keepalive
+from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
 from raftplug.kit.state import unpacked
 from raftplug_sqlite.engine import last_after
 from raftplug_sqlite.turns import LEASE_US
@@ -19,6 +20,7 @@ Result = dict[str, Any]
 Progress = Callable[[int], object] | None
 STEPS = 100_000_000
 _LEASE = LEASE_US / 1e6
+_EXIT_S = 1.0
 
 
 class TransactionEnded(sqlite3.OperationalError):
@@ -44,6 +46,16 @@ def checked(result: Result) -> Result:
 def _renew(client: Client, ids: list[int], timeout: float) -> Steps[Iterable[int]]:
     expired: list[int] = yield client.propose_async({"op": "renew", "tickets": ids}, timeout)
     return expired
+
+
+def _drop(client: Client, keeper: Keepalive, hold: Hold) -> None:
+    """Roll back a transaction whose owner has become garbage, or whose process exits."""
+    with suppress(RaftplugError, TimeoutError):
+        future = client.propose_async({"op": "rollback", "ticket": hold.id}, _LEASE)
+        future.when_done(lambda _: client)  # Keeps it open: it may have no other owner.
+        keeper.remove(hold)
+        if not threading.main_thread().is_alive():
+            future.exception(_EXIT_S)
 
 
 def _plain(parameters: Any) -> Any:
@@ -122,7 +134,8 @@ class _Calls:
         if isinstance(self._target, Client):
             keeper, hold = keepalive(self._target, _renew), Hold(self._ticket, _LEASE)
             keeper.add(hold, clock())
-            self._stop_renewing = weakref.finalize(self, keeper.remove, hold)
+            dropped = weakref.finalize(self, _drop, self._target, keeper, hold)
+            self._stop_renewing = lambda: (dropped.detach(), keeper.remove(hold))
 
     def _inside(self, transition: Result) -> Steps[Any]:
         if self._failed:
@@ -139,6 +152,12 @@ class _Calls:
     def _leave(self) -> None:
         self._stop_renewing()
         self._ticket, self._failed = 0, False
+
+    def abandon(self) -> None:
+        """As `rollback`, without waiting."""
+        if self._ticket:
+            self._abandon(self._ticket)
+        self._leave()
 
     def _commit(self) -> Steps[None]:
         """Commit the transaction, if there is one.  It has ended even if this raises."""
@@ -232,7 +251,7 @@ class _Calls:
                     progress(size)
             checked((yield from self._inside({"op": "replace"})))
         except BaseException:
-            self._abandon(self._ticket)
+            self.abandon()
             raise
         finally:
             self._leave()

@@ -1,12 +1,13 @@
 """DB-API 2.0.  Exceptions, constructors and adapters are those of `sqlite3`."""
 
+import os
 import re
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime as Timestamp
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from sqlite3 import (
     Binary,
@@ -32,7 +33,7 @@ from typing import Any, Self
 import apsw
 
 from raftplug import Client, Node
-from raftplug.errors import InvalidTransition, OutcomeUnknown, RaftplugError, TooLarge
+from raftplug.errors import InvalidTransition, OutcomeUnknown, QueryFailed, RaftplugError, TooLarge, TransitionFailed
 from raftplug.kit.state import size_of
 from raftplug_sqlite.client import STEPS, Database, Result, TransactionEnded, checked
 from raftplug_sqlite.scripts import split, tuning
@@ -91,9 +92,15 @@ class CommitUnknown(OperationalError):
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
+def _translated(client: Client | None = None) -> Iterator[None]:
     try:
         yield
+    except (TransitionFailed, QueryFailed) as error:
+        with suppress(RaftplugError):
+            if client and (name := client.info(2.0)["machine"]) and "sqlite" not in name.lower():
+                text = f"the group runs the state machine {name!r}, not 'sqlite': choose another group"
+                raise OperationalError(text) from None
+        raise OperationalError(str(error)) from error
     except (TooLarge, InvalidTransition) as error:
         raise DataError(str(error)) from error
     except OutcomeUnknown as error:
@@ -138,6 +145,12 @@ def _verb(sql: str) -> str:
     return match[1].lower() if match else ""
 
 
+def _client_of(url: str | list[str] | Client | Node, group: str, options: dict[str, Any]) -> Client:
+    if isinstance(url, Node):
+        return Client(**{**url.client_options(), "group": group, **options})
+    return url if isinstance(url, Client) else Client(url, group, **options)
+
+
 class Connection:
     """A connection to a group with the machine `sqlite`, for one thread at a time.
 
@@ -149,6 +162,8 @@ class Connection:
         foreign_keys: enforce them; `PRAGMA foreign_keys` sets this too.
         timeout: seconds for each request, and for the wait behind other transactions.
         steps: of SQLite's virtual machine that one statement may take.
+        isolation_level: as in `sqlite3`, None means autocommit.
+        check_same_thread: ignored; any thread may use the connection.
         options: for `Client`, such as `key` and `prefix`.
     """
 
@@ -166,18 +181,22 @@ class Connection:
         foreign_keys: bool = False,
         timeout: float = 30,
         steps: int = STEPS,
+        isolation_level: str | None = "",
+        check_same_thread: bool = False,
         **options: Any,
     ) -> None:
         self._owned = not isinstance(url, Client)
-        with _translated():
-            if isinstance(url, Node):
-                url = Client(**{**url.client_options(), "group": group, **options})
-            self._client = url if isinstance(url, Client) else Client(url, group, **options)
-        self._session = Session(Database(self._client, group, timeout, steps))
-        self._session.foreign_keys = foreign_keys
-        self._autocommit, self._closed = autocommit, False
+        self._new_client = partial(_client_of, url, group, options)
+        self._open(timeout, steps, foreign_keys)
+        self._autocommit, self._closed = autocommit or isolation_level is None, False
         self.serializable, self.total_changes = serializable, 0
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
+
+    def _open(self, timeout: float, steps: int, foreign_keys: bool) -> None:
+        with _translated():
+            self._client = self._new_client()
+        self._session, self._pid = Session(Database(self._client, timeout=timeout, steps=steps)), os.getpid()
+        self._session.foreign_keys = foreign_keys
 
     @property
     def autocommit(self) -> bool:
@@ -206,6 +225,12 @@ class Connection:
     def _check(self) -> None:
         if self._closed:
             raise ProgrammingError("Cannot operate on a closed database.")
+
+    def _follow_fork(self) -> None:
+        """Give a forked child its own client.  An open transaction stays the parent's."""
+        session = self._session
+        if self._pid != os.getpid() and self._owned and not session.is_open:
+            self._open(session.database.timeout, session.database.steps, session.foreign_keys)
 
     def _run(self, verb: str, sql: str, parameters: Any) -> Result:
         session = self._session
@@ -306,6 +331,8 @@ class Cursor:
     def _start(self, sql: str) -> str:
         self._check()
         self._clear()
+        self.connection._follow_fork()
+        self._database = self.connection._session.database
         self.description, self.rowcount = None, -1
         if "\0" in sql:
             raise ProgrammingError("the statement contains a null character")
@@ -317,7 +344,7 @@ class Cursor:
         verb, connection = self._start(sql), self.connection
         if _is_blank(sql):
             return self
-        with _translated():
+        with _translated(connection._client):
             result = self._page = connection._run(verb, str(sql), _values(parameters))
         self._rows.extend(result.get("rows", ()))
         self.description = tuple((name, *[None] * 6) for name in result.get("columns", ())) or None
@@ -332,7 +359,7 @@ class Cursor:
             raise ProgrammingError("executemany() can only execute DML statements.")
         group: list[Any] = []
         size, before = 0, self.connection.total_changes
-        with _translated():
+        with _translated(self.connection._client):
             for row in rows:
                 statement = [str(sql), _values(row)]
                 size += (more := size_of(statement))

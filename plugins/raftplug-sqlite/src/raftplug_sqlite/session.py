@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from raftplug.errors import InvalidArgument
 from raftplug_sqlite.client import Database, Result, TransactionEnded, checked
 
 T = TypeVar("T")
@@ -41,7 +42,10 @@ class Session:
         if commit and written and not conflict:
             self.database.commit()
         else:
-            self.database.rollback()
+            try:
+                self.database.rollback()
+            except InvalidArgument:  # A pool's finalizer may run in one of raftplug's threads, which must not wait.
+                self.database.abandon()
         if commit and conflict:
             raise TransactionEnded("the transaction was rolled back after an error")
 
