@@ -135,7 +135,12 @@ class _Calls:
             keeper, hold = keepalive(self._target, _renew), Hold(self._ticket, _LEASE)
             keeper.add(hold, clock())
             dropped = weakref.finalize(self, _drop, self._target, keeper, hold)
-            self._stop_renewing = lambda: (dropped.detach(), keeper.remove(hold))
+
+            def stop_renewing() -> None:
+                dropped.detach()
+                keeper.remove(hold)
+
+            self._stop_renewing = stop_renewing
 
     def _inside(self, transition: Result) -> Steps[Any]:
         if self._failed:

@@ -140,6 +140,10 @@ def _described(description: tuple[tuple[Any, ...], ...]) -> sqlite3.Cursor:
         return db.execute("SELECT " + ", ".join(f'0 AS "{name}"' for name in names) + " WHERE 0")
 
 
+def _makes_rows(factory: object) -> bool:
+    return isinstance(factory, type) and issubclass(factory, Row)
+
+
 def _verb(sql: str) -> str:
     match = _VERB.match(sql)
     return match[1].lower() if match else ""
@@ -397,9 +401,9 @@ class Cursor:
                 self._page = self._database.fetch(self._page)
             self._rows.extend(self._page["rows"])
         row = tuple(self._rows.popleft())
-        if isinstance(self.row_factory, type) and issubclass(self.row_factory, Row):
-            return self.row_factory(_described(self.description), row)
-        return self.row_factory(self, row) if self.row_factory else row
+        if self.row_factory is None:
+            return row
+        return self.row_factory(_described(self.description) if _makes_rows(self.row_factory) else self, row)
 
     def fetchone(self) -> Any:
         return next(self, None)
