@@ -30,8 +30,6 @@ from raftplug.errors import InvariantViolated, RaftplugError
 from rules import ELECTION, HEARTBEAT, Disk, Net, step
 from support.cores import load_core
 
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
-
 LOCKSTEP = settings(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None, max_examples=150
 )
@@ -240,6 +238,7 @@ class One:
         return self.raft.set_configuration(self.core.Configuration(voters))
 
 
+@pytest.mark.slow
 @given(start=starts, script=st.lists(operation, min_size=25, max_size=60))
 @LOCKSTEP
 def test_a_replica_that_is_told_anything_is_the_same_on_both_cores(
@@ -391,6 +390,7 @@ class Group(Net):
         self.attempt(id, raft.snapshot_stored, raft.applicable(), keep)
 
 
+@pytest.mark.slow
 @given(
     limits=st.sampled_from([(65536, 262144), (100, 200), (1, 1)]),
     logs=st.lists(st.lists(st.integers(1, 3), max_size=4).map(sorted), min_size=3, max_size=3),
