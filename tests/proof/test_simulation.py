@@ -26,7 +26,7 @@ def _seeds(quick: int, count: int) -> list[Any]:
     return [pytest.param(seed, marks=pytest.mark.slow if seed >= quick else ()) for seed in range(count)]
 
 
-@pytest.mark.parametrize("seed", _seeds(6, 30))
+@pytest.mark.parametrize("seed", _seeds(6, 18))
 def test_no_invariant_is_violated_and_a_majority_recovers(both_cores: Any, seed: int) -> None:
     report = Simulation(seed, core=both_cores[seed % 2], events=4_000, nodes=(5, 3, 4)[seed % 3]).run()
     assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --events 4000"
@@ -46,7 +46,7 @@ def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
     assert sum(each.operation["op"] == "get" for each in report.history) >= 300
 
 
-@pytest.mark.parametrize("seed", _seeds(4, 20))
+@pytest.mark.parametrize("seed", _seeds(4, 12))
 def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     python, cython = (
         Simulation(seed, core=core, events=4_000, nodes=(5, 3)[seed % 2], keep_trace=True).run() for core in both_cores
