@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import hashlib
 import os
@@ -328,6 +329,7 @@ def test_no_write_leaves_the_current_snapshot_without_one_of_its_pieces(disk: Di
     is_refused(snapshot=made["snapshot"], pieces=[last])
     opened.commit([Write(GROUP, 1, None, pieces=first)])
     is_refused(snapshot=made["snapshot"], pieces=[last], discard=leftovers)
+    is_refused(snapshot=dataclasses.replace(made["snapshot"], count=len(first) - 1))
     opened.commit([Write(GROUP, 1, None, **made, discard=leftovers)])
     is_refused(discard=[Discarded(0, len(first), len(first) + 1)])
     assert data_of(disk.open()) == b"four, four and three"

@@ -580,14 +580,15 @@ class RecordStorage(Storage):
         return after
 
     def _check_pieces(self, write: Write, snapshot: StoredSnapshot | None) -> None:
-        """Refuse a write after which the current snapshot would lack a piece."""
+        """Refuse a write after which the current snapshot would lack a piece, or not end with its last one."""
         if snapshot is None:
             return
         discarded = [low for slot, low, _ in write.discard if slot == snapshot.slot]
         if write.snapshot is snapshot or discarded:
             kept = min([self._pieces_in(write.group, snapshot.slot), *discarded])
             written = {number for slot, number, _ in write.pieces if slot == snapshot.slot}
-            if not written.issuperset(range(kept, snapshot.count)):
+            has_surplus = kept > snapshot.count and snapshot.count - 1 not in written
+            if has_surplus or not written.issuperset(range(kept, snapshot.count)):
                 raise _wrong(write, f"a snapshot at {snapshot.index}, whose pieces are not all there")
 
     def _cut(self, group: str, first: int, base_checksum: int, changes: list[Put | Delete]) -> int:
