@@ -50,10 +50,10 @@ def _renew(client: Client, ids: list[int], timeout: float) -> Steps[Iterable[int
 
 def _drop(client: Client, keeper: Keepalive, hold: Hold) -> None:
     """Roll back a transaction whose owner has become garbage, or whose process exits."""
+    keeper.remove(hold)
     with suppress(RaftplugError, TimeoutError):
         future = client.propose_async({"op": "rollback", "ticket": hold.id}, _LEASE)
         future.when_done(lambda _: client)  # Keeps it open: it may have no other owner.
-        keeper.remove(hold)
         if not threading.main_thread().is_alive():
             future.exception(_EXIT_S)
 
@@ -256,7 +256,7 @@ class _Calls:
                     progress(size)
             checked((yield from self._inside({"op": "replace"})))
         except BaseException:
-            self.abandon()
+            self._abandon(self._ticket)
             raise
         finally:
             self._leave()

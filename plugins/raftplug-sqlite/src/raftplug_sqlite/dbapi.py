@@ -316,10 +316,13 @@ class Cursor:
         self.row_factory = connection.row_factory
         self.description: tuple[tuple[Any, ...], ...] | None = None
         self.lastrowid: int | None = None
-        self._database = connection._session.database
         self._page: Result = {}
         self._rows: deque[Any] = deque()
         self._closed = False
+
+    @property
+    def _database(self) -> Database:
+        return self.connection._session.database
 
     def _check(self) -> None:
         self.connection._check()
@@ -336,7 +339,6 @@ class Cursor:
         self._check()
         self._clear()
         self.connection._follow_fork()
-        self._database = self.connection._session.database
         self.description, self.rowcount = None, -1
         if "\0" in sql:
             raise ProgrammingError("the statement contains a null character")
