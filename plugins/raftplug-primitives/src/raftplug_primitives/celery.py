@@ -86,7 +86,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
             self._connect()
             if not self._leads():
                 return 0.0
-            delay: float = super().tick(*arguments, **options)
+            delay: float = max(0.0, super().tick(*arguments, **options))  # Celery subtracts a drift of 10 ms.
         except RaftplugError as error:
             _logger.warning("Celery beat waits for its raftplug group: %s", error)
         except OperationalError as error:
