@@ -43,6 +43,7 @@ from support import fake_node
 from support.fake_node import GROUP, UUID, FakeNode, Serving, connect
 from support.fake_node import hub as hub
 from support.ports import REFUSED_URL
+from support.threads import threads_started
 
 node = fake_node.node
 
@@ -658,10 +659,9 @@ def test_only_our_own_errors_come_out(hub: MemoryHub, node: FakeNode) -> None:
     ],
 )
 def test_arguments_that_cannot_be_are_refused_before_anything_starts(arguments: dict[str, Any]) -> None:
-    before = threading.active_count()
-    with pytest.raises(InvalidArgument):
+    with threads_started() as started, pytest.raises(InvalidArgument):
         Client(**arguments)
-    assert threading.active_count() == before
+    assert not started
 
 
 def test_closing_ends_what_waits(hub: MemoryHub, node: FakeNode) -> None:

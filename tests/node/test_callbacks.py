@@ -432,6 +432,7 @@ def test_nodes_and_clients_are_opened_and_closed_by_async_with_and_futures_can_b
 
 
 def test_a_start_that_is_cancelled_leaves_no_node_running(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
+    before = set(threading.enumerate())
     for pause_s in (0.0, 0.001, 0.01, 0.05, 0.2, 1.0):
         node = founded(valkey_server.url, tmp_path / str(pause_s), prefix=f"p{pause_s}")
 
@@ -446,7 +447,7 @@ def test_a_start_that_is_cancelled_leaves_no_node_running(valkey_server: Embedde
         wait_until(lambda node=node: node._thread is None or node.join(0), "it has stopped, or never started")
         threads = [each.name for each in threading.enumerate()]
         wait_until(
-            lambda: not any(each.name.startswith("raftplug-") for each in threading.enumerate()),
+            lambda: not any(each.name.startswith("raftplug-") for each in set(threading.enumerate()) - before),
             f"no thread: {threads}",
         )
 

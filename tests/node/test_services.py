@@ -29,7 +29,7 @@ from raftplug.transport.memory import open_memory
 from support.pages import PLUGIN_GUIDE
 from support.processes import Running, installed, raftplug, refused, succeeded
 from support.processes import server as server
-from support.threads import no_threads
+from support.threads import no_threads, threads_started
 from support.waiting import wait_until
 
 PATIENCE_S = 60.0
@@ -389,15 +389,14 @@ def no_service(node: Node, group: str, url: str) -> None: ...
 def test_a_url_that_cannot_be_served_is_refused_and_nothing_is_started(tmp_path: Path, urls: Any, text: str) -> None:
     plugins = Plugins()
     plugins.register(Serves(echo=serve, other=serve))
-    threads = threading.enumerate()
-    with pytest.raises(InvalidArgument) as caught:
+    with threads_started() as started, pytest.raises(InvalidArgument) as caught:
         Node(
             "n1", peers=["n1"], url="memory://x", data_dir=tmp_path / "n1", groups={"a": Log(), "b": Log()},
             bootstrap=True, plugins=plugins, serve=urls,
         )  # fmt: skip
     assert text in str(caught.value)
     assert "ter2" not in str(caught.value)
-    assert threading.enumerate() == threads
+    assert not started
     assert not (tmp_path / "n1").exists()
 
 

@@ -62,8 +62,8 @@ def node(valkey_server: EmbeddedServer, tmp_path: Path) -> Iterator[raftplug.Nod
         yield node
 
 
-def own_threads() -> list[str]:
-    return [each.name for each in threading.enumerate() if each.name.startswith("raftplug")]
+def own_threads() -> set[threading.Thread]:
+    return {each for each in threading.enumerate() if each.name.startswith("raftplug")}
 
 
 # -- the loop ----------------------------------------------------------------------------------------------------------
@@ -162,17 +162,17 @@ def test_a_node_or_client_that_cannot_start_its_threads_says_so_and_can_be_start
         with no_threads(most) as wanted, pytest.raises(errors.Unavailable, match="no thread could be started"):
             node.start()
         assert len(wanted) > most
-        wait_until(lambda: own_threads() == before, f"none of {wanted} is left")
+        wait_until(lambda: own_threads() <= before, f"none of {wanted} is left")
         assert not (tmp_path / "n1").exists()
     for most in range(3):  # Two connect, one has the loop.
         with no_threads(most), pytest.raises(errors.Unavailable, match="no thread could be started"):
             raftplug.Client(url)
-        wait_until(lambda: own_threads() == before, "no thread is left")
+        wait_until(lambda: own_threads() <= before, "no thread is left")
     with node:
         assert node.propose(1, timeout=PATIENCE_S).result() == 1
         with no_threads(), pytest.raises(errors.Unavailable):
             node.subscribe(callback=print)
-        assert not [each for each in own_threads() if "events" in each]
+        assert not [each for each in own_threads() - before if "events" in each.name]
 
 
 def test_connections_are_made_again_as_soon_as_a_thread_can_be_started(

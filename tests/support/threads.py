@@ -1,4 +1,4 @@
-"""A minimal loop, and a process that cannot start threads."""
+"""A minimal loop, a record of started threads, and a process that cannot start any."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 from raftplug.node.loop_thread import LoopThread
 
@@ -58,6 +59,20 @@ class Loop:
 
 def assert_(condition: bool) -> None:
     assert condition
+
+
+@contextmanager
+def threads_started(also_by=()):
+    """The names of the threads that this one starts, or those `also_by`.  Nodes start and end theirs at any time."""
+    original, starters, names = threading.Thread.start, {threading.current_thread(), *also_by}, []
+
+    def start(thread):
+        if threading.current_thread() in starters:
+            names.append(thread.name)
+        original(thread)
+
+    with patch.object(threading.Thread, "start", start):
+        yield names
 
 
 @contextmanager

@@ -165,6 +165,14 @@ def test_a_standby_survives_errors_and_names_the_application_that_blocks_it(thre
     assert caplog.text.count("its own raftplug_name") == 1
 
 
+def test_a_tick_gives_no_negative_delay(three):
+    scheduler = overdue(three, "drift", "a")
+    tick_until(scheduler, lambda: scheduler.send_task.called)
+    with patch.object(scheduler, "is_due", return_value=(False, 0.001)):  # Less than Celery's drift.
+        assert scheduler.tick() == 0
+    scheduler.close()
+
+
 def tick_until(scheduler, condition):
     wait_until(lambda: scheduler.tick() is not None and condition(), "the scheduler gets there")
 

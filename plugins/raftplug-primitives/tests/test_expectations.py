@@ -31,6 +31,7 @@ from raftplug_primitives import (
 from raftplug import Client
 from raftplug.errors import Unavailable
 from raftplug.testing import ThreeNodes
+from support.threads import threads_started
 from support.waiting import wait_until
 
 SHARED = (Lock, RLock, ReadLock, WriteLock, partial(Semaphore, limit=1), Election, Group)
@@ -158,11 +159,11 @@ def test_observers_have_no_threads_and_end_with_their_client(three: ThreeNodes) 
     async def run() -> None:
         with Client(three.url) as client:
             client.status()
-            threads = threading.active_count()
-            tasks = [asyncio.create_task(observe(client)) for _ in range(50)]
-            while len(seen) < 50:
-                await asyncio.sleep(0.01)
-            assert threading.active_count() <= threads
+            with threads_started(also_by=[client._thread]) as started:
+                tasks = [asyncio.create_task(observe(client)) for _ in range(50)]
+                while len(seen) < 50:
+                    await asyncio.sleep(0.01)
+            assert not started
         ended = await asyncio.gather(*tasks, return_exceptions=True)
         assert {type(each) for each in ended} == {Unavailable}
 
