@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, RaftplugError, TooLarge, TransitionFailed
+from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, TooLarge, TransitionFailed
 from raftplug.facade import Steps
+from raftplug.kit.groups import require_machine
 from raftplug.kit.ops import short
 from raftplug_kv.errors import KVError, Unsupported
 
 OWN_ERRORS: Final = frozenset(each.__name__ for each in KVError.__subclasses__())
-_STATUS_S: Final = 2.0
 
 
 def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]:
@@ -37,10 +37,5 @@ def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]
         if type(answer) is list if is_list else type(answer) is dict and "revision" in answer:
             return answer
         problem = f"it answered {short(answer)}"
-    try:
-        name = (yield client.info_async(_STATUS_S))["machine"]
-    except RaftplugError:
-        name = None
-    if name in (None, "kv", "Machine", "KV"):
-        raise InvalidArgument(f"the group does not answer as the state machine 'kv' does: {problem}")
-    raise InvalidArgument(f"the group runs the state machine {short(name)}, not 'kv': choose another group")
+    yield from require_machine(client, "kv", "Machine")
+    raise InvalidArgument(f"the group does not answer as the state machine 'kv' does: {problem}")

@@ -9,8 +9,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, RaftplugError, TransitionFailed, Unavailable
+from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed, Unavailable
 from raftplug.facade import Steps
+from raftplug.kit.groups import require_machine
 from raftplug.kit.keepalive import clock
 from raftplug_primitives.pages import WHOLE
 
@@ -20,7 +21,6 @@ TRY_S: Final = 2.0
 """The timeout of a call that only tries: long enough for an election."""
 _GRACE_S: Final = 0.5  # For the reply that a node sends at the caller's timeout.
 _TIMER_S: Final = 2.0  # A timer cannot be cancelled, so long ones would accumulate.
-_INFO_S: Final = 2.0
 _RESTARTS: Final = 8  # Of a listing that the node has dropped, or that a new leader does not have.
 
 
@@ -30,16 +30,9 @@ def answered(client: Client, request: Future) -> Steps[Any]:
         return (yield request)
     except QuotaExceeded:
         raise
-    except (TransitionFailed, QueryFailed) as error:
-        try:
-            name = (yield client.info_async(_INFO_S))["machine"]
-        except RaftplugError:
-            raise error from None
-        if name is None or "primitives" in name.lower():
-            raise
-        raise InvalidArgument(
-            f"the group runs the state machine {name!r}, not 'primitives': choose another group"
-        ) from error
+    except (TransitionFailed, QueryFailed):
+        yield from require_machine(client, "primitives")
+        raise
 
 
 def proposed(client: Client, transition: dict[str, Any], timeout: float | None) -> Steps[Any]:

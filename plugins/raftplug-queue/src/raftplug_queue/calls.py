@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 
@@ -12,6 +11,7 @@ from raftplug import Client, Future
 from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed
 from raftplug.facade import Steps
 from raftplug.kit.batching import RETRY
+from raftplug.kit.groups import require_machine
 from raftplug.kit.ops import short
 from raftplug_queue.errors import Draining, LeaseExpired
 from raftplug_queue.machine.requests import MAX_COUNT, MAX_U32, SECOND
@@ -70,11 +70,7 @@ def answered(client: Client, request: Future) -> Steps[Any]:
         return (yield request)
     except (TransitionFailed, QueryFailed) as error:
         if error.kind not in _REFUSALS:
-            with suppress(ClusterError):
-                name = (yield client.info_async(2.0))["machine"]
-                if name is not None and "queue" not in name.lower():
-                    text = f"the group runs the state machine {name!r}, not 'queue': choose another group"
-                    raise InvalidArgument(text) from None
+            yield from require_machine(client, "queue")
         raise refusal(error.kind, error.message) from None
 
 

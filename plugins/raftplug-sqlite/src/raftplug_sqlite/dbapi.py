@@ -5,7 +5,7 @@ import re
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from datetime import datetime as Timestamp
 from functools import lru_cache, partial
 from itertools import islice
@@ -34,6 +34,8 @@ import apsw
 
 from raftplug import Client, Node
 from raftplug.errors import InvalidTransition, OutcomeUnknown, QueryFailed, RaftplugError, TooLarge, TransitionFailed
+from raftplug.facade import sync
+from raftplug.kit.groups import require_machine
 from raftplug.kit.state import size_of
 from raftplug_sqlite.client import STEPS, Database, Result, TransactionEnded, checked
 from raftplug_sqlite.scripts import split, tuning
@@ -96,10 +98,9 @@ def _translated(client: Client | None = None) -> Iterator[None]:
     try:
         yield
     except (TransitionFailed, QueryFailed) as error:
-        with suppress(RaftplugError):
-            if client and (name := client.info(2.0)["machine"]) and "sqlite" not in name.lower():
-                text = f"the group runs the state machine {name!r}, not 'sqlite': choose another group"
-                raise OperationalError(text) from None
+        if client:
+            with _translated():
+                sync(require_machine)(client, "sqlite")
         raise OperationalError(str(error)) from error
     except (TooLarge, InvalidTransition) as error:
         raise DataError(str(error)) from error
