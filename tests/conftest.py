@@ -6,7 +6,6 @@ import signal
 import socket
 from types import SimpleNamespace
 
-import hypothesis
 import pytest
 
 from support.cores import load_core
@@ -14,10 +13,6 @@ from support.cores import load_core
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     # A shell has what it runs in the background ignore it, and the processes that tests start would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-# By default an example fails after 200 ms, for which a busy machine may run no process at all.
-hypothesis.settings.register_profile("raftplug", hypothesis.settings.default, deadline=None)
-hypothesis.settings.load_profile("raftplug")
 
 
 @pytest.fixture(params=["python", "cython"])

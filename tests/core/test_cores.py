@@ -26,7 +26,7 @@ from raftplug.core import _source, raft
 from raftplug.core.log import Log
 from raftplug.errors import InvalidArgument
 
-SHARED = settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+SHARED = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 CLASSES = ("Log", "Progress", "Message", "Configuration", "Raft", "Ready")
 
 

@@ -17,7 +17,7 @@ from raftplug.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LI
 from raftplug.errors import InvariantViolated, MalformedBlock, MalformedMessage
 
 # The fixture is the same for every example: a core holds no state.
-SHARED = settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
+SHARED = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 
 payloads = st.binary(max_size=40)
 term_steps = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 255), payloads), max_size=20)

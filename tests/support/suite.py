@@ -1,4 +1,4 @@
-"""The pytest plugin for the tests of all packages: import paths, bytecode, and tests that need a real server."""
+"""The pytest plugin for the tests of all packages: import paths, bytecode, Hypothesis, and real servers."""
 
 import contextlib
 import fcntl
@@ -10,6 +10,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from raftplug.transport.embedded_server import EmbeddedServer, NoRealServer
 
@@ -17,6 +18,11 @@ pytest_plugins = ["raftplug.testing.fixtures"]
 NEEDS_SERVER = "needs a real server"
 # Each fixture that starts a server has one of these names, or uses one that has.
 SERVERS = {"server", "redis_server", "valkey_server", "start_server", "start_redis_cluster", "raftplug_redis"}
+
+# No limit on time: a busy machine may run no process at all for a while.
+settings.register_profile("random", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("seeded", settings.get_profile("random"), derandomize=True, database=None)
+settings.load_profile("seeded")
 
 
 @pytest.fixture(scope="session")
