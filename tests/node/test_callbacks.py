@@ -302,12 +302,16 @@ def test_a_callback_that_sleeps_costs_no_leadership_and_holds_up_nothing_but_cal
         if raises:
             raise SystemExit(1)  # Also of such an error the others hear nothing.
 
-    leader.propose(1, timeout=PATIENCE_S).add_done_callback(sleep)
+    call_back(leader, partial(leader.propose, 1, timeout=PATIENCE_S), sleep)
     in_time(began)
     later = threading.Event()
-    future = leader.propose(1, timeout=PATIENCE_S)
-    future.add_done_callback(lambda _: order.append("first"))
-    future.add_done_callback(lambda _: (order.append("second"), later.set()))
+
+    def ask():
+        future = leader.propose(1, timeout=PATIENCE_S)
+        future.add_done_callback(lambda _: order.append("first"))
+        return future
+
+    call_back(leader, ask, lambda _: (order.append("second"), later.set()))
     while not woken.is_set():
         assert leader.propose(1, timeout=PATIENCE_S).result(PATIENCE_S)
         after = leader.status()

@@ -30,7 +30,7 @@ from raftplug.errors import InvalidArgument, TransportError, Unavailable
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis_streams import RedisStreams
 from support import servers
-from support.ports import REFUSED_URL
+from support.ports import REFUSED, REFUSED_URL
 from support.processes import LOG_LINE, Running, installed
 from support.processes import raftplug as run_raftplug
 from support.waiting import wait_until
@@ -209,7 +209,7 @@ ADMIN = "admin-s3cret"
 # What makes a server refuse what nodes and clients do, and what undoes that.
 REFUSALS: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "full": (("CONFIG", "SET", "maxmemory", "1"), ("CONFIG", "SET", "maxmemory", "0")),
-    "read-only": (("REPLICAOF", "127.0.0.1", "1"), ("REPLICAOF", "NO", "ONE")),
+    "read-only": (("REPLICAOF", *REFUSED.split(":")), ("REPLICAOF", "NO", "ONE")),
     "password": (("CONFIG", "SET", "requirepass", "s3cret"), ("CONFIG", "SET", "requirepass", "")),
     "rights": (("ACL", "SETUSER", "default", "-xadd"), ("ACL", "SETUSER", "default", "+@all")),
     "clients": (("CONFIG", "SET", "maxclients", "1"), ("CONFIG", "SET", "maxclients", "1000")),

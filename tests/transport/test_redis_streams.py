@@ -393,7 +393,7 @@ def test_a_failover_to_a_stale_replica_is_named_and_survived(
     flow(first, second, "n2")
     if redis_server.version.startswith("redis"):
         # An older server cannot load a newer one's data, so it only becomes a replica of nobody, and comes back.
-        control.execute_command("REPLICAOF", "127.0.0.1", "1")
+        control.execute_command("REPLICAOF", *REFUSED.split(":"))
     else:
         control.execute_command("REPLICAOF", "127.0.0.1", str(stale.port))
         wait_until(lambda: control.info("replication")["master_link_status"] == "up", "the replica is in step")
