@@ -53,6 +53,7 @@ def example(random: Random) -> list[Any]:
     return random.choice([["add", random.choice("abc"), random.randrange(9)], ["note", [random.random()]]])
 
 
+@pytest.mark.sim
 @pytest.mark.parametrize("check", checks(Stock, example, [["count", "a"], ["count", "b"]]), ids=str)
 def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
     check()

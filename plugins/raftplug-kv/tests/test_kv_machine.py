@@ -76,6 +76,7 @@ def outcome(function: Any, *arguments: Any) -> Any:
         return "refused"
 
 
+@pytest.mark.sim
 @pytest.mark.parametrize("check", checks(Machine, transitions) + checks("kv"), ids=str)
 def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
     check()
