@@ -61,8 +61,12 @@ def speed(cluster: Any, kv: KV, found: Figures, scale: float) -> None:
         for _ in range(3):
             found["local"].append(1e6 / statistics.mean(timed(lambda: local.execute(INSERT, ROW), 3000 * scale)))
             found["inserts"].append(asyncio.run(in_flight(cluster.client, int(60 * scale))))
-            found["put_us"].append(statistics.median(timed(lambda: kv.put(b"key", b"x" * 20), 500 * scale)))
-            found["insert_us"].append(statistics.median(timed(lambda: db.execute(INSERT, ROW), 500 * scale)))
+            puts, inserts = list[float](), list[float]()
+            while len(puts) < 500 * scale:  # In short turns: the host's speed changes within a second.
+                puts += timed(lambda: kv.put(b"key", b"x" * 20), 20)
+                inserts += timed(lambda: db.execute(INSERT, ROW), 20)
+            found["put_us"].append(statistics.median(puts))
+            found["insert_us"].append(statistics.median(inserts))
     for count in (500, 5000) * 3:
         db.execute("BEGIN")
         times = timed(lambda: db.execute(INSERT, ROW), count * scale) + timed(db.commit, 1)
