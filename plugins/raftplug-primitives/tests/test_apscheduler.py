@@ -5,7 +5,9 @@ from __future__ import annotations
 import threading
 from unittest.mock import Mock
 
+import pytest
 from apscheduler.events import EVENT_JOB_SUBMITTED
+from apscheduler.jobstores.base import JobLookupError
 from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
 from raftplug_primitives import Election, Primitives
@@ -31,6 +33,30 @@ def test_a_job_that_a_standby_adds_runs(client):
     wait_until(lambda: not store.get_all_jobs(), "the job is removed")
     for scheduler in schedulers:
         scheduler.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("method", "error"),
+    [("update_job", JobLookupError), ("update_job", ConnectionError), ("get_next_run_time", ConnectionError)],
+)
+def test_the_leader_goes_on_after_an_error_of_the_job_store(client, method, error):
+    store = MemoryJobStore()
+    works = getattr(store, method)
+
+    def fail_once(*_):
+        setattr(store, method, works)
+        raise error("another process removed the job, or the store is down")
+
+    setattr(store, method, fail_once)
+    scheduler = BackgroundScheduler(jobstores={"default": store}, jobstore_retry_interval=0.01)
+    scheduler.add_job(list, "interval", seconds=0.01)
+    LeaderOnly(scheduler, Election(client, f"{method} {error.__name__}"))
+    scheduler.start()
+    wait_until(lambda: getattr(store, method) == works, "the store has failed")
+    later = threading.Event()
+    scheduler.add_job(later.set, misfire_grace_time=None)
+    assert later.wait(PATIENCE_S)
+    scheduler.shutdown()
 
 
 def test_jobs_run_only_while_the_process_leads() -> None:

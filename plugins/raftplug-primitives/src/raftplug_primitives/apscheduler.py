@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from apscheduler.events import EVENT_SCHEDULER_SHUTDOWN, EVENT_SCHEDULER_STARTED
+from apscheduler.jobstores.base import JobLookupError
 from apscheduler.schedulers.base import BaseScheduler
 
 from raftplug.errors import RaftplugError
@@ -51,7 +52,13 @@ class LeaderOnly:
         """Start the jobs that are due.  Returns the seconds until the next call."""
         if not self._election.is_leader():
             return _PAUSE_S
-        delay: float | None = self._process_jobs()
+        try:
+            delay: float | None = self._process_jobs()
+        except JobLookupError:  # Another process removed a job while it was being started.
+            return _POLL_S
+        except Exception:  # It would end the scheduler's thread, and this process would still lead.
+            _logger.exception("the job store failed; a job that was started may run again")
+            return float(self._scheduler.jobstore_retry_interval)
         return _POLL_S if delay is None else min(delay, _POLL_S)
 
     def _start(self, _: Any) -> None:
