@@ -2,6 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from uuid import uuid4
 
 import pytest
@@ -88,6 +89,12 @@ def test_a_cancelled_reserve_takes_no_job(three, jobs):
 def test_kick_and_purge_cover_more_than_one_step(three, jobs):
     three.client.propose_many([{"op": "put", "tube": jobs.tube, "body": b"", "delay": 10**10}] * 1100, 60)
     assert (jobs.kick(), jobs.kick(1000, delayed=True), jobs.purge()) == (0, 1000, 1100)
+
+
+def test_durations_are_taken_as_people_write_them(jobs):
+    assert {jobs.peek(jobs.put("x", ttr=ttr)).ttr for ttr in (120, "120", "2m", timedelta(minutes=2))} == {120}
+    with pytest.raises(InvalidArgument, match=r"delay .* not 'soon'"):
+        jobs.put("x", delay="soon")
 
 
 @pytest.mark.parametrize(

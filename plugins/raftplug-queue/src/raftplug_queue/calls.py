@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 
-from raftplug import Client, Future
+from raftplug import Client, Future, reading
 from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed
 from raftplug.facade import Steps
 from raftplug.kit.batching import RETRY
@@ -17,7 +18,7 @@ from raftplug_queue.errors import Draining, LeaseExpired
 from raftplug_queue.machine.requests import MAX_COUNT, MAX_U32, SECOND
 
 T = TypeVar("T")
-Seconds = float | timedelta
+Seconds = float | timedelta | str
 Request = dict[str, Any]
 PAUSE_S: Final = 0.2
 """Before a request is repeated that the cluster did not answer."""
@@ -29,6 +30,9 @@ _REFUSALS: Final = {each.__name__: each for each in (Draining, LeaseExpired, Quo
 def microseconds(value: Seconds, what: str, least: int = 0, most: int = MAX_U32) -> int:
     """Validate a duration."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(number, str):
+        with suppress(InvalidArgument):
+            number = reading.duration(number)
     if isinstance(number, bool) or not isinstance(number, int | float) or not least <= number <= most:
         raise InvalidArgument(f"{what} must be from {least} to {most:,} seconds, not {short(value)}")
     return round(number * SECOND)

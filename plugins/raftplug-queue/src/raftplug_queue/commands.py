@@ -70,7 +70,7 @@ def put(
 
     If BODY is -, the body is standard input, byte for byte.
     """
-    options.update(delay=reading.duration(delay), ttr=reading.duration(ttr), key=dedup_key)
+    options.update(delay=delay, ttr=ttr, key=dedup_key)
     data = sys.stdin.buffer.read(MAX_BODY + 1) if body == "-" else os.fsencode(body)
     with _jobs(target, timeout, tube) as jobs:
         id = jobs.put(data, **options)

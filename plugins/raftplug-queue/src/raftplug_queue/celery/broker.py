@@ -66,8 +66,7 @@ def options_of(connection: Any) -> dict[str, Any]:
             raise InvalidArgument("set broker_url to the URL that the raftplug nodes use, such as redis://host:6379")
         options["url"] = connection.hostname
     for name in ("ttl", "timeout"):
-        value = reading.duration(options[name]) if isinstance(options[name], str) else options[name]
-        options[name] = calls.microseconds(value, f"broker transport option {name}", 1, MAX_TTL_S)
+        options[name] = calls.microseconds(options[name], f"broker transport option {name}", 1, MAX_TTL_S)
     options["attempts"] = reading.integer(str(options["attempts"] or 0))
     return options
 
