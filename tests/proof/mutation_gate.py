@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import argparse
 import atexit
-import fcntl
 import json
 import os
 import random
@@ -196,17 +195,6 @@ def _planted(mutant: Mutant | None, core: str = "python") -> Iterator[_Tree]:
 
 @cache
 def _switched_core() -> bytes:
-    """Built once, also for all processes whose MUTANTS_BUILD names the same file."""
-    shared = os.environ.get("MUTANTS_BUILD")
-    with open(shared, "a+b") if shared else tempfile.TemporaryFile() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        if not file.seek(0, os.SEEK_END):
-            file.write(_build())
-        file.seek(0)
-        return file.read()
-
-
-def _build() -> bytes:
     """The extension module with all of `COMPILED` in it, each behind its number."""
     with tempfile.TemporaryDirectory() as directory:
         tree = _copied(directory)

@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -158,14 +159,15 @@ def test_a_machine_that_is_not_deterministic_is_found(monkeypatch: pytest.Monkey
         "ack before fsync",
         "duplicate sequence executed again",
         "protocol raised beside an old member",
-        *(each.name for each in mutation_gate.COMPILED),
+        "skip the disk write",
+        "acknowledge before the sync",
+        "lease checked against an old time",
     ],
 )
-def test_a_planted_bug_is_found(name, monkeypatch, tmp_path_factory, worker_id):
-    if worker_id != "master":
-        monkeypatch.setenv("MUTANTS_BUILD", str(tmp_path_factory.getbasetemp().parent / "mutants.so"))
+def test_a_planted_bug_is_found(name):
+    """On the Python core.  `mutation_gate.py --area compiled` builds the other one with its mutants."""
     mutant = next(each for each in MUTANTS if each.name == name)
-    result = mutation_gate.run(mutant, seeds=100)
+    result = mutation_gate.run(replace(mutant, core="python"), seeds=100)
     assert result["outcome"] == "killed", result
 
 
