@@ -168,7 +168,7 @@ def test_a_standby_survives_errors_and_names_the_application_that_blocks_it(thre
 def test_a_tick_gives_no_negative_delay(three):
     scheduler = overdue(three, "drift", "a")
     tick_until(scheduler, lambda: scheduler.send_task.called)
-    with patch.object(scheduler, "is_due", return_value=(False, 0.001)):  # Less than Celery's drift.
+    with patch("celery.beat.Scheduler.tick", return_value=-0.009):  # Celery 5.6, 1 ms before a task is due.
         assert scheduler.tick() == 0
     scheduler.close()
 
