@@ -36,10 +36,11 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.sim
 @pytest.mark.slow
 @pytest.mark.usefixtures("small")
-def test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way() -> None:
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way(seed: int) -> None:
     """More states: `python tests/proof/disk_states.py`."""
     count = 0
-    for image, allowed in disk_states.crash_states(1, steps=150, most=18):
+    for image, allowed in disk_states.crash_states(seed, steps=150, most=18):
         count += 1
         assert disk_states.check_crash(image, allowed) is None
     assert count >= 4000

@@ -456,8 +456,8 @@ def test_the_demo_loses_nothing_and_leaves_nothing_behind(demo: Demo) -> None:
     assert (result["nodes"], result["core"], result["embedded"]) == (3, core.name, True)
     assert (result["leader_kills"], result["server_kills"]) == (1, 1)
     assert re.fullmatch(r"(valkey|redis|fakeredis) [0-9.]+", result["server"])
-    assert result["acknowledged"] > 100
-    assert result["reads"] > 100
+    assert result["acknowledged"] > 1000
+    assert result["reads"] > 1000
     assert result["throughput_per_s"] > 0
     assert [value > 0 for value in result["failover_ms"]] == [True]
     assert 0 < result["latency_ms"]["p50"] <= result["latency_ms"]["p99"]

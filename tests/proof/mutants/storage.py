@@ -12,7 +12,7 @@ SEGMENT = "storage/segment.py"
 INDEX = "storage/index.py"
 FILES = "storage/files.py"
 _CRASH = (
-    "tests/storage/test_journal.py::test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way"
+    "tests/storage/test_journal.py::test_a_crash_leaves_what_was_acknowledged_and_at_most_the_transaction_under_way[1]"
 )
 _DAMAGE = "tests/storage/test_journal.py::test_a_damaged_directory_opens_as_it_was_or_is_refused"
 _FORGED = "tests/storage/test_journal.py::test_a_file_of_another_directory_is_refused"
