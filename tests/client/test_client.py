@@ -44,6 +44,7 @@ from support.fake_node import GROUP, UUID, FakeNode, Serving, connect
 from support.fake_node import hub as hub
 from support.ports import REFUSED_URL
 from support.threads import threads_started
+from support.waiting import wait_until
 
 node = fake_node.node
 
@@ -722,10 +723,11 @@ def test_a_client_that_was_forgotten_ends_its_thread(hub: MemoryHub, node: FakeN
 
 
 class Raising(MemoryCluster):
-    failing = True
+    fails_next = False
 
     def receive_messages(self) -> list[bytes]:
-        if self.failing:
+        if self.fails_next:
+            self.fails_next = False
             raise OSError("broken pipe")
         return super().receive_messages()
 
@@ -733,16 +735,18 @@ class Raising(MemoryCluster):
 def test_a_transport_that_raises_ends_what_waits_and_the_client_goes_on(hub: MemoryHub, node: FakeNode) -> None:
     cluster = Raising(hub, "~me")
     with Client(group=GROUP, cluster=cluster, id="~me") as client:
-        futures = []
-        cluster.failing = False
         assert client.propose(1, 60) == 1
-        cluster.failing = True
+        node.mute = True
+        sent = client.propose_async(2, None)
+        wait_until(
+            lambda: any(codec.decode(args[3]) == 2 for _, _, op, args in list(node.requests) if op == "propose"), "sent"
+        )
+        cluster.fails_next = True
         cluster.wake()
-        futures = [client.propose_async(2, None)]
-        cluster.failing = False
+        with pytest.raises(OutcomeUnknown, match="broken pipe"):
+            sent.result(60)
+        node.mute = False
         assert client.propose(3, 60) == 3
-        error = futures[0].exception(60)
-        assert error is None or isinstance(error, errors.ClusterError)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")

@@ -53,6 +53,8 @@ def test_the_status_of_a_group_has_the_measurements_of_each_node() -> None:
     with ThreeNodes(Sum) as three:
         for _ in range(20):
             three.client.propose(1)
+        for each in three.nodes.values():  # A follower may lag; it answers a read once it has applied the entries.
+            assert each.read(lambda machine: machine.value) == 20
         options = three.nodes["n1"].client_options()
         with Client(**options) as client:
             status = client.status()

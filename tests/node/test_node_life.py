@@ -75,8 +75,11 @@ def test_a_stop_ends_everything_that_somebody_waits_for(start: Callable[..., Nod
 
 
 def test_a_node_that_fails_ends_everything_that_somebody_waits_for(start: Callable[..., Node]) -> None:
+    proposed = threading.Event()
+
     class Exhausted(Sum):
         def apply_transition(self, transition: Any) -> Any:
+            proposed.wait(PATIENCE_S)
             raise MemoryError("no memory")
 
     node = start(state_machine=Exhausted())
@@ -84,6 +87,7 @@ def test_a_node_that_fails_ends_everything_that_somebody_waits_for(start: Callab
     seen = threading.Thread(target=lambda: list(events), daemon=True)
     seen.start()
     futures = [node.propose(1, timeout=600) for _ in range(3)]
+    proposed.set()
     assert all(isinstance(future.exception(PATIENCE_S), (OutcomeUnknown, Unavailable)) for future in futures)
     seen.join(PATIENCE_S)
     assert not seen.is_alive(), "nobody stops or joins the node"

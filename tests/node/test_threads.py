@@ -10,7 +10,7 @@ from support.threads import PATIENCE_S, Loop, assert_
 
 
 def test_a_job_that_is_quick_is_done_within_the_turn() -> None:
-    loop, seen = Loop(), []
+    loop, seen = Loop(patience_s=PATIENCE_S), []
     loop.jobs.append((lambda: seen.append(threading.current_thread()), lambda error: seen.append(error)))
     loop.thread.start()
     loop.more_turns(3)

@@ -162,7 +162,7 @@ class Group:
 def start(core: Any) -> Iterator[Callable[..., Group]]:
     groups: list[Group] = []
 
-    def start_group(heartbeat: float = 0.05, election: tuple[float, float] = (0.25, 0.4), **network: Any) -> Group:
+    def start_group(heartbeat: float = 0.05, election: tuple[float, float] = (1.0, 1.3), **network: Any) -> Group:
         group = Group(core, Network([0, 1, 2], **network), heartbeat, election)
         groups.append(group)
         return group

@@ -201,13 +201,24 @@ def test_a_copy_by_a_hard_link_is_not_written_to(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("small")
-def test_a_closed_directory_has_only_files_that_are_needed(tmp_path: Path) -> None:
-    """Another thread removes them."""
+@pytest.mark.parametrize("keeps_up", [True, False])
+def test_old_files_are_removed_by_another_thread_or_at_the_next_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_up: bool
+) -> None:
     directory = os.open(tmp_path, os.O_RDONLY)
-    opened = made(Files(directory))
+    files = Files(directory)
+    opened = made(files)
+    if not keeps_up:
+        monkeypatch.setattr(files, "remove_beside", lambda names: False)
     for number in range(1, 301):
         opened.apply([Put("log", "g", number, bytes(9000)), Delete("log", "g", 0, number - 1)])
+        if files._removed is not None:
+            files._removed.result()
     opened.close()
+    if not keeps_up:
+        assert len(list(tmp_path.iterdir())) > 12
+        with contextlib.closing(Journal(Files(directory), str(tmp_path))) as again:
+            again.begin()
     os.close(directory)
     sizes = [each.stat().st_size for each in tmp_path.iterdir()]
     assert sum(sizes) <= 12 * max(sizes)

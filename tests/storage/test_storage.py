@@ -47,6 +47,7 @@ from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import MemoryStorage, RecordStorage
 from raftplug.storage.rows import Delete, MemoryRows, Put
 from support.snapshots import snapshot_of
+from support.threads import no_threads
 
 CLUSTER = b"sixteen bytes id"
 GROUP = "default"
@@ -1223,6 +1224,7 @@ def test_a_commit_returns_only_after_its_sync(tmp_path: Path, synchronous: str) 
         assert unsynced == 22, "the check itself must see what is not synced"
 
 
+@no_threads()  # Else the scheduler decides which commit takes over the next files.
 def test_a_commit_costs_the_same_however_long_the_log_is(real_disk: Disk) -> None:
     """Counted, not timed: the functions that are called."""
     opened = real_disk.found()

@@ -16,7 +16,9 @@ PATIENCE_S = 30.0
 class Loop:
     """A loop that makes turns until it is stopped; what is queued is run as its own job."""
 
-    def __init__(self, end: Callable[[BaseException | None], None] = lambda error: None) -> None:
+    def __init__(
+        self, end: Callable[[BaseException | None], None] = lambda error: None, patience_s: float = 0.01
+    ) -> None:
         self.turns = 0
         self.inside = 0
         self.together = 0
@@ -30,7 +32,7 @@ class Loop:
             run=self.run,
             end=end,
             hand_back=lambda done, error: self.calls.append((done, error)),
-            patience_s=0.01,
+            patience_s=patience_s,
         )
 
     def run(self) -> None:
