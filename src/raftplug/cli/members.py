@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 _Members = dict[str, list[Id]]
 _Command = TypeVar("_Command", bound=Callable[..., Any])
-_LOOK_S: Final = 0.1
 _asks_group = options.request_options(30.0)
 
 
@@ -249,12 +248,7 @@ def transfer(id: Id | None, target: options.Target, timeout: float, as_json: boo
       raftplug members transfer n2 --redis redis://localhost:6379 --group accounts
     """
     with target.connect() as client:
-        until = time.monotonic() + timeout
         leader = client.transfer_leadership(id, timeout=timeout)
-        while (seen := client.status(timeout=3.0)["leader"]) != leader:
-            if time.monotonic() > until:
-                raise Unavailable(f"{leader} did not take over in time: {'nobody' if seen is None else seen} leads")
-            time.sleep(_LOOK_S)
         if as_json:
             output.emit_json({"leader": leader})
         else:

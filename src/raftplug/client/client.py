@@ -49,6 +49,8 @@ _logger = logging.getLogger("raftplug")
 
 _POLL_S: Final = 0.05
 """The pause before a request is repeated that was refused, or whose effect is not there yet."""
+_TRANSFER_AGAIN_S: Final = 1.0
+"""The first pause between attempts to transfer the leadership."""
 _FINISH_S: Final = 5.0
 """How long `close` waits for the callbacks of futures."""
 _LONGEST_WAIT_S: Final = 1.0
@@ -489,31 +491,39 @@ class Client(forks.OfOneProcess):
         return self.change_members("remove", old, timeout=_left(until))
 
     def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:
-        """Transfer the leadership to `to`, or to the most suitable voter; return its id (Ongaro 2014 §3.10).
+        """Transfer the leadership to `to`, or to the most suitable voter; return its id once it leads.
+
+        An attempt holds writes back for up to an election timeout (Ongaro 2014 §3.10).  If the voter does not take
+        over, the attempt is repeated after a second, and then after pauses that double.
 
         Raises:
             InvalidArgument: `to` is no other voter.
-            Unavailable: no leader answered in time.
+            Unavailable: no leader answered in time, or the voter did not take over; it still may.
         """
         self._may_wait()
         if to is not None:
             to = check_id(to, "to")
         until = _until(timeout)
-        first = None
-        while True:
-            shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
-            leader: Id = shown
-            to = None if to is None else self._loop.known_id(to)
-            if leader == to or (first is not None and first != leader and to is None):
-                return leader  # An earlier attempt, or another client, transferred it.
-            try:
-                target: Id = self._submit(
-                    self._loop.ask, _left(until), TransferLeadership(to, term, transfers)
-                ).result()
-                return target
-            except ChangeRefused:
-                first = first or leader
-                time.sleep(_POLL_S)
+        first = target = None
+        again_at, pause_s = 0.0, _TRANSFER_AGAIN_S
+        try:
+            while True:
+                shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
+                leader: Id = shown
+                to = None if to is None else self._loop.known_id(to)
+                first = leader if first is None else first
+                if leader == to or (to is None and leader != first):
+                    return leader
+                if time.monotonic() >= again_at:
+                    with suppress(ChangeRefused):  # Another transfer is under way, or has ended just now.
+                        transfer = TransferLeadership(to, term, transfers)
+                        target = self._submit(self._loop.ask, _left(until), transfer).result()
+                        again_at, pause_s = time.monotonic() + pause_s, 2 * pause_s
+                time.sleep(min(_POLL_S, _left(until)))
+        except Unavailable:
+            if target is None or _left(until):
+                raise
+            raise Unavailable(f"{target} did not take over from {leader} in time") from None
 
     def snapshot(self, id: Id | None = None, timeout: float | None = 60.0) -> dict[str, Any]:
         """Have a node make a snapshot of its state now, and wait until it is durable there.
