@@ -124,8 +124,8 @@ def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_noth
     assert "remove its data directory" in problems
     odd.cluster.nodes["n2"].wait_for_line("n2 has diverged")
     wait_until(lambda: odd.status()["leader"] not in (None, "n2"), "another leader")
-    client.propose({"add": 1})
-    assert [client.read(None) for _ in range(5)] == [61] * 5
+    client.propose_many([{"add": 1}] * 20)  # A new leader learns of it with the next digests.
+    assert [client.read(None) for _ in range(5)] == [80] * 5
     leader = odd.status()["leader"]
     odd.cluster.nodes[leader].wait_for_line("n2 has diverged")
     third = next(name for name in PEERS if name not in (leader, "n2"))

@@ -71,6 +71,7 @@ def test_over_a_redis_cluster_status_hears_every_node_at_once(
     url = start_redis_cluster(3).url
     nodes = [start(id, url) for id in PEERS]
     assert nodes[0].propose(1, timeout=30).result(timeout=31) == 1
+    wait_until(lambda: all(node.read(lambda _: True) and not node.status()["problems"] for node in nodes), "the start")
     for _ in range(12):
         with raftplug.Client(url, key=KEY) as client:
             status = client.status(timeout=3_600)  # Longer than a test may run.

@@ -427,8 +427,9 @@ def test_a_server_that_stands_still_blocks_nobody_costs_no_memory_and_comes_back
     valkey_server.pause()
     try:
         dropped = False
-        for _ in range(100_000):
-            first.send_message("n2", bytes(2048))
+        for _ in range(1_000):
+            for _ in range(100):  # The queue must fill before the silent connection is given up.
+                first.send_message("n2", bytes(2048))
             first.wait(0)
             dropped = dropped or any("dropped" in line for line in first.problems())
         assert dropped
