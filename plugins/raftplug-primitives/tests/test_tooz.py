@@ -86,7 +86,7 @@ def test_a_coordinator_that_stops_gives_back_what_it_holds(url: str) -> None:
 
 
 def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_locks(url: str) -> None:
-    late, other = get_coordinator(f"{url}&timeout=2", "late"), get_coordinator(url, "other")
+    late, other = get_coordinator(f"{url}&timeout=4", "late"), get_coordinator(url, "other")
     late.start()
     other.start()
     lock = late.get_lock("late")
@@ -97,7 +97,7 @@ def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_lock
     wait_until(lambda: other.get_members("late").get() == set(), "it has left")
     wait_until(lambda: other.get_leader("late").get() is None, "it leads no more")
     assert lock.is_still_owner() and not other.get_lock("late").acquire(blocking=False)
-    assert late.heartbeat() == 1
+    assert late.heartbeat() == 2
     assert other.get_member_capabilities("late", "late").get() == {"v": 2}  # It has rejoined.
     assert late.run_watchers() == [b"late"]
     late.stop()

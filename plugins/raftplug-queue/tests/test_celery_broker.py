@@ -135,6 +135,9 @@ def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_rest(cluster, jo
     app.tasks["note"].apply_async(["later"], countdown=3600)
     running = app.tasks["note"].delay("running", until="go")
     wait_until(lambda: queue_tasks.runs(tmp_path), "the task")
+    # At a shutdown Celery forgets, and never acknowledges, a task whose start its main process has not noticed.
+    inspect = app.control.inspect(["warm@test"], timeout=60)
+    wait_until(lambda: running.id in [each["id"] for each in inspect.active()["warm@test"]], "the worker knows of it")
     worker.terminate()
     wait_until(lambda: not jobs.stats().waiting or "Warm" in (tmp_path / "warm.log").read_text(), "the shutdown")
     time.sleep(2)
