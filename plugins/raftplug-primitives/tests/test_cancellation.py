@@ -21,6 +21,7 @@ from raftplug_primitives import (
     AsyncReadLock,
     AsyncRLock,
     AsyncSemaphore,
+    NotAcquired,
     Primitives,
 )
 
@@ -134,6 +135,26 @@ def test_a_call_that_is_cancelled_at_any_point_leaves_no_ticket(name: str, is_fr
         return turns
 
     assert asyncio.run(run()) > 10
+
+
+def test_a_block_whose_wait_cancel_ends_at_any_point_names_no_holder() -> None:
+    async def enter(lock: AsyncLock) -> None:
+        async with lock:
+            pytest.fail("another client holds it")
+
+    async def run() -> None:
+        calls = Calls()
+        await calls.finish(AsyncLock(calls.other, "a").acquire())
+        for turns in range(40):
+            lock = AsyncLock(calls.client, "a")
+            entering = asyncio.ensure_future(enter(lock))
+            for _ in range(turns):
+                await calls.turn()
+            lock.cancel()
+            with pytest.raises(NotAcquired, match="`cancel` ended the wait"):
+                await calls.finish(entering)
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("renew", [True, False])

@@ -325,7 +325,7 @@ class Contender:
             if hold.token:
                 self._granted.append(hold)
                 return hold
-            if answer is not None:
+            if answer is not None and not self._is_cancelled:
                 return answer
         return {"holder": None, "since": 0}
 
