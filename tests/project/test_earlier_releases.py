@@ -17,6 +17,7 @@ from raftplug.node.recovery import recover
 from raftplug.storage.interface import Identity
 from raftplug.storage.records import MemoryStorage
 from raftplug.testing.simulation import Register
+from raftplug.transport.memory import MemoryCluster
 from support.earlier_releases import RELEASES, VALUES, Items, ids_of, node, unpack
 
 
@@ -45,7 +46,10 @@ def test_a_cluster_keeps_its_state_and_sessions_and_takes_a_new_member(release, 
         assert new.read({"op": "get", "key": "in the log"}, timeout=30) == VALUES["in the log"]
 
 
-def test_the_numbers_of_a_command_line_name_members_whose_ids_are_digits(tmp_path, url):
+@pytest.mark.parametrize("unlisted", [None, "2"])
+def test_the_numbers_of_a_command_line_name_members_whose_ids_are_digits(tmp_path, url, monkeypatch, unlisted):
+    directory = MemoryCluster.directory
+    monkeypatch.setattr(MemoryCluster, "directory", lambda own: [e for e in directory(own) if e["id"] != unlisted])
     path = unpack("5ebeb5a", tmp_path) / "stopped"
     with contextlib.ExitStack() as stack:
         assert [stack.enter_context(node(id, path, url)).id for id in (1, 2, 3)] == ["1", "2", "3"]

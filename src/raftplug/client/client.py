@@ -501,16 +501,15 @@ class Client(forks.OfOneProcess):
             Unavailable: no leader answered in time, or the voter did not take over; it still may.
         """
         self._may_wait()
-        if to is not None:
-            to = check_id(to, "to")
         until = _until(timeout)
+        if to is not None:
+            (to,) = self._known_ids((check_id(to, "to"),), self._list_members(until)[0])
         first = target = None
         again_at, pause_s = 0.0, _TRANSFER_AGAIN_S
         try:
             while True:
                 shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
                 leader: Id = shown
-                to = None if to is None else self._loop.known_id(to)
                 first = leader if first is None else first
                 if leader == to or (to is None and leader != first):
                     return leader
@@ -542,8 +541,7 @@ class Client(forks.OfOneProcess):
         until = _until(timeout)
         if id is not None:
             check_id(id)
-        node = self._node(id, until)
-        snapshot = self._snapshot_at(node, None, until)
+        node, snapshot = self._snapshot_at(self._node(id, until), None, until)
         digest = snapshot.digest.hex()
         return {"id": node, "index": snapshot.index, "term": snapshot.term, "bytes": snapshot.size, "digest": digest}
 
@@ -584,7 +582,7 @@ class Client(forks.OfOneProcess):
             check_id(id)
         node = self._node(id, until)
         index = self._submit(self._loop.ask, _left(until), ReadIndex(False)).result()
-        snapshot = self._snapshot_at(node, index, until)
+        node, snapshot = self._snapshot_at(node, index, until)
         writer = file.begin(self._group, snapshot)
         download = Download(node, snapshot, self._settings)
         try:
@@ -610,13 +608,13 @@ class Client(forks.OfOneProcess):
             self.info(_left(until))
         return self._loop.known_id(id)
 
-    def _snapshot_at(self, node: Id, index: int | None, until: float) -> StoredSnapshot:
-        """A snapshot of `node` at `index` or later, once it is durable there."""
+    def _snapshot_at(self, node: Id, index: int | None, until: float) -> tuple[Id, StoredSnapshot]:
+        """The id as `node` has it, 1 or "1", and its snapshot at `index` or later, once that is durable there."""
         while True:
             begun = index is not None
             index, fields = self._submit(self._loop.ask, _left(until), MakeSnapshot(index), node).result()
             if fields is not None:
-                return from_fields(fields)
+                return self._loop.known_id(node), from_fields(fields)
             if not begun:
                 continue
             if time.monotonic() >= until:
