@@ -280,8 +280,11 @@ def test_what_is_pending_when_a_node_or_client_ends_is_called_back_before_that_r
 @pytest.fixture
 def three(valkey_server: EmbeddedServer, tmp_path: Path) -> Any:
     """Three nodes in this process, the leader first."""
+    patient = raftplug.Settings(election_timeout_ms=1_000)  # A third of the tests' sleeps.
     with ExitStack() as stack:
-        nodes = [stack.enter_context(founded(valkey_server.url, tmp_path / id, id, IDS)) for id in IDS]
+        nodes = [
+            stack.enter_context(founded(valkey_server.url, tmp_path / id, id, IDS, settings=patient)) for id in IDS
+        ]
         assert nodes[0].propose(1, timeout=PATIENCE_S).result() == 1
         leader = wait_until(lambda: nodes[0].leader, "a leader")
         yield sorted(nodes, key=lambda node: node.id != leader)

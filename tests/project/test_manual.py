@@ -42,7 +42,7 @@ def test_the_example_of_the_readme_runs_twice(tmp_path):
 def test_the_quick_start_of_the_readme_runs(tmp_path):
     start, use = blocks((ROOT / "README.md").read_text().split("## Quick start")[1], "sh")
     assert start == "raftplug dev\n"
-    with dev() as cluster:
+    with dev(env={"RAFTPLUG_ELECTION_TIMEOUT_MS": "1500"}) as cluster:  # A busy machine must not cause an election.
         assert f"export RAFTPLUG_REDIS={cluster.redis}\n" in cluster.localized(use)
         assert "group default: leader" in paste(cluster, use, tmp_path)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -34,7 +35,8 @@ def put(number: int, size: int = 1_000) -> dict[str, Any]:
 def test_beyond_the_bounds_a_leader_without_a_quorum_refuses_at_once_and_goes_on_later(
     cluster: Cluster, settings: Settings, most: int
 ) -> None:
-    with leading(cluster, settings) as node:
+    patient = replace(settings, election_timeout_ms=10_000)  # Without a quorum it leads no longer than that.
+    with leading(cluster, patient) as node:
         with cluster.held("n2", "n3"):
             futures, refused = {}, 0
             for number in range(500):
