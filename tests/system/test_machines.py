@@ -89,7 +89,7 @@ def client(odd: Odd) -> Iterator[raftplug.Client]:
 
 @pytest.mark.slow
 def test_an_apply_of_two_seconds_on_every_replica_costs_no_election(odd: Odd, client: raftplug.Client) -> None:
-    odd.start()
+    odd.start(**{name: {"RAFTPLUG_ELECTION_TIMEOUT_MS": "900"} for name in PEERS})  # Twice that is less than an apply.
     client.propose({"add": 1})
     for name in PEERS:
         client.read(None, 60, at=name)  # The last node to start may not be in the leader's term yet.

@@ -114,9 +114,9 @@ def test_nodes_clients_and_commands_start_with_one_server_down_but_not_with_all(
             printed = CliRunner().invoke(module.command, ["--redis", urls[0], "--redis", urls[1], "--json"]).stdout
             assert REFUSED in str(json.loads(printed))
     pair[0].kill()
-    with pytest.raises(TransportError, match=f"{REFUSED}.*{pair[0].port}") as caught:
+    with pytest.raises(TransportError, match=REFUSED) as caught:
         node_on(urls, tmp_path, "n1", ["n1"]).start()
-    assert caught.value.may_pass
+    assert f":{pair[0].port}: " in str(caught.value) and caught.value.may_pass
 
 
 @pytest.mark.slow

@@ -126,6 +126,8 @@ def test_a_silent_connection_is_replaced_and_an_idle_one_is_kept(net, monkeypatc
     net.until(lambda: len(a._proven.get("b", ())) == len(b._proven.get("a", ())) == 2)
     links = list(a._proven["b"])
     monkeypatch.setattr(transport, "TICK_S", 0.02)
+    for each in (a, b):
+        each._tick_at = each._due = 0.0  # Both at once: else one counts short ticks while the other sleeps a long one.
     net.until(lambda: min(a._ticks, b._ticks) > 12)
     assert not any(link.is_closed for link in links)
     net.running.remove(b)
