@@ -23,6 +23,7 @@ def test_plain_and_coded_problems_of_a_transport_reach_the_client(tmp_path, monk
     url = "memory://problems"
     node = Node("n1", peers=["n1"], url=url, data_dir=tmp_path, state_machine=StoredSum, bootstrap=True)
     with node, Client(url) as client:
+        node.read(lambda _: None)  # It has elected itself.
         status = client.status()
         found.clear()
         assert codes(node.status()) == []
