@@ -97,13 +97,16 @@ def test_each_change_by_hand_covers_all_groups_and_can_be_repeated(start, url, t
     def join(id):
         return start(id, bootstrap=False, join=True)
 
-    add(start("n1"))
+    first = start("n1")
+    add(first)
     nodes = {id: join(id) for id in ("n2", "n3", "n4")}
     assert change("add", "n2") == ["n1", "n2"]
     assert change("add", "n3") == change("replace", "n3", "n3") == list(IDS)
     assert nodes["n3"].failure is None
     nodes["n3"].stop()
     shutil.rmtree(tmp_path / "n3")
+    for node in (first, nodes["n2"]):  # A leader that has yet to read n3's last frames takes them for an answer.
+        wait_until(lambda node=node: "n3 is dead" in " ".join(node.status()["problems"]), "n3 is missed")
     with ThreadPoolExecutor() as pool, Client(url, "b") as client:
         replaced = pool.submit(change, "replace", "n3", "n3")
         wait_until(lambda: client.members()["joining"] == ["n3"], "the id is open in the last group")

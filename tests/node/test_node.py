@@ -211,9 +211,8 @@ def test_a_node_whose_disk_hangs_keeps_its_loop_running(
     three: SimpleNamespace, whose: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """test_fake_clock.py shows that no election follows."""
-    node = getattr(three, whose)
+    node, other = (three.leader, three.follower) if whose == "leader" else (three.follower, three.leader)
     three.leader.propose({"add": 1}).result(timeout=10)
-    commit_index = three.leader.status()["commit"]
     hangs, goes_on = threading.Event(), threading.Event()
     commit = inside(node).storage.commit
 
@@ -227,8 +226,9 @@ def test_a_node_whose_disk_hangs_keeps_its_loop_running(
         future = three.leader.propose({"add": 1}, timeout=60)
         try:
             assert hangs.wait(10)
-            wait_until(lambda: three.leader.status()["commit"] > commit_index, "the others commit")
-            assert node.status()["applied"] <= commit_index, "a node applies no more than its own disk has"
+            wait_until(lambda: inside(other).machines["default"].value == 2, "the others commit")
+            assert node.status()["id"] == node.id, "its loop answers"
+            assert inside(node).machines["default"].value < 2, "a node applies no more than its own disk has"
         finally:
             goes_on.set()
     assert future.result(timeout=10) == 2
