@@ -36,7 +36,7 @@ runpy.run_module("raftplug", run_name="__main__", alter_sys=True)
 
 
 def raftplug(
-    *arguments: str, stdin: str = "", offline: bool = False, **environment: str
+    *arguments: str, stdin: str = "", offline: bool = False, timeout: float = PATIENCE_S, **environment: str
 ) -> subprocess.CompletedProcess[str]:
     """Run `raftplug` to its end.  If `offline`, name lookups and connections fail, with a line on stderr."""
     return subprocess.run(
@@ -44,7 +44,7 @@ def raftplug(
         input=stdin,
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=timeout,
         env=_environment(environment),
         check=False,
     )

@@ -127,6 +127,9 @@ def test_a_clock_of_ours_that_is_wrong_has_no_stream_made_again_twice(
     with redis.Redis.from_url(redis_server.url) as control:
         try:
             wait_until(lambda: control.exists("raftplug:directory"), "it is announced", lambda: streams.wait(0.01))
+            wait_until(
+                lambda: not streams._inbox._far._trusts_clock, "it is made again once", lambda: streams.wait(0.01)
+            )
             first = control.xinfo_stream("raftplug:{0000000000000000/n1}:inbox")["recorded-first-entry-id"]
             until = time.monotonic() + 3
             while time.monotonic() < until:

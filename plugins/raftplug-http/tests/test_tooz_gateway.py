@@ -19,7 +19,7 @@ CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with served(tmp_path_factory.mktemp("node")) as cluster:
-        yield f"etcd3+{cluster.urls['n1']}?membership_timeout=10"  # One test waits until a member has gone.
+        yield f"etcd3+{cluster.urls['n1']}?membership_timeout=20"  # One test waits until a member has gone.
 
 
 def load(name: str) -> unittest.TestSuite:
