@@ -134,20 +134,10 @@ def test_anyone_sees_who_holds_a_semaphore(client: Client) -> None:
 
 @pytest.mark.parametrize("kind", [Queue, LockingQueue])
 def test_of_those_who_wait_for_one_item_one_gets_it(client: Client, kind: type[Queue | LockingQueue]) -> None:
-    queue, was_put = kind(client, "one"), threading.Event()
-
-    def get(own: Queue | LockingQueue) -> Any:
-        item = None
-        while item is None and not was_put.is_set():
-            item = own.get(0.5)
-        return item or own.get(0)
-
+    queue = kind(client, "one")
     with ThreadPoolExecutor(3) as pool:
-        waiting = [pool.submit(get, kind(client, "one")) for _ in range(3)]
-        try:
-            queue.put("item")
-        finally:
-            was_put.set()
+        waiting = [pool.submit(kind(client, "one").get, 3) for _ in range(3)]  # Longer than a slow put.
+        queue.put("item")
         assert sorted(map(str, (each.result() for each in waiting))) == ["None", "None", "item"]
     assert len(queue) == int(kind is LockingQueue) == bool(queue)
 
