@@ -665,13 +665,19 @@ def test_arguments_that_cannot_be_are_refused_before_anything_starts(arguments: 
     assert not started
 
 
+def wait_for_proposal(node: FakeNode, transition: Any) -> None:
+    def has_arrived() -> bool:
+        return any(codec.decode(args[3]) == transition for _, _, op, args in list(node.requests) if op == "propose")
+
+    wait_until(has_arrived, "the proposal arrives")
+
+
 def test_closing_ends_what_waits(hub: MemoryHub, node: FakeNode) -> None:
     client = connect(hub)
     assert client.propose(1, 60) == 1
     node.mute = True
     sent = client.propose_async(2, None)
-    while not any(codec.decode(args[3]) == 2 for _, _, op, args in list(node.requests) if op == "propose"):
-        node.cluster.wake()
+    wait_for_proposal(node, 2)
     client.close()
     with pytest.raises(OutcomeUnknown):
         sent.result(60)
@@ -738,9 +744,7 @@ def test_a_transport_that_raises_ends_what_waits_and_the_client_goes_on(hub: Mem
         assert client.propose(1, 60) == 1
         node.mute = True
         sent = client.propose_async(2, None)
-        wait_until(
-            lambda: any(codec.decode(args[3]) == 2 for _, _, op, args in list(node.requests) if op == "propose"), "sent"
-        )
+        wait_for_proposal(node, 2)
         cluster.fails_next = True
         cluster.wake()
         with pytest.raises(OutcomeUnknown, match="broken pipe"):

@@ -38,7 +38,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]
     """The file of one very short run, and what was printed."""
     EmbeddedServer(real=True)  # Without one, the tests are skipped.
     file = tmp_path_factory.mktemp("bench") / "b.json"
-    done = raftplug("bench", "--quick", "--seconds", "0.02", "--json", str(file), timeout=240)  # Half a minute.
+    done = raftplug("bench", "--quick", "--seconds", "0.02", "--json", str(file), timeout=240)  # It takes 30 s.
     assert not done.stderr, done.stderr
     succeeded(done)
     return json.loads(file.read_text()), done.stdout
