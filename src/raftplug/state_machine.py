@@ -18,6 +18,7 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import Any, ClassVar
 
 from raftplug._compat import deprecated
+from raftplug.adapters import Adapter, driven
 from raftplug.apply_context import ApplyContext, Topic, check_topic
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, short, short_name, type_name
@@ -381,6 +382,8 @@ class Abilities:
     """applied_index and set_applied_index, both."""
     hears_of: tuple[str, ...] = ()
     """upgraded, restored or both, of a machine with apply_at."""
+    tracks: bool = False
+    """take_effects, of the adapter of a `Replicated` class: a 32-bit checksum of its changes since the last call."""
 
 
 def abilities(machine: object) -> Abilities:
@@ -393,6 +396,7 @@ def abilities(machine: object) -> Abilities:
     if isinstance(machine, type):
         name = short_name(machine)
         raise InvalidArgument(f"{name} is a class: give a state machine, {name}()")
+    machine = driven(machine)
     has_time = _has(machine, "apply_at")
     if not has_time and not _has(machine, "apply_transition"):
         raise InvalidArgument(f"{type_name(machine)} is no state machine: it has no method apply_transition")
@@ -419,6 +423,7 @@ def abilities(machine: object) -> Abilities:
         takes_plain=_has(machine, "set_snapshot"),
         on_disk=keeps_index(machine),
         hears_of=tuple(each for each in ("upgraded", "restored") if has_time and _has(machine, each)),
+        tracks=issubclass(type(machine), Adapter) and hasattr(type(machine), "take_effects"),
     )
 
 

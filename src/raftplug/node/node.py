@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from raftplug import core as chosen_core
 from raftplug import forks, threads
 from raftplug._compat import StatusRow
+from raftplug.adapters import subject_of
 from raftplug.arguments import check_consistency, seconds
 from raftplug.constants import LINEARIZABLE
 from raftplug.core import Future, decode, encode, ends_at
@@ -421,8 +422,8 @@ class Node(forks.OfOneProcess):
     ) -> Future:
         """As `read`, but returns a future."""
         encoded = b"" if callable(query) else encode(query)
-        look = query if callable(query) else _asking(encoded)
-        if iscoroutinefunction(look):
+        look = (lambda machine: query(subject_of(machine))) if callable(query) else _asking(encoded)
+        if iscoroutinefunction(query):
             raise InvalidArgument("a function that reads must be a plain one: no async def")
         consistency = check_consistency(consistency)
         until = ends_at(chosen_core.now_us(), timeout)

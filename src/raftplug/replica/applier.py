@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn
 import msgpack
 
 from raftplug import codec
+from raftplug.adapters import attached
 from raftplug.apply_context import ApplyContext, Tick, Topic
 from raftplug.constants import (
     CONFIGURATION,
@@ -142,8 +143,8 @@ class Applier:
         core: Any = None,
         pace: Pace | None = None,
     ) -> None:
-        self.machine = machine
         self.abilities = abilities(machine)
+        self.machine = attached(machine)
         core = core or chosen_core
         self.sessions = core.Sessions()
         self.applied = 0
@@ -473,7 +474,7 @@ class Applier:
 
     def _keep(self, once: tuple[int, int], result: Encoded) -> Outcome:
         """The result of a session's entry is kept, so that it is never executed again."""
-        self.sessions.record(*once, *result)
+        self.sessions.record(once[0], once[1], result[0], result[1])
         return as_reply(result)
 
     # ------------------------------------------------------------------ reads

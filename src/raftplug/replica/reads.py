@@ -25,7 +25,6 @@ from raftplug.errors import (
     RaftplugError,
     Unavailable,
 )
-from raftplug.foreign import text_of, type_name
 from raftplug.ids import Name
 from raftplug.operations import ReadIndex
 from raftplug.settings import Settings
@@ -183,7 +182,7 @@ class Reads:
             elif isinstance(error, QueryFailed) and error.kind == "ResponseTooLarge":
                 caller.reply(REFUSED_TOO_LARGE, error.message)
             elif isinstance(error, QueryFailed):
-                caller.reply(FAILED, [error.kind, error.message])
+                caller.reply(FAILED, results.reply_of(error))
             else:
                 caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
 
@@ -403,4 +402,4 @@ class Reads:
 
 @cython.cfunc
 def _answer_read(read: Read, value: Any, raised: Any) -> None:
-    read.answer(None if raised is None else QueryFailed(type_name(raised), text_of(raised)), value)
+    read.answer(None if raised is None else results.query_failure(raised), value)

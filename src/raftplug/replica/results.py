@@ -23,6 +23,7 @@ from raftplug.errors import (
     InvalidTransition,
     LocalFailure,
     MachineFailed,
+    QueryFailed,
     RaftplugError,
     TransitionFailed,
 )
@@ -106,6 +107,16 @@ def failure(raised: BaseException, outside: BaseException | None = None) -> Tran
     if stops(raised, outside):
         raise raised
     return TransitionFailed(type_name(raised), text_of(raised, passes=lambda error: stops(error, outside)))
+
+
+def query_failure(raised: BaseException) -> QueryFailed:
+    """The answer to a read on which the machine raised."""
+    return QueryFailed(type_name(raised), text_of(raised))
+
+
+def reply_of(error: TransitionFailed | QueryFailed) -> list[Any]:
+    """The value of the FAILED reply that carries `error`."""
+    return [error.kind, error.message]
 
 
 def stopping(group: str, machine: object, error: BaseException) -> BaseException:

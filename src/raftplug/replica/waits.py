@@ -213,7 +213,7 @@ class Waits:
 
     def _take_answer(self, query: _Query, consistency: str, error: RaftplugError | None, found: Any) -> None:
         if isinstance(error, QueryFailed):
-            found = None, FAILED, [error.kind, error.message]
+            found = None, FAILED, results.reply_of(error)
         elif error is not None:
             self._take_error(query, consistency, error)
             return

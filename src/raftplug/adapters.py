@@ -1,0 +1,59 @@
+"""`Adapter`: the state machine that raftplug drives in place of a user's object.
+
+A `Replicated` class, a class with bare `@replicated` methods, and a machine that declares `Types` each have one.  So
+the names of their own methods mean nothing to raftplug, and the log and the snapshots hold plain data.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Final, TypeVar
+
+HOOK: Final = "_raftplug_adapter"
+"""The class attribute that returns the adapter of an instance."""
+
+A = TypeVar("A", bound="Adapter")
+
+
+class Adapter:
+    """Has the methods of a `StateMachine`.
+
+    Attributes:
+        subject: the user's object, which functions that read receive.
+    """
+
+    def __init__(self, subject: Any) -> None:
+        self.subject = subject
+
+    @classmethod
+    def of(cls: type[A], subject: Any) -> A:
+        """Return an adapter whose class has the name of the subject's, which messages and `status` show."""
+        named: type[A] = _named(cls, type(subject).__name__)  # type: ignore[arg-type]
+        return named(subject)
+
+    def attach(self) -> None:
+        """A replica drives the subject from now on."""
+
+
+@cache
+def _named(base: type, name: str) -> type:
+    return type(name, (base,), {})
+
+
+def driven(machine: Any) -> Any:
+    """Return the adapter of `machine`, or the machine itself if it needs none."""
+    hook = getattr(type(machine), HOOK, None)
+    return machine if hook is None else hook(machine)
+
+
+def attached(machine: Any) -> Any:
+    """Return `driven(machine)` for the replica that will drive it."""
+    found = driven(machine)
+    if issubclass(type(found), Adapter):
+        found.attach()
+    return found
+
+
+def subject_of(machine: Any) -> Any:
+    """The inverse of `driven`."""
+    return machine.subject if issubclass(type(machine), Adapter) else machine
