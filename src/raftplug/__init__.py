@@ -15,6 +15,7 @@ from raftplug import errors as errors
 if TYPE_CHECKING:
     from raftplug.apply_context import ApplyContext as ApplyContext
     from raftplug.client.client import Client as Client
+    from raftplug.constants import Consistency as Consistency
     from raftplug.core import Future as Future
     from raftplug.gauges import Gauge as Gauge
     from raftplug.hooks import hookimpl as hookimpl
@@ -31,10 +32,13 @@ if TYPE_CHECKING:
     from raftplug.state_machine import Wait as Wait
     from raftplug.transport.cluster import Cluster as Cluster
 
+    __version__: str
+
 _HOMES = {
     "ApplyContext": "apply_context",
     "Client": "client.client",
     "Cluster": "transport.cluster",
+    "Consistency": "constants",
     "Event": "node.events",
     "Future": "core",
     "Gauge": "gauges",
@@ -51,10 +55,8 @@ _HOMES = {
     "replicated": "replicated_class",
 }
 
-__all__ = ["errors", *_HOMES]
 
-
-def __getattr__(name: str) -> Any:
+def _public(name: str) -> Any:
     """Import a public name at its first use, so that a plugin's import, or `--help`, is quick."""
     if name == "__version__":
         from raftplug.version import VERSION
@@ -69,3 +71,8 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted([*globals(), *_HOMES])
+
+
+if not TYPE_CHECKING:  # A type checker would accept every name of a module with `__getattr__`.
+    __all__ = ["errors", *_HOMES]
+    __getattr__ = _public

@@ -7,7 +7,7 @@ faster than comparing members of an enum, and the compiled core turns them into 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 LIMIT: Final = 1 << 63
 """Every decoded integer lies in [0, LIMIT)."""
@@ -189,7 +189,8 @@ REFUSED_UNAVAILABLE, UNKNOWN, MALFORMED, ALREADY, MOVED, UNDELIVERABLE = map(int
 UNDER_WAY: Final = (UNKNOWN, None)
 """The answer of `Sessions.admit` for a transition that was admitted and has no result yet."""
 
-# Consistency levels of reads.
+Consistency = Literal["linearizable", "lease", "stale"]
+"""The consistency levels of reads; see `Node.read`."""
 LINEARIZABLE: Final = "linearizable"
 LEASE: Final = "lease"
 STALE: Final = "stale"

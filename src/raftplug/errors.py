@@ -18,6 +18,7 @@ RaftplugError
 │   │   └── Diverged            this replica's state differs from the others': it answers no requests
 │   ├── Overloaded              certainly not executed; a queue is full
 │   ├── OutcomeUnknown          may or may not have been executed
+│   │   └── Unconfirmed         a change of members or leader, or a snapshot, may still happen; also an Unavailable
 │   ├── Removed                 this node is no member any more, and stops
 │   ├── TransportError          the transport cannot be used as it is configured
 │   └── MalformedMessage        received bytes that are no valid message
@@ -148,7 +149,7 @@ class NotLeader(ClusterError):
 
 
 class Unavailable(ClusterError):
-    """Certainly not executed: no leader could be reached in time."""
+    """Certainly not executed, unless it is also an `OutcomeUnknown`: no leader could be reached in time."""
 
 
 class ChangeRefused(Unavailable):
@@ -165,6 +166,14 @@ class Overloaded(ClusterError):
 
 class OutcomeUnknown(ClusterError):
     """The transition may or may not have been executed."""
+
+
+class Unconfirmed(OutcomeUnknown, Unavailable):
+    """An administrative change was not confirmed in time, and may have happened or still happen.
+
+    It is also an `Unavailable`, which earlier releases raised in its place.  To tell the two apart, catch
+    `OutcomeUnknown` first.
+    """
 
 
 class Removed(ClusterError):
