@@ -118,8 +118,6 @@ def test_sentinels_have_their_own_password_and_may_use_tls():
     ("rest", "message"),
     [
         (":s3cret@h?sll=true", "unknown option 'sll'; did you mean 'ssl'"),
-        (":s3cret@h/jobs", "database must be a number, not 'jobs'"),
-        ("h/1/2", "database must be a number"),
         ("h/0&password=s3cret", "database must be a number"),
         ("h?db=s3cret", "database must be a number"),
         ("h?protocol=s3cret", "option 'protocol'"),
@@ -135,3 +133,10 @@ def test_the_fault_of_a_url_is_named_without_its_secret(rest, message):
     with pytest.raises(InvalidArgument, match=message) as caught:
         redis_url.parse(f"redis://{rest}")
     assert "s3cret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("rest", ["/jobs", "/1/2", "?unknown=", "?unknown"])
+def test_what_redis_py_ignores_in_a_url_is_a_warning(rest, caplog):
+    redis_url._warn.cache_clear()
+    assert redis_url.parse(f"redis://:s3cret@h{rest}").arguments == redis_url.parse("redis://:s3cret@h").arguments
+    assert "ignored" in caplog.text and "s3cret" not in caplog.text

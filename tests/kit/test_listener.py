@@ -153,3 +153,9 @@ def test_a_new_service_has_tls_tokens_and_batching_in_under_60_lines(tmp_path, m
     with Node("n1", peers=["n1"], machine="tally", plugins=plugins, serve=serve, bootstrap=True, **where) as node:
         wait_until(accepts, "the service listens")
         asyncio.run(main())
+
+
+def test_a_path_and_an_empty_or_repeated_option_that_grant_no_access_are_warnings(caplog):
+    listener = Listener("jobs://127.0.0.1:7000/api?group=a&group=b&advertise=")
+    assert (listener.options["group"], listener.options["advertise"]) == ("b", "")
+    assert all(text in caplog.text for text in ("a path", "group is given twice", "advertise is empty"))

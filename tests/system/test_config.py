@@ -158,9 +158,9 @@ def test_throwaway_nodes_inherit_no_deployment():
     assert without_deployment({"RAFTPLUG_CONFIG": "f", "RAFTPLUG_SERVE": "s", "HOME": "h"}) == {"HOME": "h"}
 
 
-def test_no_command_drops_a_repeated_option(asked, monkeypatch):
+def test_a_repeated_option_takes_its_last_value_with_a_warning(asked, monkeypatch, capsys):
     assert asked("--redis=a://", "--redis=a://", "--group=g", "--group=g")[:2] == ["a://", "g"]
-    refused(invoke("probe", "--redis=a://", "--group=g", "--group", "h"), 2, "--group", "more than once")
+    assert asked("--redis=a://", "--group=g", "--group", "h")[:2] == ["a://", "h"]
     monkeypatch.undo()
     root = click.Context(cli.main)
 
@@ -174,9 +174,10 @@ def test_no_command_drops_a_repeated_option(asked, monkeypatch):
     lines = [*single(cli.main), ["node", "--bootstrap", "--no-bootstrap"]]
     assert len(lines) > 100
     for name, *words in lines:
-        with pytest.raises(click.UsageError, match="more than once"):
-            refuse_repeated(cli.main.get_command(root, name), name, words, root)
+        refuse_repeated(cli.main.get_command(root, name), name, words, root)
+        assert "more than once" in capsys.readouterr().err
     refuse_repeated(node.command, "node", ["--id", "1", "--", "--id", "2"], root)
+    assert not capsys.readouterr().err
 
 
 def test_the_manual_lists_every_key():

@@ -1,4 +1,4 @@
-"""Refuses an option that takes one value and is given several.  click would keep the last and drop the others."""
+"""Warns of an option that takes one value and is given several: click keeps the last and drops the others."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import click
 def refuse_repeated(command: click.Command, name: str, arguments: list[str], parent: click.Context) -> None:
     """Check the arguments of a command and of its subcommands, without running any callback.
 
-    Raises:
-        click.UsageError: an option has different values.  They are not quoted, since they may be secrets.
+    An option with different values gets a line on stderr.  It does not quote them, since they may be secrets.
     """
     context = command.context_class(command, parent, name, **{**command.context_settings, "resilient_parsing": True})
     if getattr(parent.command, "chain", False):
@@ -26,7 +25,7 @@ def refuse_repeated(command: click.Command, name: str, arguments: list[str], par
         given = values.get(option.name or "", ())
         if any(value != given[0] for value in given):
             names = "/".join([*option.opts, *option.secondary_opts])
-            context.fail(f"{names} is given more than once, but this command takes only one")
+            click.echo(f"Warning: {names} is given more than once; the last value is used", err=True)
     group = command if isinstance(command, click.Group) else parent.command
     if rest and isinstance(group, click.Group) and (group is command or group.chain):
         outer = context if group is command else parent

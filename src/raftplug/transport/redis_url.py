@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import logging
 from collections.abc import Callable
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl
 
 from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection, parse_url
 
@@ -78,7 +80,10 @@ def parse(text: str) -> RedisURL:
     is_unix, has_sentinels = scheme == "unix", scheme == "redis+sentinel"
     known = _parameters(UnixDomainSocketConnection) if is_unix else {*_parameters(SSLConnection), "ssl"}
     names = sorted({*known, *_IGNORED, *(_OF_SENTINELS if has_sentinels else ())})
-    url = urls.parse(text, options=names, what="Redis URL", several_hosts="+" in scheme, strict=True)
+    unset = _unknown_and_unset(text, names)
+    url = urls.parse(text, options=[*names, *unset], what="Redis URL", several_hosts="+" in scheme, strict=True)
+    for name in unset:
+        _warn(f"the unknown option {short(name)} has no value, and is ignored")
     # As in redis-py, an empty option is unset, and the first of two wins.
     options = {name: value for name, value in reversed(url.pairs) if value and name not in _IGNORED}
     of_sentinels = {name.removeprefix("sentinel_"): options.pop(name, None) for name in _OF_SENTINELS}
@@ -91,7 +96,10 @@ def parse(text: str) -> RedisURL:
         if not service:
             raise _invalid(f"the Sentinel service name is missing; {_FORMS}")
     if database and not (database.isdecimal() and len(database) < 10):
-        raise _invalid("the database must be a number" + (f", not {short(database)}" if database.isalnum() else ""))
+        if database.isdecimal() or "=" in database:  # Too long, or options that lack their question mark.
+            raise _invalid("the database must be a number")
+        _warn("the database is not a number, and is ignored; write /0")  # As in redis-py.
+        database = ""
     if database and scheme != "redis+cluster":  # A Redis Cluster has only database 0.
         arguments.setdefault("db", int(database))
     if "+" in scheme and not all(host for host, _ in url.hosts):
@@ -122,6 +130,20 @@ def parse(text: str) -> RedisURL:
         connection,
         {**arguments, "db": 0, "client_name": None, **of_sentinels},
     )
+
+
+def _unknown_and_unset(text: str, known: list[str]) -> list[str]:
+    """The unknown options without a value, which redis-py ignores; none if they may be the rest of a password."""
+    pairs = parse_qsl(text.strip().partition("?")[2], keep_blank_values=True)
+    if any("password" in name for name, _ in pairs):
+        return []
+    given = {name for name, value in pairs if value}
+    return [name for name, _ in pairs if name.isidentifier() and name not in given and name not in known]
+
+
+@lru_cache(64)  # A URL is parsed several times.
+def _warn(problem: str) -> None:
+    logging.getLogger("raftplug").warning("Redis URL: %s", problem)
 
 
 def _tcp(needs_tls: bool, ssl: str | None) -> type:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from datetime import UTC, datetime
 from typing import Any
 
@@ -55,6 +56,8 @@ def break_lock(name: str, target: Target, timeout: float, as_json: bool) -> None
 
 
 def _duration(context: click.Context, parameter: click.Parameter, value: str | None) -> float | None:
+    if value is not None and value.strip().lower().removeprefix("+") in ("inf", "infinity"):
+        return math.inf
     try:
         return seconds_of(value)
     except InvalidArgument:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import Any, Final
 
@@ -16,6 +18,7 @@ from raftplug.kit.listener.connections import BACKLOG, Connection, Listening
 from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens
 
 Talk = Callable[[asyncio.StreamReader, asyncio.StreamWriter, Connection], Awaitable[object]]
+_ACCESS: Final = ("tokens", "certificate", "clients")
 _TLS_FILES: Final = ("certificate", "key", "clients")
 _DEFAULTS: Final = {**dict.fromkeys(("group", "advertise", "tokens", *_TLS_FILES), ""), "insecure": False}
 _READERS: Final[dict[type, Callable[[str], Any]]] = {str: str, int: reading.integer, bool: reading.boolean}
@@ -170,15 +173,28 @@ def reload_all() -> list[InvalidArgument]:
     return errors
 
 
+@lru_cache(64)  # A URL is checked several times.
+def _warn(problem: str) -> None:
+    logging.getLogger("raftplug").warning("%s", problem)
+
+
 def _options(parts: urls.URL, defaults: Mapping[str, Any]) -> dict[str, Any]:
     if parts.username or parts.password:
         raise InvalidArgument("a user name or password in a service URL has no effect: use tokens=FILE")
-    if parts.path.strip("/"):
+    if "=" in parts.path:
         raise InvalidArgument("a path in a service URL has no effect: options begin with ?, as in ?tokens=FILE")
+    if parts.path.strip("/"):
+        _warn("a path in a service URL has no effect")
     given: dict[str, Any] = {}
     for name, value in parts.pairs:
         if name in given or not value:
-            raise InvalidArgument(f"service option {name} {'is given twice' if value else 'is empty'}")
+            problem = f"service option {name} {'is given twice' if value else 'is empty'}"
+            if name in _ACCESS:  # The service might be more open than intended.
+                raise InvalidArgument(problem)
+            _warn(f"{problem}; {'the last value' if value else 'its default'} is used")
+            given.pop(name, None)
+            if not value:
+                continue
         try:
             given[name] = _READERS[type(defaults[name])](value)
         except InvalidArgument as error:
