@@ -15,7 +15,7 @@ import math
 import operator
 from typing import Any, Final
 
-from raftplug.constants import LEASE, LINEARIZABLE, STALE
+from raftplug.constants import LEASE, LINEARIZABLE, STALE, Consistency
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import short
 
@@ -74,10 +74,10 @@ def whole(value: Any, what: str, least: int, most: int) -> int:
     return number
 
 
-def check_consistency(consistency: object) -> str:
+def check_consistency(consistency: object) -> Consistency:
     """The consistency of a read, or InvalidArgument."""
     if type(consistency) is str and consistency in (LINEARIZABLE, LEASE, STALE):
-        return consistency
+        return consistency  # type: ignore[return-value]
     raise InvalidArgument(f"consistency must be {LINEARIZABLE!r}, {LEASE!r} or {STALE!r}, not {short(consistency)}")
 
 

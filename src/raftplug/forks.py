@@ -1,4 +1,4 @@
-"""Objects in a forked child: they refuse all calls, and close the child's copies of their descriptors.
+"""Objects in a forked child: they refuse all calls or start afresh, and close the child's copies of descriptors.
 
 A fork copies all objects and descriptors, but only the thread that forked.  In the child an object that needs its
 threads would wait for ever, and a copied descriptor would keep a lock, or a pipe, after the parent's death.  So each
@@ -27,7 +27,10 @@ _followed: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def follow(follower: _Follower) -> None:
-    """Call `follower.forked()` once in each child that this process forks, while the object exists."""
+    """Call `follower.forked()` once in each child that this process forks, while the object exists.
+
+    An object that goes on working in the child calls this again from its `forked`.
+    """
     _followed.add(follower)
 
 
@@ -61,10 +64,11 @@ class OfOneProcess:
 def _forked() -> None:
     global generation
     generation += 1
-    for follower in list(_followed):
+    followers = list(_followed)
+    _followed.clear()
+    for follower in followers:
         with contextlib.suppress(Exception):  # An error must not keep the others from their `forked`.
             follower.forked()
-    _followed.clear()
 
 
 if hasattr(os, "register_at_fork"):

@@ -56,6 +56,7 @@ here = _Here()
 def _forked() -> None:
     """In a forked child: the only thread is one of the program."""
     here.is_own, here.may_wait, here.callbacks, here.waiting = False, True, None, None
+    here.loans = ()
 
 
 if hasattr(os, "register_at_fork"):

@@ -208,11 +208,11 @@ def test_each_operation_of_a_pipeline_has_its_own_outcome(hub: Any, node: FakeNo
 def test_in_a_forked_child_a_pipeline_is_refused_and_nothing_waits_for_it(hub: Any, node: FakeNode) -> None:
     with connect(hub) as client:
         client.propose(0, 60)
+        pipe = client.pipeline()
+        future = pipe.propose(1)
         child = os.fork()
         if child == 0:
             refused = 0
-            pipe = client.pipeline()
-            future = pipe.propose(1)
             for wait in (pipe.execute, future.result, lambda: client.propose_many([1])):
                 try:
                     wait()

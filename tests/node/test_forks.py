@@ -1,4 +1,4 @@
-"""A forked child is refused by what its parent started, holds nothing of it, and removes nothing of it.
+"""A forked child is refused by what its parent started, except a client, and holds and removes nothing of it.
 
 Each story runs in a process of its own, on each core: its name is that of a function here, and what it asserts counts.
 """
@@ -26,6 +26,7 @@ from raftplug import errors, forks
 from raftplug.node.events import Subscription
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
+from support.children import ended, in_child
 from support.processes import story
 from support.servers import inside
 from support.waiting import wait_until
@@ -64,41 +65,6 @@ def founded(url: str, data_dir: str, **options: Any) -> raftplug.Node:
     return node_at(url, data_dir, peers=["n1"], bootstrap=True, **options)
 
 
-# -- children ----------------------------------------------------------------------------------------------------------
-
-
-def in_child(do: Callable[[], object]) -> str:
-    """What `do()` said in a child process: the type and text of its error, or nothing."""
-    reader, writer = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        said = ""
-        try:
-            do()
-        except BaseException as error:
-            said = f"{type(error).__name__}: {error}"
-        finally:
-            os.write(writer, said.encode())
-            os._exit(0)
-    os.close(writer)
-    assert ended(pid, PATIENCE_S / 2) == 0
-    with open(reader) as file:
-        return file.read()
-
-
-def ended(pid: int, patience_s: float = PATIENCE_S) -> int:
-    """The exit code of a child; it must end by itself in time."""
-    until = time.monotonic() + patience_s
-    while time.monotonic() < until:
-        found, status = os.waitpid(pid, os.WNOHANG)
-        if found:
-            return os.waitstatus_to_exitcode(status)
-        time.sleep(0.01)
-    os.kill(pid, signal.SIGKILL)
-    os.waitpid(pid, 0)
-    raise AssertionError(f"a child did not end within {patience_s:g} s")
-
-
 # -- refused -----------------------------------------------------------------------------------------------------------
 
 
@@ -116,6 +82,7 @@ def use_everything(url: str, data_dir: str) -> None:
             async for _ in subscription:
                 pass
 
+        named = raftplug.Client(url, session="name")
         pending = type(node.propose(1))()
         calls: dict[str, Callable[[], object]] = {
             "Node.propose": lambda: node.propose(1, timeout=1),
@@ -137,17 +104,17 @@ def use_everything(url: str, data_dir: str) -> None:
             "Subscription.__iter__": lambda: iterate(subscription),
             "Subscription.__aiter__": lambda: asyncio.run(iterate_async()),
             "Subscription.__enter__": subscription.__enter__,
-            "Client.propose": lambda: client.propose(1, 1),
-            "Client.propose_async": lambda: client.propose_async(1, 1),
-            "Client.read": lambda: client.read(1, 1),
-            "Client.status": client.status,
-            "Client.members": client.members,
-            "Client.wait_for_voter": lambda: client.wait_for_voter("n1", 1),
-            "Client.transfer_leadership": client.transfer_leadership,
-            "Client.snapshot": client.snapshot,
-            "Client.backup": lambda: client.backup(f"{data_dir}.backup"),
-            "Client.__enter__": client.__enter__,
-            "Client.__aenter__": lambda: asyncio.run(client.__aenter__()),
+            "Client.propose": lambda: named.propose(1, 1),
+            "Client.propose_async": lambda: named.propose_async(1, 1),
+            "Client.read": lambda: named.read(1, 1),
+            "Client.status": named.status,
+            "Client.members": named.members,
+            "Client.wait_for_voter": lambda: named.wait_for_voter("n1", 1),
+            "Client.transfer_leadership": named.transfer_leadership,
+            "Client.snapshot": named.snapshot,
+            "Client.backup": lambda: named.backup(f"{data_dir}.backup"),
+            "Client.__enter__": named.__enter__,
+            "Client.__aenter__": lambda: asyncio.run(named.__aenter__()),
             "EmbeddedServer.start": server.start,
             "EmbeddedServer.stop": server.stop,
             "EmbeddedServer.kill": server.kill,
@@ -156,6 +123,7 @@ def use_everything(url: str, data_dir: str) -> None:
             "EmbeddedServer.resume": server.resume,
             "EmbeddedServer.__enter__": server.__enter__,
             "Future.result": pending.result,
+            "Future.add_done_callback": lambda: pending.add_done_callback(print),
             "Future.exception": lambda: pending.exception(timeout=PATIENCE_S),
         }
         for name, call in calls.items():
@@ -200,7 +168,7 @@ def use_while_locks_are_held(url: str, data_dir: str) -> None:
             raftplug.plugins._default_lock,
             plugins._lock,
         ]
-        locks += [registering, inside(node).storage._lock]
+        locks += [registering, client._connection._lock, inside(node).storage._lock]
         locks += [inside(node).storage.rows.read_lock, node._callbacks._starting]  # type: ignore[union-attr]
         assert None not in locks
         held, release = threading.Event(), threading.Event()
@@ -218,14 +186,14 @@ def use_while_locks_are_held(url: str, data_dir: str) -> None:
         assert held.wait(PATIENCE_S)
         child = os.fork()
         if child == 0:
-            for call in (node.status, node.stop, subscription.get, lambda: client.propose(1), node.subscribe):
+            for call in (node.status, node.stop, subscription.get, node.subscribe):
                 try:
                     call()
                 except errors.InvalidArgument:
                     continue
                 os._exit(3)
             with raftplug.Client(url) as own:
-                assert own.propose(1, PATIENCE_S) == 2
+                assert own.propose(1, PATIENCE_S) == 2 == client.propose(0, PATIENCE_S)
             sys.exit(7)  # By way of the interpreter's end, and of two `with` blocks.
         time.sleep(0.1)
         release.set()
@@ -246,8 +214,7 @@ def use_multiprocessing(url: str, data_dir: str) -> None:
         assert client.propose(1, PATIENCE_S) == 1
 
         def parents() -> None:
-            with pytest.raises(errors.InvalidArgument, match="fork"):
-                client.propose(1)
+            assert client.propose(0, PATIENCE_S) == 1
             with pytest.raises(errors.InvalidArgument, match="fork"):
                 node.propose(1)
 

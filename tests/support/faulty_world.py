@@ -28,6 +28,7 @@ class FakeClient(Client):
         self.world = world
         self.rate = rate
         self._loop = world.client(id)
+        self._settings = Settings()
         self.running: dict[Steps[None], Future | None] = {}
 
     def close(self) -> None:

@@ -211,6 +211,19 @@ def test_a_watch_starts_when_it_is_created(client):
     assert [int(event.kv.value) for event in seen] == list(range(20))
 
 
+def test_an_update_above_the_limit_is_stored_in_order_unless_that_is_refused(client):
+    items = {f"{number:02}": "x" * 100_000 for number in reversed(range(40))}
+    with pytest.raises(TooLarge):
+        DistributedDict(client, "pages/", split_updates=False).update(items)
+    pages = DistributedDict(client, "pages/")
+    assert not pages
+    pages.update(items)
+    assert pages.copy() == items and pages.setdefault("00", object()) == items["00"]
+    revisions = [each.mod_revision for each in KV(client).prefix(b"pages/")]
+    assert revisions == sorted(revisions, reverse=True)
+    pages.clear()
+
+
 def test_dict_methods_are_atomic(client):
     shared = DistributedDict(client, "atomic/")
     for bad, error in ((object(), InvalidArgument), (bytes(2**21), TooLarge)):

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from raftplug.cli import options, output
-from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.errors import InvalidArgument, Unavailable, Unconfirmed
 from raftplug.ids import Id
+from raftplug.outcomes import may_take_effect
 from raftplug.settings import Settings
 
 if TYPE_CHECKING:
@@ -65,7 +66,8 @@ class _Groups:
                     continue
                 if len(self._targets) == 1:
                     raise
-                kind = InvalidArgument if isinstance(error, InvalidArgument) else Unavailable
+                unanswered = Unconfirmed if done or isinstance(error, Unconfirmed) else Unavailable
+                kind = InvalidArgument if isinstance(error, InvalidArgument) else unanswered
                 raise kind(f"group {target.group}: {error}; repeat the command to finish the change") from None
         if not done:
             raise errors[0]
@@ -232,7 +234,8 @@ def replace(old: Id, new: Id, groups: _Groups) -> dict[str, _Members]:
     groups.each(begin, where_valid=True)
     if old == new:
         click.echo(f"if {new} is not running, start it now with --join on an empty data directory", err=True)
-    return groups.each(finish)
+    with may_take_effect("the replacement may have begun: repeat the command to finish it"):
+        return groups.each(finish)
 
 
 @command.command("transfer")

@@ -1,60 +1,72 @@
 """`Client`: sends requests to a group from a process that is no member of it, through the same transport.
 
-It opens the transport and runs a `ClientLoop` in a thread.
+Its `Connection` opens the transport and runs a `ClientLoop` in a thread.
 """
 
 from __future__ import annotations
 
-import logging
 import math
-import os
 import random
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from raftplug import core, forks, threads
+from raftplug import forks, threads
 from raftplug.arguments import check_consistency, seconds
 from raftplug.client.backup import Archive, File, describe
+from raftplug.client.connection import Connection, Parameters, Runner
 from raftplug.client.download import Download
-from raftplug.client.loan import Loan
 from raftplug.client.loop import ClientLoop
 from raftplug.client.pipeline import Pipeline
 from raftplug.client.watch import Watch
-from raftplug.constants import LIMIT, LINEARIZABLE
+from raftplug.constants import LIMIT, LINEARIZABLE, Consistency
 from raftplug.core import Future, Requester, encode, ends_at, now_us
-from raftplug.errors import ChangeRefused, InvalidArgument, RaftplugError, Unavailable
+from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, Unavailable, Unconfirmed
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.foreign import described, log_raised, short
-from raftplug.ids import NO_CLUSTER, Id, as_known, check_group, check_id, is_client
+from raftplug.foreign import short
+from raftplug.ids import Id, as_known, check_group, check_id, is_client
 from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
+from raftplug.outcomes import may_take_effect, unconfirmed
 from raftplug.protocol import CLOSES_SESSIONS
 from raftplug.replica.bulk import Request, gather, proposals
-from raftplug.replica.compiled import on_core
 from raftplug.replica.membership import Members
 from raftplug.replica.snapshots import from_fields
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.interface import StoredSnapshot
-from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url, with_defaults
+from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
 from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
 
 if TYPE_CHECKING:
     from raftplug.plugins import Plugins
 
-_logger = logging.getLogger("raftplug")
-
 _POLL_S: Final = 0.05
 """The pause before a request is repeated that was refused, or whose effect is not there yet."""
 _TRANSFER_AGAIN_S: Final = 1.0
 """The first pause between attempts to transfer the leadership."""
-_FINISH_S: Final = 5.0
-"""How long `close` waits for the callbacks of futures."""
-_LONGEST_WAIT_S: Final = 1.0
-"""The longest wait in the transport."""
+_CHANGES_NOTHING: Final = ("list", "known")
+_MEMBERS_NOTE: Final = "the change may have been made, or may still be: look at the members"
+
+_T = TypeVar("_T")
+
+
+class _Cached(Generic[_T]):
+    """As `functools.cached_property`, without its lock on Python 3.11, which a fork may copy in the locked state."""
+
+    def __init__(self, find: Callable[[Client], _T]) -> None:
+        self._find = find
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, client: Client | None, owner: type | None = None) -> _T:
+        if client is None:
+            return self  # type: ignore[return-value]
+        value = vars(client)[self._name] = self._find(client)
+        return value
 
 
 class Client(forks.OfOneProcess):
@@ -71,8 +83,11 @@ class Client(forks.OfOneProcess):
     Every write is executed at most once, however often it is sent (Ongaro 2014 §6.3).  Writes that are pending at the
     same time may be executed in any order: to keep an order, wait for each result.
 
-    It is a context manager, also of `async with`.  In a forked child every method but `close` raises InvalidArgument:
-    open another client there.  Methods that wait raise it as well when a state machine calls them.
+    It is a context manager, also of `async with`.  Methods that wait raise InvalidArgument when a state machine calls
+    them.
+
+    In a forked child the client opens its own connection and session at its first use.  A client with `cluster`,
+    `session` or a transport inside the process raises InvalidArgument there instead.
 
     Args:
         url: of the Redis that carries the messages: redis://, rediss://, unix://, or another transport's.
@@ -94,8 +109,6 @@ class Client(forks.OfOneProcess):
         TransportError: the Redis cannot be used as it is configured.
         Unavailable: no thread could be started.
     """
-
-    REMEDY = "open a new one after the fork"
 
     def __init__(
         self,
@@ -125,49 +138,26 @@ class Client(forks.OfOneProcess):
         keys = cluster_keys(key)
         if url is not None:
             require_key(url, keys)
-        own_id = id or "~" + os.urandom(8).hex()
-        generator = random.Random(int.from_bytes(os.urandom(16)))
         # Checks the settings and the session's name before the transport is opened.
-        Requester(settings=settings, generator=generator, send=lambda target, body: None, name=session)
-        if cluster is None:
-            from raftplug.plugins import default
-
-            cluster = with_defaults(
-                (plugins or default()).open_cluster(
-                    url or "",
-                    signed=bool(keys),
-                    own_id=own_id,
-                    cluster=NO_CLUSTER,
-                    prefix=prefix,
-                    settings=settings,
-                )
-            )
-        try:
-            self._loop = on_core(core, ClientLoop)(
-                cluster=cluster,
-                own_id=own_id,
-                group=group,
-                settings=settings,
-                generator=generator,
-                session=session,
-                keys=keys,
-                wall_ms=lambda: time.time_ns() // 1_000_000,
-            )
-        except RaftplugError:
-            cluster.close()
-            raise
+        Requester(settings=settings, generator=random.Random(), send=lambda target, body: None, name=session)
         self._group = group
         self._settings = settings
         self._is_upgraded = False
-        self._runner = _Runner(self._loop, group)
-        try:
-            self._thread = threads.start(f"raftplug-client-{group}", self._runner.run)
-        except Unavailable:
-            cluster.close()
-            raise
-        forks.follow(self)
+        self._connection = Connection(Parameters(url, group, prefix, settings, keys, session, plugins), cluster, id)
         # Ends the thread when the client is garbage: the thread refers to the runner, not to the client.
-        self._finalizer = weakref.finalize(self, self._runner.stop)
+        self._finalizer = weakref.finalize(self, self._connection.stop)
+        self._runner = self._connection.runner()
+        self._loop = self._runner.loop
+        forks.follow(self)
+
+    # After a fork these two are looked up again; the same lookup in the parent costs no call.
+    _runner: _Cached[Runner] = _Cached(lambda self: self._connection.runner())
+    _loop: _Cached[ClientLoop] = _Cached(lambda self: self._runner.loop)
+
+    @property
+    def settings(self) -> Settings:
+        """The settings of this client, such as `max_transition_bytes`.  The nodes may have others."""
+        return self._settings
 
     def propose(self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None) -> Any:
         """Propose a transition, wait, and return its result.
@@ -189,7 +179,9 @@ class Client(forks.OfOneProcess):
         self._may_wait()
         return self.propose_async(transition, timeout, sequence=sequence).result()
 
-    def propose_async(self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None) -> Future:
+    def propose_async(
+        self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None
+    ) -> Future[Any]:
         """Propose a transition; the future gets what `propose` returns or raises.
 
         Raises:
@@ -220,11 +212,12 @@ class Client(forks.OfOneProcess):
 
         Raises:
             As `propose`.  After an error of the cluster, such as OutcomeUnknown, no more transitions are sent; those
-            end as Unavailable.
+            end as Unavailable.  If another transition was or may be executed, an error that says "not executed" is
+            raised as Unconfirmed.
         """
         seconds(timeout)
         requests = proposals(transitions, self._loop.propose, sequence)
-        send = partial(self._submit_all, timeout=timeout)
+        send = partial(self._submit_all, self._loop, timeout=timeout)
         return (yield from gather(requests, send, self._settings, return_exceptions))
 
     propose_many = sync(_propose_many)
@@ -246,14 +239,14 @@ class Client(forks.OfOneProcess):
             timeout: seconds for each operation, from when it is sent; None waits without limit.
         """
         seconds(timeout)
-        return Pipeline(self._loop, partial(self._submit_all, timeout=timeout), self._settings)
+        return Pipeline(self._loop, partial(self._submit_all, self._loop, timeout=timeout), self._settings)
 
     def read(
         self,
         query: Any,
         timeout: float | None = 10.0,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         at: Id | None = None,
     ) -> Any:
         """Ask the state machine; the answer shows every write that was acknowledged before the call (Ongaro 2014 §6.4).
@@ -277,9 +270,9 @@ class Client(forks.OfOneProcess):
         query: Any,
         timeout: float | None = 10.0,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         at: Id | None = None,
-    ) -> Future:
+    ) -> Future[Any]:
         """Ask the state machine; the future gets what `read` returns or raises.
 
         Raises:
@@ -305,7 +298,7 @@ class Client(forks.OfOneProcess):
         self._may_wait()
         return self.wait_async(query, timeout).result()
 
-    def wait_async(self, query: Any, timeout: float | None = 10.0) -> Future:
+    def wait_async(self, query: Any, timeout: float | None = 10.0) -> Future[Any]:
         """As `wait`; the future gets the answer."""
         return self._submit(self._loop.wait, timeout, encode(query))
 
@@ -331,7 +324,7 @@ class Client(forks.OfOneProcess):
         seconds(timeout)
         return Watch(lambda request: self.wait_async(request, timeout), query, cursor)
 
-    def sleep_async(self, delay: float) -> Future:
+    def sleep_async(self, delay: float) -> Future[None]:
         """Return a future that gets None after `delay` seconds, or Unavailable once the client is closed.
 
         It sends nothing: it is for what happens at a time, in code that must not block a thread (`raftplug.facade`).
@@ -350,10 +343,9 @@ class Client(forks.OfOneProcess):
             InvalidArgument: two clusters serve a group of that name.
         """
         self._may_wait()
-        status: dict[str, Any] = self.status_async(timeout).result()
-        return status
+        return self.status_async(timeout).result()
 
-    def status_async(self, timeout: float | None = 4.0) -> Future:
+    def status_async(self, timeout: float | None = 4.0) -> Future[dict[str, Any]]:
         """As `status`; the future gets the status."""
         return self._submit(self._loop.status, timeout)
 
@@ -367,10 +359,9 @@ class Client(forks.OfOneProcess):
             Unavailable: no node answered in time.
         """
         self._may_wait()
-        info: dict[str, Any] = self.info_async(timeout).result()
-        return info
+        return self.info_async(timeout).result()
 
-    def info_async(self, timeout: float | None = 10.0) -> Future:
+    def info_async(self, timeout: float | None = 10.0) -> Future[dict[str, Any]]:
         """As `info`; the future gets the dict."""
         return self._submit(self._loop.info, timeout)
 
@@ -380,7 +371,7 @@ class Client(forks.OfOneProcess):
         Call it before a transition that this old release would execute differently.  After one success it is free.
 
         Raises:
-            Unavailable: a member is too old, or was not heard in time.
+            Unconfirmed: a member is too old, or was not heard in time; the group may still log the protocol.
         """
         self._may_wait()
         until = _until(timeout)
@@ -394,7 +385,7 @@ class Client(forks.OfOneProcess):
                 else:
                     time.sleep(min(_POLL_S, _left(until)))
         except Unavailable as error:
-            raise Unavailable(
+            raise Unconfirmed(
                 f"this call needs raftplug 0.2.0 or later on every member of the group ({error})"
             ) from None
 
@@ -421,7 +412,8 @@ class Client(forks.OfOneProcess):
 
         Raises:
             InvalidArgument: the change is invalid.
-            Unavailable: the change was not made in time, but may still be: look at `members`.
+            Unavailable: no leader answered in time, and nothing was changed.
+            Unconfirmed: the change was not confirmed in time, but may still be made: look at `members`.
         """
         self._may_wait()
         if type(action) is not str:
@@ -432,13 +424,14 @@ class Client(forks.OfOneProcess):
             return self._replace(ids, until)
         members, index = self._list_members(until)
         ids = self._known_ids(ids, members)
-        while action != "list":
-            try:
-                members, _ = self._ask_members(action, ids, index, until)
-                break
-            except ChangeRefused:  # The members have changed since they were listed.
-                time.sleep(_POLL_S)
-                members, index = self._list_members(until)
+        with nullcontext() if action in _CHANGES_NOTHING else may_take_effect(_MEMBERS_NOTE):
+            while action != "list":
+                try:
+                    members, _ = self._ask_members(action, ids, index, until)
+                    break
+                except ChangeRefused:  # The members have changed since they were listed, perhaps by an earlier attempt.
+                    time.sleep(_POLL_S)
+                    members, index = self._list_members(until)
         return members
 
     def _known_ids(self, ids: tuple[Id, ...], members: dict[str, list[Id]]) -> tuple[Id, ...]:
@@ -461,16 +454,17 @@ class Client(forks.OfOneProcess):
         """Wait until a node that was added, or is to be promoted, has caught up and votes; return the members.
 
         Raises:
-            Unavailable: the node does not vote yet; it becomes a voter once it has caught up.
+            Unconfirmed: the node does not vote yet; it becomes a voter once it has caught up.
         """
         until = _until(timeout)
         check_id(id)
         while True:
-            members = self.members(timeout=max(_POLL_S, _left(until)))
+            with may_take_effect(f"{id} may still become a voter"):
+                members = self.members(timeout=max(_POLL_S, _left(until)))
             if as_known(id, members["voters"]) in members["voters"] and not members["outgoing"]:
                 return members
             if time.monotonic() >= until:
-                raise Unavailable(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
+                raise Unconfirmed(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
             time.sleep(_POLL_S)
 
     def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
@@ -488,7 +482,8 @@ class Client(forks.OfOneProcess):
             raise InvalidArgument(f"{old!r} is no voter, so nobody can take its place")
         self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=_left(until))
         self.wait_for_voter(new, _left(until))
-        return self.change_members("remove", old, timeout=_left(until))
+        with may_take_effect(f"{new} votes, but {old} is not removed yet: repeat the call"):
+            return self.change_members("remove", old, timeout=_left(until))
 
     def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:
         """Transfer the leadership to `to`, or to the most suitable voter; return its id once it leads.
@@ -498,14 +493,15 @@ class Client(forks.OfOneProcess):
 
         Raises:
             InvalidArgument: `to` is no other voter.
-            Unavailable: no leader answered in time, or the voter did not take over; it still may.
+            Unavailable: no leader answered in time, and no transfer was requested.
+            Unconfirmed: the voter did not take over in time; it still may.
         """
         self._may_wait()
         until = _until(timeout)
         if to is not None:
             (to,) = self._known_ids((check_id(to, "to"),), self._list_members(until)[0])
         first = target = None
-        again_at, pause_s = 0.0, _TRANSFER_AGAIN_S
+        again_at, pause_s, is_requested = 0.0, _TRANSFER_AGAIN_S, False
         try:
             while True:
                 shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
@@ -515,14 +511,16 @@ class Client(forks.OfOneProcess):
                     return leader
                 if time.monotonic() >= again_at:
                     with suppress(ChangeRefused):  # Another transfer is under way, or has ended just now.
-                        transfer = TransferLeadership(to, term, transfers)
+                        transfer, is_requested = TransferLeadership(to, term, transfers), True
                         target = self._submit(self._loop.ask, _left(until), transfer).result()
                         again_at, pause_s = time.monotonic() + pause_s, 2 * pause_s
                 time.sleep(min(_POLL_S, _left(until)))
-        except Unavailable:
-            if target is None or _left(until):
+        except (Unavailable, Overloaded) as error:
+            if not is_requested:
                 raise
-            raise Unavailable(f"{target} did not take over from {leader} in time") from None
+            if target is None or _left(until) or isinstance(error, Overloaded):
+                raise unconfirmed(error, "the leadership may still move") from None
+            raise Unconfirmed(f"{target} did not take over from {leader} in time") from None
 
     def snapshot(self, id: Id | None = None, timeout: float | None = 60.0) -> dict[str, Any]:
         """Have a node make a snapshot of its state now, and wait until it is durable there.
@@ -535,13 +533,16 @@ class Client(forks.OfOneProcess):
 
         Raises:
             InvalidArgument: the state machine makes no snapshots.
-            Unavailable: the snapshot was not made in time, but may still be.
+            Unavailable: no node was found in time.
+            Unconfirmed: the snapshot was not made in time, but may still be.
         """
         self._may_wait()
         until = _until(timeout)
         if id is not None:
             check_id(id)
-        node, snapshot = self._snapshot_at(self._node(id, until), None, until)
+        node = self._node(id, until)
+        with may_take_effect("the snapshot may still be made"):
+            node, snapshot = self._snapshot_at(node, None, until)
         digest = snapshot.digest.hex()
         return {"id": node, "index": snapshot.index, "term": snapshot.term, "bytes": snapshot.size, "digest": digest}
 
@@ -622,26 +623,23 @@ class Client(forks.OfOneProcess):
             time.sleep(_POLL_S)
 
     def forked(self) -> None:
-        """In a forked child: refuse every call from now on, since the thread and the connection are the parent's."""
-        super().forked()
-        self._finalizer.detach()
+        """In a forked child: leave the parent's thread and connection alone, and open new ones at the first use."""
+        vars(self).pop("_runner", None)
+        vars(self).pop("_loop", None)
+        self._connection.forked()
+        forks.follow(self)
 
     def close(self) -> None:
         """End all pending requests, free the session unless it has a name, and close the transport.
 
         A write that may have been executed ends with OutcomeUnknown, every other request with Unavailable.  It waits up
-        to five seconds for the callbacks of futures, unless it is called by one.  In a forked child it does nothing.
+        to five seconds for the callbacks of futures, unless it is called by one.  It affects only this process.
         """
-        if self._refused is not None:
-            return
-        self._finalizer()
-        if threading.current_thread() is not self._thread and not self._runner.loan.runs_here():
-            self._thread.join()
-            if not threads.here.is_own:
-                self._runner.callbacks.join(_FINISH_S)
+        self._finalizer.detach()
+        self._connection.close()
 
     def __enter__(self) -> Client:
-        self._require_own_process()
+        self._connection.require_usable()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -651,12 +649,13 @@ class Client(forks.OfOneProcess):
         return self.__enter__()
 
     async def __aexit__(self, *_: object) -> None:
-        if self._refused is None:  # Otherwise this is a forked child, whose asyncio loop is the parent's as well.
+        if self._connection.is_open():
             await threads.beside(self.close)
+        else:  # A forked child, whose asyncio loop may be the parent's.
+            self.close()
 
     def _submit(self, function: Callable[..., None], timeout: float | None, *arguments: Any) -> Future:
         """Have the loop call `function([first argument,] future, deadline[, other arguments])`; return the future."""
-        self._require_own_process()
         self._runner.loan.end()
         until = ends_at(now_us(), timeout)
         future = Future()
@@ -666,18 +665,21 @@ class Client(forks.OfOneProcess):
 
     def _request(self, method: Callable[..., None], timeout: float | None, encoded: bytes, *others: Any) -> Future:
         """As `_submit`, for a proposal or a read, which the caller's thread may send itself."""
-        if self._refused is not None:
-            self._require_own_process()
         future = Future()
         arguments = (encoded, future, ends_at(now_us(), timeout), *others)
         if not self._runner.loan.send(method, arguments):
             self._runner.call(method, *arguments)
         return future
 
-    def _submit_all(self, requests: list[Request], timeout: float | None) -> None:
-        """Hand many requests to the loop by one call; see `ClientLoop.request_all`."""
-        self._require_own_process()
-        self._runner.call(self._loop.request_all, requests, ends_at(now_us(), timeout))
+    def _submit_all(self, loop: ClientLoop, requests: list[Request], timeout: float | None) -> None:
+        """Hand many requests, which name methods of `loop`, to it by one call; see `ClientLoop.request_all`."""
+        if loop is not self._loop:
+            raise forks.refusal("this pipeline", "make a new one after the fork")
+        self._runner.call(loop.request_all, requests, ends_at(now_us(), timeout))
+
+    @property
+    def _thread(self) -> threading.Thread | None:
+        return self._runner.thread
 
     def _may_wait(self) -> None:
         """Refuse to wait in the thread of a loop or a state machine, before a request is sent."""
@@ -691,72 +693,3 @@ def _until(timeout: float | None) -> float:
 
 def _left(until: float) -> float:
     return max(0.0, until - time.monotonic())
-
-
-class _Runner:
-    """Runs the loop of a client in a thread, without a reference to the client, so that this can become garbage."""
-
-    def __init__(self, loop: ClientLoop, group: str) -> None:
-        self._loop = loop
-        self._generation = forks.generation
-        self._stopping = False
-        self._ended = False
-        self.callbacks = threads.Worker(f"raftplug-callbacks-{group}")
-        self.loan = on_core(core, Loan)(loop, self.callbacks)
-
-    def call(self, function: Callable[..., None], *arguments: Any) -> None:
-        self._loop.call(function, *arguments)
-        self.loan.give_back()
-        if self._ended:  # The last turn may have missed the call, so this thread makes it: the closed loop refuses it.
-            self._loop.drain()
-
-    def stop(self) -> None:
-        self._stopping = True
-        self.loan.end()
-        if not self._ended:
-            self._loop.cluster.wake()
-
-    def run(self) -> None:
-        here = threads.here
-        here.is_own, here.may_wait, here.callbacks, here.waiting = True, False, self.callbacks, []
-        loop, failures = self._loop, 0
-        while not self._stopping:
-            try:
-                self._turn()
-                failures = 0
-            except Exception as error:
-                # A transport may raise anything.  The pending requests end, and the next turn may work.
-                failures += 1
-                if failures == 1:
-                    log_raised(_logger, error, "a turn of a client failed; what was pending was ended")
-                loop.abort(error)
-                threads.release_waiting()
-                time.sleep(min(1.0, 0.01 * failures))
-            if self._generation != forks.generation:
-                return  # In a child that was forked in this thread: loop and transport are the parent's.
-        self._finish()
-
-    def _turn(self) -> None:
-        loop = self._loop
-        self.callbacks.tend()
-        due = loop.turn(now_us())
-        if not threads.here.waiting and self.loan.lend(due):
-            return
-
-        def timeout_s() -> float:
-            return 0.0 if loop.has_calls() or self._stopping else min(_LONGEST_WAIT_S, (due - now_us()) / 1e6)
-
-        threads.sleep(loop, loop.cluster.wait, timeout_s)
-
-    def _finish(self) -> None:
-        threads.release_waiting(from_now_on=True)
-        self.loan.close()
-        self._loop.close()
-        self._ended = True
-        self._loop.drain()
-        try:
-            with closing(self._loop.cluster):
-                self._loop.release_session()
-        except Exception as error:
-            _logger.error("while a client was closed: %s", described(error))
-        self.callbacks.stop(0)

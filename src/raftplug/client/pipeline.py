@@ -7,7 +7,7 @@ from typing import Any
 
 from raftplug.arguments import check_consistency
 from raftplug.client.loop import ClientLoop
-from raftplug.constants import LINEARIZABLE
+from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, encode
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
@@ -65,7 +65,7 @@ class Pipeline:
         """The number of operations that were not sent yet."""
         return len(self._requests)
 
-    def propose(self, transition: Any, *, sequence: int | None = None) -> Future:
+    def propose(self, transition: Any, *, sequence: int | None = None) -> Future[Any]:
         """Add a transition; the future gets what `Client.propose` returns or raises.
 
         Raises:
@@ -73,7 +73,7 @@ class Pipeline:
         """
         return self._add(self._loop.propose, transition, sequence)
 
-    def read(self, query: Any, *, consistency: str = LINEARIZABLE, at: Id | None = None) -> Future:
+    def read(self, query: Any, *, consistency: Consistency = LINEARIZABLE, at: Id | None = None) -> Future[Any]:
         """Add a query; the future gets what `Client.read` returns or raises.
 
         Raises:
@@ -88,10 +88,12 @@ class Pipeline:
         After that the pipeline is empty, and can be used again.
 
         Args:
-            return_exceptions: whether errors are in the list; otherwise the first one is raised at the end.
+            return_exceptions: whether errors are in the list; otherwise the first one is raised at the end.  If a
+                write was or may be executed, an error that says "not executed" is raised as Unconfirmed.
         """
         requests, self._requests = self._requests, []
-        return (yield from gather(requests, self._begin, self._settings, return_exceptions))
+        reads = {index for index, request in enumerate(requests) if request[2] == self._loop.read}
+        return (yield from gather(requests, self._begin, self._settings, return_exceptions, reads))
 
     execute = sync(_execute)
     execute_async = coroutine(_execute)

@@ -9,7 +9,7 @@ pipeline.py       the queue of proposals, and the loops over appended and applie
 notices.py        notices of the commit index that wait for the next append
 outbox.py         items that wait to be sent
 durations.py      how long things take
-future.py         the outcome of a proposal
+future.py         the outcome of a proposal (`future_type.pyi` adds the type of its result)
 frames.py         the bytes of a frame (compiled in `_core.pyx`)
 blocks.py         the journal's records, and checksums of its blocks (compiled in `_core.pyx`)
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
     from raftplug.core.frames import join_frame as join_frame
     from raftplug.core.frames import pack_command as pack_command
     from raftplug.core.frames import split_frame as split_frame
-    from raftplug.core.future import Future as Future
+    from raftplug.core.future_type import Future as Future
     from raftplug.core.log import Log as Log
     from raftplug.core.log import Message as Message
     from raftplug.core.log import Progress as Progress

@@ -19,7 +19,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator
 from functools import partial
-from types import FunctionType
+from types import FunctionType, GenericAlias
 from typing import Any, Final
 
 from raftplug import threads
@@ -137,6 +137,8 @@ class Future:
     `concurrent.futures.wait` and `as_completed` look inside the standard class and do not take it; `asyncio.gather`,
     `asyncio.wait_for`, `asyncio.wrap_future` and `add_done_callback` do.
 
+    In annotations, `Future[int]` has a result of type int, and plain `Future` means `Future[Any]`.
+
     Attributes:
         transition_id: the id of the transition, once it is known; else None.
     """
@@ -160,6 +162,10 @@ class Future:
         self._waiting = None
         self._term = self._index = 0
         self._forks = _forks
+
+    @classmethod
+    def __class_getitem__(cls, result_type: Any) -> Any:
+        return GenericAlias(cls, result_type)
 
     @property
     def transition_id(self) -> tuple[int, int] | None:
@@ -228,8 +234,12 @@ class Future:
         The callback thread runs one callback at a time, in the order in which they were added; if one takes half a
         second, another thread runs the next.  So a callback may call any function, and wait, also for another callback.
         An exception of `fn` is logged.
+
+        Raises:
+            InvalidArgument: the future was pending when this process was forked, so it never ends here.
         """
         if self._value is _PENDING:
+            self._require_setter()
             # The callback of `asyncio.wrap_future` never waits, and must not wait for one of the program.
             is_own = type(fn) is FunctionType and fn.__module__ == "asyncio.futures"
             self._register(_Callback(fn, is_own))
@@ -241,6 +251,7 @@ class Future:
     def when_done(self, fn: Callable[[Any], object]) -> None:
         """As `add_done_callback`, but the thread that sets the future calls `fn`, which must never wait."""
         if self._value is _PENDING:
+            self._require_setter()
             self._register(_Callback(fn, True))
         else:
             self._call(fn)
@@ -307,7 +318,7 @@ class Future:
 
     def _require_setter(self) -> None:
         if self._forks != _forks:
-            raise refusal("this future", "ask again in this process, with a client made after the fork")
+            raise refusal("this future", "its outcome arrives only there")
 
     def _wait(self, timeout: Seconds) -> None:
         self._require_setter()
@@ -322,6 +333,7 @@ class Future:
         try:
             # A signal just before the main thread blocks does not end the acquire: its handler runs once that returns.
             while limit > _SIGNAL_S and threading.current_thread() is threading.main_thread() and not released:
+                self._require_setter()  # The handler may have forked.
                 limit -= _SIGNAL_S
                 released = lock.acquire(timeout=_SIGNAL_S)
             released = released or lock.acquire(timeout=limit)

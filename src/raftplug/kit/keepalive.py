@@ -21,6 +21,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from raftplug import forks
 from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import RaftplugError
@@ -71,12 +72,21 @@ class Hold:
         self.deadline = 0.0
         self.renews = True
         self.renew_at = math.inf
-        self.lost = Future()
+        self.lost: Future[None] = Future()
         self.pid = os.getpid()
 
     def is_held(self) -> bool:
         """Whether the client may believe that it holds the resource.  A forked child may not."""
         return bool(self.token) and not self.lost.done() and clock() < self.deadline and os.getpid() == self.pid
+
+    def is_inherited(self) -> bool:
+        """Whether the lease belongs to a process that this one was forked from."""
+        return os.getpid() != self.pid
+
+    def require_own(self, what: str) -> None:
+        """Raise InvalidArgument if the lease is inherited; `what` names it, such as "this lock"."""
+        if self.is_inherited():
+            raise forks.refusal(what, "only that process may renew or end it")
 
     def renewed(self, sent: float) -> None:
         """The group has renewed the lease, by a request that was sent at `sent`."""
@@ -91,16 +101,24 @@ class Hold:
 class Keepalive:
     """Renews the leases of one client, in batches, until they are removed.  Any thread may call it.
 
-    It holds no reference to the client: when that is garbage, the leases are lost.
+    It holds no reference to the client: when that is garbage, the leases are lost.  A forked child starts without any.
     """
 
     def __init__(self, client: Client, renew: Renew) -> None:
         self._renew = renew
         self._client = weakref.ref(client)
+        self._reset()
+
+    def forked(self) -> None:
+        """In a forked child: the leases and timers are the parent's."""
+        self._reset()
+
+    def _reset(self) -> None:
         self._mutex = threading.RLock()  # A signal handler may use a lock while its thread does.
         self._holds: dict[int, Hold] = {}
         self._timer = 0  # The number of the last timer, which is the first to end.  The others count for nothing.
         self._wakes_at = math.inf
+        forks.follow(self)
 
     def keep(self, hold: Hold, sent: float, renew: bool = True) -> None:
         """`add` and `grant` in one step, for a lease without a fencing token.  If it is overdue, it is lost at once."""
@@ -240,13 +258,9 @@ def _drive(steps: Steps[Iterable[int]], last: Future | None, outcome: Future) ->
 
 
 _keepalives: weakref.WeakKeyDictionary[Client, dict[Renew, Keepalive]] = weakref.WeakKeyDictionary()
-_making = threading.RLock()
 
 
 def keepalive(client: Client, renew: Renew) -> Keepalive:
     """The shared `Keepalive` for a client and a module-level `renew` function.  It lives as long as the client."""
-    with _making:
-        known = _keepalives.setdefault(client, {})
-        if renew not in known:
-            known[renew] = Keepalive(client, renew)
-        return known[renew]
+    known = _keepalives.setdefault(client, {})  # No lock, which a fork could copy: `setdefault` is atomic.
+    return known.get(renew) or known.setdefault(renew, Keepalive(client, renew))

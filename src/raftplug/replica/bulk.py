@@ -6,15 +6,24 @@ bound of the settings, and may come from a generator.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
 
 from raftplug.constants import WINDOW
 from raftplug.core import Future, encode
-from raftplug.errors import ClusterError, InvalidTransition, RaftplugError, Unavailable
+from raftplug.errors import (
+    ClusterError,
+    InvalidTransition,
+    OutcomeUnknown,
+    RaftplugError,
+    TooLarge,
+    TransitionFailed,
+    Unavailable,
+)
 from raftplug.facade import Steps
+from raftplug.outcomes import unconfirmed
 from raftplug.settings import Settings
 
 Request = tuple[Any, ...]
@@ -36,7 +45,11 @@ def proposals(transitions: Iterable[Any], method: object = None, sequence: int |
 
 
 def gather(
-    requests: Iterable[Request], send: Callable[[list[Request]], None], settings: Settings, return_exceptions: bool
+    requests: Iterable[Request],
+    send: Callable[[list[Request]], None],
+    settings: Settings,
+    return_exceptions: bool,
+    reads: Container[int] = (),
 ) -> Steps[list[Any]]:
     """Send all requests, wait until they have ended, and return their results in the order of the requests.
 
@@ -46,7 +59,9 @@ def gather(
         requests: may be a generator.
         send: hands over a batch; requests whose future is done are left out.
         settings: have the bounds.
-        return_exceptions: whether errors are results; otherwise the first one is raised at the end.
+        return_exceptions: whether errors are results; otherwise the first one is raised at the end, as Unconfirmed if
+            it says "not executed" although a write was or may be.
+        reads: the positions of the requests that change nothing.
     """
     results: list[Any] = []
     failed: list[RaftplugError] = []
@@ -73,8 +88,16 @@ def gather(
                     lost = error
         before = futures
     if failed and not return_exceptions:
+        if any(_may_be_executed(result) for index, result in enumerate(results) if index not in reads):
+            raise unconfirmed(failed[0], "other transitions of the call were executed, or may still be")
         raise failed[0]
     return results
+
+
+def _may_be_executed(result: Any) -> bool:
+    if isinstance(result, TooLarge):
+        return result.executed
+    return isinstance(result, OutcomeUnknown | TransitionFailed) or not isinstance(result, RaftplugError)
 
 
 def _batches(requests: Iterable[Request], settings: Settings) -> Iterator[list[Request]]:

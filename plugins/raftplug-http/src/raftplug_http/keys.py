@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import unquote_to_bytes
 
 from raftplug_kv.client import prefix_end
@@ -18,7 +18,7 @@ from raftplug_kv.store import ALL
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from raftplug import Client, Node
+from raftplug import Client, Consistency, Node
 from raftplug.errors import QueryFailed, RaftplugError
 from raftplug.kit.batching import Waits
 from raftplug.kit.listener import Right
@@ -168,8 +168,8 @@ def event(data: Json, id: int | None) -> str:
     return f"{head}data: {json.dumps(data, ensure_ascii=False, separators=(',', ':'))}\n\n"
 
 
-def _level(request: Request) -> str:
-    return request.query_params.get("level", "linearizable")
+def _level(request: Request) -> Consistency:
+    return cast("Consistency", request.query_params.get("level", "linearizable"))  # The node validates it.
 
 
 def _key(request: Request) -> str:

@@ -7,6 +7,7 @@ from typing import Any
 
 from raftplug_kv.etcd.ranges import Pages
 
+from raftplug import Consistency
 from raftplug_http.answers import Json, Pieces, encoded
 
 
@@ -14,7 +15,12 @@ class Ranges(Pages):
     """Reads from one group of a node."""
 
     async def pieces(
-        self, request: Json, head: Callable[[Json], Json], field: str, row: Callable[[Any], Json], consistency: str
+        self,
+        request: Json,
+        head: Callable[[Json], Json],
+        field: str,
+        row: Callable[[Any], Json],
+        consistency: Consistency,
     ) -> Pieces:
         """A JSON object: `head` of the range's answer without keys, and in `field` the `row` of each key."""
         pages = self.pages(request, consistency)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import groupby
@@ -11,6 +12,7 @@ from raftplug import Client
 from raftplug.errors import InvalidArgument, QueryFailed, TooLarge, TransitionFailed, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
+from raftplug.outcomes import may_take_effect
 from raftplug_kv._compat import FormerMachine
 from raftplug_kv.errors import compacted
 from raftplug_kv.lease import Lease as Lease
@@ -220,6 +222,7 @@ class _Calls:
             sent = clock()
             found = yield from self._change({"op": "lease_grant", "ttl": ttl})
             lease = Lease(found["id"], found["ttl"])
+            lease.used_with(self._client)
             if not renew:
                 return lease
             if clock() - sent > lease.ttl / 3:  # The grant was delayed, so the owner's deadline may be near or past.
@@ -231,14 +234,26 @@ class _Calls:
 
     def _renew(self, lease: Lease | int) -> Steps[int]:
         """Let a lease, or the one with this id, begin again.  Returns its TTL, or 0 if it has ended."""
-        return (yield from self._change({"op": "lease_keepalive", "id": _id(lease)}))["ttl"]  # type: ignore[no-any-return]
+        return (yield from self._change({"op": "lease_keepalive", "id": self._id(lease)}))["ttl"]  # type: ignore[no-any-return]
 
     def _revoke(self, lease: Lease | int) -> Steps[None]:
-        """End a lease, or the one with this id, and delete its keys.  Raises as `put`."""
+        """End a lease, or the one with this id, and delete its keys.
+
+        Raises:
+            As `put`, with Unconfirmed in place of Unavailable: this client stops renewing the lease in any case.
+        """
+        id = self._id(lease)
         if isinstance(lease, Lease):
             lease.stop()
-        stop_renewing(self._client, _id(lease))
-        yield from self._change({"op": "lease_revoke", "id": _id(lease)})
+        stop_renewing(self._client, id)
+        with may_take_effect("this client no longer renews the lease, so it may still expire"):
+            yield from self._change({"op": "lease_revoke", "id": id})
+
+    def _id(self, lease: Lease | int) -> int:
+        if not isinstance(lease, Lease):
+            return lease
+        lease.used_with(self._client)
+        return lease.id
 
     def _leases(self) -> Steps[list[LeaseState]]:
         """All leases, by their ids."""
@@ -272,6 +287,9 @@ class _Calls:
         return (yield from checked(self._client, propose(transition), transition["op"] == "several"))
 
     def _let_watches_start(self) -> Steps[None]:
+        for future, pid in self._starting.copy().items():
+            if pid != os.getpid():  # It was sent before a fork, and never ends here.
+                self._starting.pop(future, None)
         pending, began, pause = self._starting.copy(), clock(), 0.001
         while not all(each.done() for each in pending):
             if self._timeout is not None and clock() - began >= self._timeout:
@@ -451,13 +469,10 @@ class AsyncKV(_Calls):
         """As `KV.watch_revisions`, for `async for`."""
         watching = self._watch(key, range_end, revision, timeout, require_leader)
         if not revision and watching.first is not None:
-            self._starting.add(watching.first)
-            watching.first.when_done(self._starting.discard)
+            pending = self._starting
+            pending[watching.first] = os.getpid()
+            watching.first.when_done(lambda first: pending.pop(first, None))
         return _async_revisions(watching)
-
-
-def _id(lease: Lease | int) -> int:
-    return lease.id if isinstance(lease, Lease) else lease
 
 
 def _kvs(found: list[Any]) -> list[KeyValue]:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
+from contextlib import nullcontext
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from raftplug import Client
-from raftplug.errors import InvalidArgument, QuotaExceeded
+from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
+from raftplug.outcomes import may_take_effect
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV, KeyValue, compare, delete, get, put
 from raftplug_kv.encoding import decoded, encoded, from_text, utf8
@@ -24,7 +26,9 @@ _record_at: WeakKeyDictionary[Client, dict[bytes, float]] = WeakKeyDictionary()
 
 
 class DistributedDict(MutableMapping[str, Any]):
-    """A dict with text as keys and plain data as values.  Every method is atomic, and threads may share it.
+    """A dict with text as keys and plain data as values.  Threads may share it.
+
+    Every method is atomic, except an `update` that exceeds `max_transition_bytes`.
 
     Use `copy()` for a consistent copy: `dict(d)` reads one key after another.  Reading a value that is not msgpack
     raises `InvalidValue`.
@@ -33,10 +37,14 @@ class DistributedDict(MutableMapping[str, Any]):
         client: of a group that runs the state machine "kv".
         prefix: the dict owns all keys of the store that start with it.
         timeout: of each request, seconds; None waits without limit.
+        split_updates: False refuses such an `update`, so that every method is atomic.
     """
 
-    def __init__(self, client: Client, prefix: str = "", timeout: float | None = 10.0) -> None:
+    def __init__(
+        self, client: Client, prefix: str = "", timeout: float | None = 10.0, *, split_updates: bool = True
+    ) -> None:
         self._kv = KV(client, timeout)
+        self._split_updates, self._max_bytes = split_updates, client.settings.max_transition_bytes
         self._catalog = Catalog(self._kv)
         self._record_at = _record_at.setdefault(client, {})
         self._prefix = utf8(prefix, "the prefix")
@@ -84,7 +92,12 @@ class DistributedDict(MutableMapping[str, Any]):
     def setdefault(self, key: str, default: Any = None) -> Any:
         """Store `default` if the key is absent, and return the key's value.  Of concurrent callers one wins."""
         name = self._key(key)
-        done = self._writer().txn([compare(name, "MOD", "EQUAL", 0)], [put(name, encoded(default))], [get(name)])
+        try:
+            done = self._writer().txn([compare(name, "MOD", "EQUAL", 0)], [put(name, encoded(default))], [get(name)])
+        except (InvalidArgument, TooLarge):  # A default that cannot be stored matters only if the key is absent.
+            if (found := self._find(key)) is None:
+                raise
+            return self._value(found)
         return default if done.succeeded else self._value(done.responses[0][0])
 
     def pop(self, key: str, default: Any = _MISSING) -> Any:
@@ -106,14 +119,33 @@ class DistributedDict(MutableMapping[str, Any]):
         raise KeyError("popitem(): dictionary is empty")
 
     def update(self, other: Any = (), /, **items: Any) -> None:
-        """Store all items or none.
+        """Store the items: all or none if together they fit into `max_transition_bytes`, otherwise in parts, in order.
 
         Raises:
-            TooLarge: together they exceed `max_transition_bytes`.
+            TooLarge: one item exceeds the limit, or all together do and `split_updates` is false.
+            Unconfirmed: the group became unavailable after a part was stored.  Repeat the call.
         """
         items = dict(other.copy() if isinstance(other, DistributedDict) else other, **items)
         pairs = [[self._key(key), encoded(value)] for key, value in items.items()]
-        if not pairs:
+        parts, stored = [pairs] if pairs else [], 0
+        while parts:
+            part = parts.pop()
+            try:
+                with may_take_effect(f"the first {stored} items were stored") if stored else nullcontext():
+                    self._put_all(part)
+            except TooLarge as error:
+                if error.executed or len(part) == 1 or not self._can_split(part):
+                    raise
+                parts += [part[len(part) // 2 :], part[: len(part) // 2]]
+            else:
+                stored += len(part)
+
+    def _can_split(self, pairs: list[list[bytes]]) -> bool:
+        return self._split_updates and all(len(key) + len(value) < self._max_bytes for key, value in pairs)
+
+    def _put_all(self, pairs: list[list[bytes]]) -> None:
+        if len(pairs) == 1:
+            self._writer().put(pairs[0][0], pairs[0][1])
             return
         try:
             self._writer().change({"op": "put_all", "items": pairs})

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from raftplug import Client
+from weakref import WeakSet
+
+from raftplug import Client, Future
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
 
@@ -22,10 +24,23 @@ class Lease:
         self.ttl = ttl
         self._hold = Hold(id, ttl)
         self._keepalive: Keepalive | None = None
-        self.lost = self._hold.lost
+        self._clients: WeakSet[Client] = WeakSet()
+        self.lost: Future[None] = self._hold.lost
+
+    def used_with(self, client: Client) -> None:
+        """Note a client that acts on this lease.
+
+        Raises:
+            InvalidArgument: a forked child has inherited both, so it would end or prolong its parent's lease by chance.
+        """
+        if client in self._clients:
+            self._hold.require_own("this lease")
+        elif not self._hold.is_inherited():
+            self._clients.add(client)
 
     def keep(self, client: Client, sent: float | None = None) -> None:
         """Start renewing.  `sent` is the keepalive's `clock()` before the last renewal; without it one is due now."""
+        self.used_with(client)
         self.stop()
         if not self.lost.done():
             self._keepalive = keepalive(client, _renew)
@@ -39,6 +54,7 @@ class Lease:
 
     def renew(self, client: Client) -> None:
         """Send an extra renewal without waiting for it, unless the lease is stopped or lost."""
+        self.used_with(client)
         if self._keepalive is not None and not self.lost.done():
             next(_renew(client, [self.id], self.ttl / 3))
 

@@ -18,14 +18,17 @@ from raftplug_kv.replies import OWN_ERRORS, checked
 from raftplug_kv.requests import Request
 
 _PROBE_S: Final = 4.0  # Between checks for a leader.
-_starting: WeakKeyDictionary[Client, set[Future]] = WeakKeyDictionary()
+_starting: WeakKeyDictionary[Client, dict[Future, int]] = WeakKeyDictionary()
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def starting(client: Client) -> set[Future]:
-    """The first requests of a client's asynchronous watches that are in flight.  Its writes must not overtake them."""
-    return _starting.setdefault(client, set())
+def starting(client: Client) -> dict[Future, int]:
+    """The first requests of a client's asynchronous watches that are in flight, each with its process id.
+
+    The client's writes must not overtake them.
+    """
+    return _starting.setdefault(client, {})
 
 
 class Watching:

@@ -25,6 +25,7 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps
 from raftplug.kit.keepalive import clock, keepalive
+from raftplug.outcomes import may_take_effect
 from raftplug_primitives.arguments import Duration, check_place, holder_of, leading_flag, seconds_of, ttl_of
 from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
 from raftplug_primitives.requests import (
@@ -45,6 +46,7 @@ _logger = logging.getLogger("raftplug.primitives")
 
 _ATTEMPT_S: Final = 10.0  # After this time without a reply, a warning is logged and the request is retried.
 _RETRY_S: Final = 0.2
+_LEAST_S: Final = 1.0  # For a request that does not wait: a brief wait for the lock must not make it fail.
 _TRANSIENT: Final = (NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable)
 
 
@@ -74,7 +76,7 @@ class Contender:
         name: of the resource.
         ttl: seconds, 1 to 86,400: how long the resource stays held after this process has died.
         timeout: seconds that `with` waits at most; None waits without limit, 0 only tries.  It also limits
-            requests that do not wait, such as `locked`; with None these get 10 seconds.
+            requests that do not wait, such as `locked`; these get at least a second, and 10 with None.
         renew: False: the resource is lost when the TTL is over, unless `extend` is called.
         holder: the text that others see; None is host and process id.
         value: plain data that others see.
@@ -104,16 +106,16 @@ class Contender:
         self._client = client
         self._ttl = ttl_of(ttl)
         self._timeout = seconds_of(timeout)
-        self._request_s: float | None = REQUEST_S if timeout is None else self._timeout or TRY_S
+        self._request_s: float | None = REQUEST_S if timeout is None else max(self._timeout or TRY_S, _LEAST_S)
         self._renew = renew
-        self._holder = holder_of(holder)
+        self._given_holder = None if holder is None else holder_of(holder)
         self._value = value
         self._keepalive = keepalive(client, renew_tickets)
         # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
         self._granted: list[Ticket] = []  # Not yet released, but possibly lost.
         self._waiting: list[Ticket] = []
         self._blocks: list[Ticket] = []  # One for each open `with` block.
-        self._taking = threading.Lock()  # Locked while a single participant waits.
+        self._taking: dict[int, threading.Lock] = {}  # By process; locked while a single participant waits.
         self._is_cancelled = False
 
     # -- without I/O -----------------------------------------------------------------------------------------------
@@ -133,7 +135,7 @@ class Contender:
         return self._held().token
 
     @property
-    def lost(self) -> Future:
+    def lost(self) -> Future[None]:
         """A future that ends once the resource is lost; not if it is released.
 
         Raises:
@@ -151,6 +153,10 @@ class Contender:
             if self._keepalive.abandon(hold):
                 self._withdraw(hold, None)
 
+    @property
+    def _holder(self) -> str:
+        return holder_of(self._given_holder)  # The default names the process, which a fork changes.
+
     def _caller(self) -> Owner:
         if self._is_async:
             with suppress(RuntimeError):  # No event loop runs in this thread.
@@ -160,7 +166,7 @@ class Contender:
     def _own(self, tickets: list[Ticket]) -> Ticket | None:
         """The caller's latest ticket."""
         caller = self._caller()
-        return next((each for each in tickets[::-1] if each.owner is caller), None)
+        return next((each for each in tickets[::-1] if each.owner is caller and not each.is_inherited()), None)
 
     def _meant(self, tickets: list[Ticket]) -> Ticket | None:
         """The caller's latest ticket, or else the latest of all."""
@@ -236,10 +242,11 @@ class Contender:
         Raises:
             NotHeld: the resource was not acquired, or was released.
             LockLost: the lease has ended.
-            InvalidArgument: the TTL is invalid.
+            InvalidArgument: the TTL is invalid, or the resource was acquired before this process was forked.
             ClusterError: the group cannot be reached.
         """
         hold = self._held()
+        hold.require_own(f"the lease of {self.name!r}")
         ttl = hold.ttl if ttl is None else ttl_of(ttl)
         sent = clock()
         self._keepalive.shorten(hold, ttl, sent)
@@ -294,12 +301,13 @@ class Contender:
             if timeout is None and self._kind == "lock" and self._limit and own is not None and own.is_held():
                 raise InvalidArgument(f"deadlock: the caller already holds {self.name!r}; use an RLock")
             return (yield from self._contend(end_of(timeout)))
-        if self.is_held() or not self._taking.acquire(blocking=False):
+        taking = self._taking.setdefault(os.getpid(), threading.Lock())
+        if self.is_held() or not taking.acquire(blocking=False):
             raise InvalidArgument(f"this object holds {self.name!r} already, or waits for it: use one per participant")
         try:
             return (yield from self._contend(end_of(timeout)))
         finally:
-            self._taking.release()
+            taking.release()
 
     def _contend(self, until: float) -> Steps[Ticket | dict[str, Any]]:
         """Take tickets until one is granted: a ticket may expire while it waits, and a request may fail."""
@@ -371,14 +379,17 @@ class Contender:
         self, hold: Ticket | None, op: str = "release", until: float = 0.0, limit: float = math.inf
     ) -> Steps[bool]:
         """Release or consume a ticket, trying for its TTL or up to `until`.  Returns whether it was still held."""
-        if hold is None or hold.pid != os.getpid() or not self._forget(hold):
+        if hold is None or hold.is_inherited() or not self._forget(hold):
             return False
         if not hold.is_held():
             self._withdraw(hold, None)
             return False
         timeout = max(hold.ttl, left_until(until))
         asked = self._client.propose_async({"op": op, "ticket": hold.id}, timeout)
-        return bool((yield bounded(self._client, asked, limit)))
+        if op == "release":
+            with may_take_effect("the lease is no longer renewed, and ends with its TTL"):
+                return bool((yield bounded(self._client, asked, limit)))
+        return bool((yield bounded(self._client, asked, limit, is_write=True)))
 
     def _withdraw(self, hold: Ticket, asked: Future | None) -> None:
         """End a ticket, and do not wait for it.

@@ -9,6 +9,7 @@ from raftplug import Client
 from raftplug.errors import QuotaExceeded, TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import BELIEF, clock
+from raftplug.outcomes import may_take_effect
 from raftplug_primitives.arguments import Duration, check_place, holder_of, seconds_of, ttl_of
 from raftplug_primitives.errors import NotHeld
 from raftplug_primitives.fields import lease_ticket
@@ -43,11 +44,18 @@ class _Lease:
         self._client = client
         self._request_s = seconds_of(timeout)
         self._ttl = ttl_of(ttl)
-        self._holder = holder_of(holder)
-        self._ticket = lease_ticket(name, self._holder)
+        self._given_holder = None if holder is None else holder_of(holder)
         self._token = 0
         self._deadline = 0.0
         self._pid = os.getpid()
+
+    @property
+    def _holder(self) -> str:
+        return holder_of(self._given_holder)  # The default names the process, which a fork changes.
+
+    @property
+    def _ticket(self) -> int:
+        return lease_ticket(self.name, self._holder)
 
     def is_held(self) -> bool:
         """Whether the holder has the lease for certain.  It sends no request."""
@@ -89,7 +97,8 @@ class _Lease:
                     self._client, {"op": "extend", "ticket": self._ticket, "ttl": self._ttl}, self._request_s
                 )
             ):
-                answer = yield from read(self._client, {"op": "ticket", "ticket": self._ticket}, self._request_s)
+                with may_take_effect("the lease was extended"):
+                    answer = yield from read(self._client, {"op": "ticket", "ticket": self._ticket}, self._request_s)
             else:
                 try:
                     answer = yield self._client.propose_async(acquire, self._request_s)
@@ -99,6 +108,7 @@ class _Lease:
                     continue
         self._token = answer["token"] or 0
         self._deadline = sent + BELIEF * self._ttl
+        self._pid = os.getpid()
         return self.is_held()
 
     def _release(self) -> Steps[bool]:
@@ -107,6 +117,8 @@ class _Lease:
         Raises:
             ClusterError: the group cannot be reached; the lease ends when the TTL is over.
         """
+        if self._token and self._pid != os.getpid():  # It was obtained before a fork, and is the parent's.
+            return False
         self._token = 0
         return (yield from proposed(self._client, {"op": "release", "ticket": self._ticket}, self._request_s))  # type: ignore[no-any-return]
 

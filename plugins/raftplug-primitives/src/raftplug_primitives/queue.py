@@ -120,7 +120,7 @@ class _LockedItem(Contender, _Calls):
         Returns:
             False if it was lost, so that another client gets it.
         """
-        if len(self._granted) > 1 and self._own(self._granted) is None:
+        if sum(not each.is_inherited() for each in self._granted.copy()) > 1 and self._own(self._granted) is None:
             raise InvalidArgument(f"several items of {self.name!r} are held: consume in the thread or task of the get")
         return (yield from self._give(self._hold, "consume"))
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed, Unavailable
+from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed, Unavailable, Unconfirmed
 from raftplug.facade import Steps
 from raftplug.kit.groups import require_machine
 from raftplug.kit.keepalive import clock
@@ -90,8 +90,11 @@ def limit_of(until: float) -> float:
     return until + _GRACE_S if clock() < until else clock() + TRY_S
 
 
-def bounded(client: Client, request: Future, limit: float) -> Future:
-    """The outcome of a request, or Unavailable at the `clock` reading `limit`.  The request itself continues."""
+def bounded(client: Client, request: Future, limit: float, *, is_write: bool = False) -> Future:
+    """The outcome of a request, or Unavailable at the `clock` reading `limit`.
+
+    The request itself continues, so for a write that error is Unconfirmed.
+    """
     if limit == math.inf:
         return request
     outcome, first, weak_client = Future(), threading.Lock(), weakref.ref(client)
@@ -110,7 +113,7 @@ def bounded(client: Client, request: Future, limit: float) -> Future:
         if left := left_until(limit):
             client.sleep_async(min(left, _TIMER_S)).when_done(wake)
         else:
-            finish(Unavailable("the group did not reply within the timeout"))
+            finish((Unconfirmed if is_write else Unavailable)("the group did not reply within the timeout"))
 
     request.when_done(lambda _: finish(request.exception(0)))
     wake(None)

@@ -5,6 +5,7 @@ Groups, leaders and locks are those of `Group`, `Election` and `Lock` with the s
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -62,6 +63,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         query = f"?{urlencode(options)}" if options else ""
         self._url = f"{parsed_url.scheme.removeprefix('raftplug+')}://{parsed_url.netloc}{parsed_url.path}{query}"
         self._client: Client | None = None
+        self._pid = 0  # Of the process that started it.
         self._tickets: dict[str, int] = {}  # Of the groups that this object has joined.
         self._capabilities: dict[str, Any] = {}  # By group, for rejoining.
         self._elections: dict[bytes, Election] = {}
@@ -72,13 +74,16 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         """The client that carries the requests.
 
         Raises:
-            ToozError: the coordinator is not started.
+            ToozError: the coordinator is not started, or was started before this process was forked.
         """
         if self._client is None:
             raise ToozError("the coordinator is not started: call start()")
+        if self._pid != os.getpid():  # Its memberships and locks are the parent's.
+            raise ToozError("the coordinator belongs to the process that this one was forked from: create a new one")
         return self._client
 
     def _start(self) -> None:
+        self._pid = os.getpid()
         try:
             self._client = Client([self._url, *self._also], **self._client_options)
         except RaftplugError as error:  # tooz expects this error for an unusable URL, too.
@@ -91,7 +96,8 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         self._executor = ThreadPoolExecutor(1, "raftplug-tooz")
 
     def _stop(self) -> None:
-        self._executor.shutdown()
+        if self._pid == os.getpid():
+            self._executor.shutdown()
         with suppress(ClusterError):  # What is left ends with its lease.
             for held in (*self._elections.values(), *self._locks):
                 held.release()
@@ -100,7 +106,8 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         self._close()
 
     def _close(self) -> None:
-        self.client.close()
+        if self._client is not None:
+            self._client.close()
         self._client = None
 
     # -- groups ----------------------------------------------------------------------------------------------------

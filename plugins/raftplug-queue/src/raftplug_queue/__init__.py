@@ -37,11 +37,15 @@ _HOMES = {
 __all__ = [*_HOMES]
 
 
-def __getattr__(name: str) -> Any:
+def _public(name: str) -> Any:
     """Import a public name at its first use: every raftplug process loads this module."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+
+
+if not TYPE_CHECKING:  # A type checker would accept every name of a module with `__getattr__`.
+    __getattr__ = _public
 
 
 def _machine() -> WorkQueue:

@@ -9,6 +9,7 @@ from raftplug import Client
 from raftplug.errors import ClusterError, InvalidArgument, InvalidTransition
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import Hold, clock
+from raftplug.outcomes import may_take_effect
 from raftplug_queue.calls import Request, Seconds, answered, insist, microseconds, proposed
 from raftplug_queue.errors import JobLost
 from raftplug_queue.lease import Lease
@@ -68,6 +69,7 @@ class _Job:
 
     def _touch(self) -> Steps[None]:
         """Restart the time to run, as a `with` block does by itself.  Raises JobLost."""
+        self._hold.require_own(f"job {self.id}")
         request, sent = {"op": "touch", "lease": self._lease.id, "tickets": [self._hold.id]}, clock()
         if (yield from proposed(self._client, request, self._timeout)):
             raise self._lost()
@@ -80,21 +82,24 @@ class _Job:
         return JobLost(f"job {self.id} is no longer reserved by this worker, and may run elsewhere")
 
     def _settle(self, request: Request) -> Steps[None]:
+        self._hold.require_own(f"job {self.id}")
         was_settled, self._is_settled = self._is_settled, True
         try:
-            if not (yield from answered(self._client, insist(self._client, request, self._timeout))):
-                raise self._lost()
+            with may_take_effect(f"the {request['op']} is retried in the background"):
+                if not (yield from answered(self._client, insist(self._client, request, self._timeout))):
+                    raise self._lost()
         except (InvalidArgument, InvalidTransition):
             self._is_settled = was_settled
             raise
 
     def _enter(self) -> Self:
+        self._hold.require_own(f"job {self.id}")
         self._lease.touches.add(self._hold, self._since)
         return self
 
     def _exit(self, kind: object, error: object, traceback: object) -> Steps[None]:
         self._lease.touches.remove(self._hold)
-        if self._is_settled:
+        if self._is_settled or self._hold.is_inherited():
             return
         self._is_settled = True
         request = self._request("release", delay=self._retry_delay_us) if kind else self._request("delete")

@@ -11,6 +11,7 @@ from raftplug import Client
 from raftplug.errors import ClusterError, InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
+from raftplug.outcomes import unconfirmed
 from raftplug_queue.calls import PAUSE_S, WAIT_S, Request, Seconds, answered, cancel, insist, microseconds, proposed
 from raftplug_queue.errors import LeaseExpired, NoJob
 from raftplug_queue.job import AsyncJob, Grant, Job
@@ -163,8 +164,13 @@ class _Jobs:
 
     def _repeat(self, request: Request, count: int) -> Steps[int]:
         done = 0
-        while done < count and (step := (yield from self._propose(**request, tube=self.tube, count=count - done))):
-            done += step
+        try:
+            while done < count and (step := (yield from self._propose(**request, tube=self.tube, count=count - done))):
+                done += step
+        except ClusterError as error:
+            if not done:
+                raise
+            raise unconfirmed(error, f"{done} jobs were changed before that") from None
         return done
 
     def _pause(self, duration: Seconds) -> Steps[None]:

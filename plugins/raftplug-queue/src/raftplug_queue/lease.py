@@ -28,8 +28,8 @@ class Lease(Hold):
         self.is_refused = False
 
     def has_ended(self) -> bool:
-        """Whether it is known to have expired."""
-        return self.is_refused or self.lost.done()
+        """Whether it is known to have expired, or is that of a process that this one was forked from."""
+        return self.is_refused or self.lost.done() or self.is_inherited()
 
     def _touch(self, client: Client, tickets: list[int], timeout: float) -> Steps[list[int]]:
         requests = [{"op": "touch", "lease": self.id, "tickets": part} for part in chunks(tickets)]

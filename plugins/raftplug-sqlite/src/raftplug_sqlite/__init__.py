@@ -7,14 +7,18 @@ from typing import TYPE_CHECKING, Any
 from raftplug import hookimpl
 
 if TYPE_CHECKING:
-    from raftplug_sqlite.dbapi import connect as connect
+    from raftplug_sqlite.dbapi import *  # noqa: F403
 
 
-def __getattr__(name: str) -> Any:
+def _public(name: str) -> Any:
     # Every raftplug process imports this module, so the rest is loaded on demand.
     if name[:1].isupper() or name in ("connect", "apilevel", "paramstyle", "threadsafety"):
         return getattr(import_module("raftplug_sqlite.dbapi"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # A type checker would accept every name of a module with `__getattr__`.
+    __getattr__ = _public
 
 
 def _machine(directory: Path, node_id: Any, options: dict[str, Any]) -> Any:

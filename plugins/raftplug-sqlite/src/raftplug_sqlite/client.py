@@ -1,5 +1,6 @@
 """Calls of the sqlite machine, for threads and for asyncio."""
 
+import os
 import sqlite3
 import threading
 import time
@@ -8,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import IO, Any
 
-from raftplug import Client, Node
+from raftplug import Client, Consistency, Node
 from raftplug.errors import RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
@@ -43,6 +44,24 @@ def checked(result: Result) -> Result:
     return result
 
 
+class _Cursor(list[Any]):
+    """The "cursor" of a result, with the process that reads it: a forked child must not free its parent's pages."""
+
+    def __init__(self, fields: Iterable[Any]) -> None:
+        super().__init__(fields)
+        self.pid = os.getpid()
+
+
+def _owned(result: Result) -> Result:
+    if "cursor" in result:
+        result["cursor"] = _Cursor(result["cursor"])
+    return result
+
+
+def _is_inherited(result: Result) -> bool:
+    return isinstance(result["cursor"], _Cursor) and result["cursor"].pid != os.getpid()
+
+
 def _renew(client: Client, ids: list[int], timeout: float) -> Steps[Iterable[int]]:
     expired: list[int] = yield client.propose_async({"op": "renew", "tickets": ids}, timeout)
     return expired
@@ -50,6 +69,8 @@ def _renew(client: Client, ids: list[int], timeout: float) -> Steps[Iterable[int
 
 def _drop(client: Client, keeper: Keepalive, hold: Hold) -> None:
     """Roll back a transaction whose owner has become garbage, or whose process exits."""
+    if hold.is_inherited():
+        return
     keeper.remove(hold)
     with suppress(RaftplugError, TimeoutError):
         future = client.propose_async({"op": "rollback", "ticket": hold.id}, _LEASE)
@@ -79,6 +100,7 @@ class _Calls:
     ) -> None:
         self._target, self._group, self.timeout, self.steps = target, group, timeout, steps
         self._ticket = 0
+        self._pid = 0  # Of the process that began the transaction.
         self._failed = False
         self.foreign_keys = True
         self.last: Sequence[int] = ()
@@ -93,7 +115,7 @@ class _Calls:
             return self._target.propose_async(transition, self.timeout)
         return self._target.propose(transition, timeout=self.timeout, group=self._group)
 
-    def _read(self, query: Result, consistency: str, at: Any = None) -> Any:
+    def _read(self, query: Result, consistency: Consistency, at: Any = None) -> Any:
         if isinstance(self._target, Client):
             return self._target.read_async(query, self.timeout, consistency=consistency, at=at)
         return self._target.read_async(query, timeout=self.timeout, group=self._group, consistency=consistency)
@@ -130,7 +152,7 @@ class _Calls:
         if self._ticket:
             raise sqlite3.OperationalError("cannot start a transaction within a transaction")
         self._ticket = yield from self._turn(patience=int(patience * 1e6))
-        self.foreign_keys = foreign_keys
+        self.foreign_keys, self._pid = foreign_keys, os.getpid()
         if isinstance(self._target, Client):
             keeper, hold = keepalive(self._target, _renew), Hold(self._ticket, _LEASE)
             keeper.add(hold, clock())
@@ -142,7 +164,12 @@ class _Calls:
 
             self._stop_renewing = stop_renewing
 
+    def _require_own_transaction(self) -> None:
+        if self._pid != os.getpid():
+            raise TransactionEnded("the transaction belongs to the process that this one was forked from: roll back")
+
     def _inside(self, transition: Result) -> Steps[Any]:
+        self._require_own_transaction()
         if self._failed:
             raise TransactionEnded("the transaction was rolled back, since one of its requests got no answer")
         future = self._propose({**transition, "ticket": self._ticket})
@@ -160,7 +187,7 @@ class _Calls:
 
     def abandon(self) -> None:
         """As `rollback`, without waiting."""
-        if self._ticket:
+        if self._ticket and self._pid == os.getpid():
             self._abandon(self._ticket)
         self._leave()
 
@@ -176,7 +203,7 @@ class _Calls:
         """Undo the transaction, if there is one.  During an outage, its lease does so."""
         ticket, failed = self._ticket, self._failed
         self._leave()
-        if ticket and not failed:
+        if ticket and not failed and self._pid == os.getpid():
             with suppress(RaftplugError):
                 yield self._propose({"op": "rollback", "ticket": ticket})
 
@@ -204,22 +231,24 @@ class _Calls:
         self.last = self.last and last_after(results, self.last)
         return results
 
-    def _query(self, sql: str, parameters: Any = (), consistency: str = "linearizable") -> Steps[Result]:
+    def _query(self, sql: str, parameters: Any = (), consistency: Consistency = "linearizable") -> Steps[Result]:
         """Read without a log entry.  If the result has a "cursor", `fetch` gives more rows."""
         query = {"op": "query", "sql": sql, "parameters": _plain(parameters), "steps": self.steps}
         if self.last:
             query["last"] = self.last
         if self._ticket:
+            self._require_own_transaction()
             query["ticket"], consistency = self._ticket, "linearizable"
-        result: Result = yield self._read(query, consistency)
-        return result
+        return _owned((yield self._read(query, consistency)))
 
     def _page(self, result: Result) -> Steps[Result]:
+        if _is_inherited(result):
+            raise sqlite3.OperationalError("the query belongs to the process that this one was forked from: repeat it")
         node, id, offset = result["cursor"]
         page = checked((yield self._read({"op": "fetch", "cursor": id, "offset": offset}, "stale", node)))
         if "cursor" not in page:
             yield from self._discard(result)
-        return page
+        return _owned(page)
 
     def _fetch(self, result: Result) -> Steps[Result]:
         """The page after a result that has a "cursor"."""
@@ -229,12 +258,14 @@ class _Calls:
 
     def _discard(self, result: Result) -> Steps[None]:
         """Free the pages after a result, without waiting."""
-        if "cursor" in result:
+        if "cursor" in result and not _is_inherited(result):
             with suppress(RaftplugError):
                 self._read({"op": "discard", "cursor": result["cursor"][1]}, "stale", result["cursor"][0])
         yield from ()
 
-    def _export(self, file: IO[bytes], progress: Progress = None, consistency: str = "linearizable") -> Steps[None]:
+    def _export(
+        self, file: IO[bytes], progress: Progress = None, consistency: Consistency = "linearizable"
+    ) -> Steps[None]:
         """Write the committed state as an ordinary SQLite file."""
         page, size = checked((yield self._read({"op": "export"}, consistency))), 0
         while "cursor" in page:

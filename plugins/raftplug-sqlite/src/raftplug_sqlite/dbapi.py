@@ -1,13 +1,12 @@
 """DB-API 2.0.  Exceptions, constructors and adapters are those of `sqlite3`."""
 
-import os
 import re
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from datetime import datetime as Timestamp
-from functools import lru_cache, partial
+from functools import lru_cache
 from itertools import islice
 from sqlite3 import (
     Binary,
@@ -191,17 +190,13 @@ class Connection:
         **options: Any,
     ) -> None:
         self._owned = not isinstance(url, Client)
-        self._new_client = partial(_client_of, url, group, options)
-        self._open(timeout, steps, foreign_keys)
+        with _translated():
+            self._client = _client_of(url, group, options)
+        self._session = Session(Database(self._client, timeout=timeout, steps=steps))
+        self._session.foreign_keys = foreign_keys
         self._autocommit, self._closed = autocommit or isolation_level is None, False
         self.serializable, self.total_changes = serializable, 0
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
-
-    def _open(self, timeout: float, steps: int, foreign_keys: bool) -> None:
-        with _translated():
-            self._client = self._new_client()
-        self._session, self._pid = Session(Database(self._client, timeout=timeout, steps=steps)), os.getpid()
-        self._session.foreign_keys = foreign_keys
 
     @property
     def autocommit(self) -> bool:
@@ -230,12 +225,6 @@ class Connection:
     def _check(self) -> None:
         if self._closed:
             raise ProgrammingError("Cannot operate on a closed database.")
-
-    def _follow_fork(self) -> None:
-        """Give a forked child its own client.  An open transaction stays the parent's."""
-        session = self._session
-        if self._pid != os.getpid() and self._owned and not session.is_open:
-            self._open(session.database.timeout, session.database.steps, session.foreign_keys)
 
     def _run(self, verb: str, sql: str, parameters: Any) -> Result:
         session = self._session
@@ -339,7 +328,6 @@ class Cursor:
     def _start(self, sql: str) -> str:
         self._check()
         self._clear()
-        self.connection._follow_fork()
         self.description, self.rowcount = None, -1
         if "\0" in sql:
             raise ProgrammingError("the statement contains a null character")

@@ -14,6 +14,7 @@ from typing import IO, Any
 
 import apsw
 
+from raftplug import Consistency
 from raftplug.errors import InvalidArgument
 from raftplug_sqlite.client import Database
 
@@ -25,7 +26,7 @@ def dump(
     as_text: bool,
     tables: Collection[str] = (),
     vacuum: bool = False,
-    consistency: str = "linearizable",
+    consistency: Consistency = "linearizable",
     copied: Callable[[int], None] = lambda _: None,
     written: Callable[[int], None] = lambda _: None,
 ) -> None:

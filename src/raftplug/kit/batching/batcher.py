@@ -15,6 +15,7 @@ from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from raftplug import forks
 from raftplug.codec import encode
 from raftplug.core import Future
 from raftplug.errors import TooLarge
@@ -59,7 +60,6 @@ class Batcher:
         size_of: Callable[[Any], int] = lambda request: len(encode(request)),
     ) -> None:
         self._size_of = size_of
-        self._lone: Callable[[], Future | None] = lambda: None
         self._send = send
         self._join = join
         self._outcome = outcome
@@ -68,12 +68,21 @@ class Batcher:
         # With a client, deferring a request costs a thread switch: lone requests neither wait nor hold up others.
         self._is_eager = client is not None
         self._scheduler = InAsyncio() if client is None else InClient(client)
+        self._reset()
+
+    def forked(self) -> None:
+        """In a forked child: the requests that wait or are in flight are the parent's."""
+        self._reset()
+
+    def _reset(self) -> None:
+        self._lone: Callable[[], Future | None] = lambda: None
         self._lock = threading.Lock()
         self._queue: _Queue = []
         self._bytes = 0
         self._in_flight = 0
         self._ahead: _Queue | None = None  # What the queue waits for.
         self._timer: Handle | None = None
+        forks.follow(self)
 
     def ask(self, request: Any, size: int | None = None) -> Future:
         """Return a future of a request's result.  `size` estimates its bytes, in place of `size_of`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from raftplug import Node
+from raftplug import Consistency, Node
 from raftplug_kv.errors import KVError, ResponseTooLarge
 from raftplug_kv.etcd.buffers import Budget, is_large
 from raftplug_kv.etcd.requests import REVISIONS, Json
@@ -42,12 +42,12 @@ class Pages:
         self._group = group
         self._buffers = buffers
 
-    async def read(self, query: Json, consistency: str = "stale") -> Json:
+    async def read(self, query: Json, consistency: Consistency = "stale") -> Json:
         """Ask this node, whose state is at least as new as in any of its earlier answers."""
         found: Json = await self._node.read_async(query, group=self._group, consistency=consistency)
         return found
 
-    async def pages(self, request: Json, consistency: str = "stale") -> AsyncIterator[Json]:
+    async def pages(self, request: Json, consistency: Consistency = "stale") -> AsyncIterator[Json]:
         """The answer without keys, then `kvs` of each page, then `more` if only the pages could show it."""
         unfiltered: Json = {name: value for name, value in request.items() if name not in REVISIONS}
         found = await self.read({**unfiltered, "count_only": True}, consistency)

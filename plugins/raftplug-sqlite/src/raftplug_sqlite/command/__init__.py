@@ -6,6 +6,7 @@ from typing import IO
 
 import click
 
+from raftplug import Consistency
 from raftplug.cli import Target, emit, request_options
 from raftplug.errors import QueryFailed, TransitionFailed
 
@@ -32,7 +33,7 @@ from raftplug.errors import QueryFailed, TransitionFailed
 def sql(
     arguments: tuple[str, ...],
     file: IO[bytes] | None,
-    consistency: str,
+    consistency: Consistency,
     kind: str | None,
     tables: tuple[str, ...],
     replace: bool,

@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from raftplug import Consistency
 from raftplug.errors import InvalidArgument
 from raftplug_sqlite import dumps, loads
 from raftplug_sqlite.client import Database
@@ -33,7 +34,7 @@ def load(database: Database, name: str, replace: bool) -> dict[str, int]:
 
 
 def dump(
-    database: Database, name: str, kind: str | None, replace: bool, tables: Collection[str], consistency: str
+    database: Database, name: str, kind: str | None, replace: bool, tables: Collection[str], consistency: Consistency
 ) -> dict[str, Any] | None:
     """Write to standard output, or to a file that appears only when it is complete."""
     is_database = name.lower().removesuffix(".gz").endswith((".db", ".db3", ".sqlite", ".sqlite3"))

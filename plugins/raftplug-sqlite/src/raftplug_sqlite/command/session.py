@@ -8,6 +8,7 @@ from typing import Any, Self
 
 import click
 
+from raftplug import Consistency
 from raftplug.cli import emit
 from raftplug_sqlite import scripts
 from raftplug_sqlite.client import Database, checked
@@ -17,7 +18,7 @@ from raftplug_sqlite.command.output import print_json, print_table
 class Session:
     """Each statement commits by itself, unless it follows BEGIN.  Leaving the block rolls back an open transaction."""
 
-    def __init__(self, database: Database, consistency: str, as_json: bool) -> None:
+    def __init__(self, database: Database, consistency: Consistency, as_json: bool) -> None:
         self._database, self._consistency, self.as_json = database, consistency, as_json
         self._foreign_keys, database.last = True, [0, 0]
 

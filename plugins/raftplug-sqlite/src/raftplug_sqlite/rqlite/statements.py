@@ -14,7 +14,7 @@ from raftplug_http.hosting import Buffers, Streamed
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from raftplug import Node
+from raftplug import Consistency, Node
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.kit.state import size_of
 from raftplug_sqlite import scripts
@@ -24,7 +24,7 @@ from raftplug_sqlite.rqlite.queued import Queue
 from raftplug_sqlite.rqlite.requests import Options, Statement, statements_of
 
 _WHOLE_BYTES: Final = 256 << 10  # A larger answer is streamed.
-_LEVELS: Final = {"none": "stale", "linearizable": "linearizable", "strong": "linearizable"}
+_LEVELS: Final[dict[str, Consistency]] = {"none": "stale", "linearizable": "linearizable", "strong": "linearizable"}
 _NOTHING: Final[Json] = {"columns": [], "changes": 0, "rowid": 0}
 
 
@@ -95,7 +95,7 @@ class Statements:
                 return Streamed(self._stream(database, results, rest, consistency, options))
         return answer({"results": [shaped(each, options) for each in results], **_timed(options)}, options)
 
-    async def _consistency(self, options: Options) -> str | None:
+    async def _consistency(self, options: Options) -> Consistency | None:
         """How to read; None if this node is not fresh enough."""
         if options.level != "auto" and not (options.level == "none" and options.freshness):
             return _LEVELS.get(options.level, self._weak)
@@ -109,7 +109,12 @@ class Statements:
         return self._weak if "freshness_strict" in options and row["lag"] else "stale"
 
     async def _stream(
-        self, database: AsyncDatabase, ready: list[Json], rest: Iterator[Statement], consistency: str, options: Options
+        self,
+        database: AsyncDatabase,
+        ready: list[Json],
+        rest: Iterator[Statement],
+        consistency: Consistency,
+        options: Options,
     ) -> AsyncIterator[bytes]:
         """The answer page by page.  An error after a result's first page stands beside its rows."""
         key, before = "rows" if "associative" in options else "values", '{"results":['

@@ -1,0 +1,245 @@
+"""The transport, loop and thread of a client.  Each process has its own: a forked child opens new ones at first use."""
+
+from __future__ import annotations
+
+# Resolving a host name loads this codec.  If a thread were loading it during a fork, the child could never load it.
+import encodings.idna  # noqa: F401
+import logging
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftplug import core, forks, threads, urls
+from raftplug.client.loan import Loan
+from raftplug.client.loop import ClientLoop
+from raftplug.core import now_us
+from raftplug.errors import RaftplugError
+from raftplug.foreign import described, log_raised
+from raftplug.ids import NO_CLUSTER
+from raftplug.replica.compiled import on_core
+from raftplug.settings import Settings
+from raftplug.transport.cluster import Cluster, with_defaults
+from raftplug.transport.cluster_key import Key
+from raftplug.transport.memory import MemoryCluster, MemoryHub
+
+if TYPE_CHECKING:
+    from raftplug.plugins import Plugins
+
+_logger = logging.getLogger("raftplug")
+
+_FINISH_S: Final = 5.0
+"""How long `close` waits for the callbacks of futures."""
+_LONGEST_WAIT_S: Final = 1.0
+"""The longest wait in the transport."""
+
+
+class Parameters(NamedTuple):
+    """The validated arguments of a `Client`; `url` is None if its caller opened the transport."""
+
+    url: str | None
+    group: str
+    prefix: str
+    settings: Settings
+    keys: Sequence[Key]
+    session: str | None
+    plugins: Plugins | None
+
+
+class Connection:
+    """Opens and closes the `Runner` of the current process.  Any thread may call it.
+
+    Args:
+        parameters: of the client.
+        cluster, id: a transport that is already open, and its id; otherwise None.
+    """
+
+    def __init__(self, parameters: Parameters, cluster: Cluster | None, id: str | None) -> None:
+        self._parameters = parameters
+        self._lock = threading.RLock()  # A signal handler may use the client while its thread opens it.
+        self._is_closed = False
+        self._is_inherited = False
+        self._of_ancestors: list[Runner] = []  # Never freed here: a transport's destructor might end the connection.
+        self._runner: Runner | None = self._start(cluster, id or _new_id())
+
+    def is_open(self) -> bool:
+        """Whether this process has opened it."""
+        return self._runner is not None
+
+    def require_usable(self) -> None:
+        """Raise InvalidArgument in a forked child that cannot have a connection of its own."""
+        if self._is_inherited and (obstacle := _obstacle(self._parameters)):
+            raise forks.refusal("this Client", f"{obstacle}; open a new one after the fork")
+
+    def runner(self) -> Runner:
+        """Return the runner of this process, and open it if necessary.  After an error the next call tries again."""
+        self.require_usable()
+        with self._lock:
+            if self._runner is None:
+                opened = self._closed_runner() if self._is_closed else self._start(None, _new_id())
+                self._runner = self._runner or opened  # A signal handler may have been first, or have closed it.
+                if self._is_closed or self._runner is not opened:
+                    opened.stop()
+            return self._runner
+
+    def forked(self) -> None:
+        """In a forked child: the runner is the parent's."""
+        if self._runner is not None:
+            self._of_ancestors.append(self._runner)
+        self._runner, self._lock, self._is_inherited = None, threading.RLock(), True
+
+    def stop(self) -> None:
+        """Begin to close.  It never blocks, so a finalizer may call it."""
+        self._is_closed = True
+        if self._runner is not None:
+            self._runner.stop()
+
+    def close(self) -> None:
+        """Close, and wait for the thread."""
+        with self._lock:
+            self.stop()
+        if self._runner is not None:
+            self._runner.join()
+
+    def _start(self, cluster: Cluster | None, own_id: str) -> Runner:
+        if cluster is None:
+            from raftplug.plugins import default
+
+            url, _, prefix, settings, keys, _, plugins = self._parameters
+            cluster = with_defaults(
+                (plugins or default()).open_cluster(
+                    url or "", signed=bool(keys), own_id=own_id, cluster=NO_CLUSTER, prefix=prefix, settings=settings
+                )
+            )
+        try:
+            runner = self._assemble(cluster, own_id)
+            runner.thread = threads.start(f"raftplug-client-{self._parameters.group}", runner.run)
+        except RaftplugError:
+            cluster.close()
+            raise
+        return runner
+
+    def _closed_runner(self) -> Runner:
+        """A runner without thread or connection, which refuses requests as every closed client does."""
+        own_id = _new_id()
+        runner = self._assemble(MemoryCluster(MemoryHub(), own_id, NO_CLUSTER), own_id)
+        runner.finish()
+        return runner
+
+    def _assemble(self, cluster: Cluster, own_id: str) -> Runner:
+        parameters = self._parameters
+        loop = on_core(core, ClientLoop)(
+            cluster=cluster,
+            own_id=own_id,
+            group=parameters.group,
+            settings=parameters.settings,
+            generator=random.Random(int.from_bytes(os.urandom(16))),
+            session=parameters.session,
+            keys=parameters.keys,
+            wall_ms=lambda: time.time_ns() // 1_000_000,
+        )
+        return Runner(loop, parameters.group)
+
+
+def _new_id() -> str:
+    return "~" + os.urandom(8).hex()
+
+
+def _obstacle(parameters: Parameters) -> str:
+    """Why a forked child cannot open the same client again; empty if it can."""
+    if parameters.url is None:
+        return "a transport that was given as cluster= cannot be opened again"
+    if parameters.session:
+        return f"two processes that share session {parameters.session!r} would suppress each other's writes"
+    if all(map(_is_in_process, urls.each_of(parameters.url))):
+        return "memory:// and fakeredis reach only the nodes of one process"
+    return ""
+
+
+def _is_in_process(url: str) -> bool:
+    if (parsed := getattr(url, "parsed", None)) is None:
+        return urls.scheme_of(url) == "memory"
+    from raftplug.transport.redis_fake import is_fake  # Other transports do not need redis-py.
+
+    return is_fake(parsed.connection)
+
+
+class Runner:
+    """Runs the loop of a client in a thread, without a reference to the client, so that this can become garbage."""
+
+    def __init__(self, loop: ClientLoop, group: str) -> None:
+        self.loop = loop
+        self.thread: threading.Thread | None = None
+        self._generation = forks.generation
+        self._stopping = False
+        self._ended = False
+        self.callbacks = threads.Worker(f"raftplug-callbacks-{group}")
+        self.loan = on_core(core, Loan)(loop, self.callbacks)
+
+    def call(self, function: Callable[..., None], *arguments: Any) -> None:
+        self.loop.call(function, *arguments)
+        self.loan.give_back()
+        if self._ended:  # The last turn may have missed the call, so this thread makes it: the closed loop refuses it.
+            self.loop.drain()
+
+    def stop(self) -> None:
+        self._stopping = True
+        self.loan.end()
+        if not self._ended:
+            self.loop.cluster.wake()
+
+    def join(self) -> None:
+        """After `stop`: wait for the thread and the callbacks, unless the caller is one of them."""
+        if self.thread is not None and threading.current_thread() is not self.thread and not self.loan.runs_here():
+            self.thread.join()
+            if not threads.here.is_own:
+                self.callbacks.join(_FINISH_S)
+
+    def run(self) -> None:
+        here = threads.here
+        here.is_own, here.may_wait, here.callbacks, here.waiting = True, False, self.callbacks, []
+        loop, failures = self.loop, 0
+        while not self._stopping:
+            try:
+                self._turn()
+                failures = 0
+            except Exception as error:
+                # A transport may raise anything.  The pending requests end, and the next turn may work.
+                failures += 1
+                if failures == 1:
+                    log_raised(_logger, error, "a turn of a client failed; what was pending was ended")
+                loop.abort(error)
+                threads.release_waiting()
+                time.sleep(min(1.0, 0.01 * failures))
+            if self._generation != forks.generation:
+                return  # In a child that was forked in this thread: loop and transport are the parent's.
+        threads.release_waiting(from_now_on=True)
+        self.finish()
+
+    def _turn(self) -> None:
+        loop = self.loop
+        self.callbacks.tend()
+        due = loop.turn(now_us())
+        if not threads.here.waiting and self.loan.lend(due):
+            return
+
+        def timeout_s() -> float:
+            return 0.0 if loop.has_calls() or self._stopping else min(_LONGEST_WAIT_S, (due - now_us()) / 1e6)
+
+        threads.sleep(loop, loop.cluster.wait, timeout_s)
+
+    def finish(self) -> None:
+        """End what is pending, refuse what comes later, and close the transport."""
+        self.loan.close()
+        self.loop.close()
+        self._ended = True
+        self.loop.drain()
+        try:
+            with closing(self.loop.cluster):
+                self.loop.release_session()
+        except Exception as error:
+            _logger.error("while a client was closed: %s", described(error))
+        self.callbacks.stop(0)

@@ -1,0 +1,61 @@
+"""No error says "certainly not executed" alone about a change that may still happen."""
+
+import copy
+
+import pytest
+
+from raftplug import Future, Settings
+from raftplug.constants import OK, UNKNOWN
+from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable, Unconfirmed
+from raftplug.facade import sync
+from raftplug.replica.bulk import gather
+from support import fake_node
+from support.fake_node import connect
+from support.fake_node import hub as hub
+
+node = fake_node.node
+CHANGES = {
+    "add": lambda client: client.change_members("add", "n2", timeout=0.5),
+    "remove": lambda client: client.change_members("remove", "n1", timeout=0.5),
+    "replace": lambda client: client.change_members("replace", "n1", "n2", timeout=0.5),
+    "transfer": lambda client: client.transfer_leadership(timeout=0.5),
+    "snapshot": lambda client: client.snapshot(timeout=0.5),
+}
+
+
+@pytest.mark.parametrize("change", [*CHANGES, "voter"])
+def test_a_requested_change_without_an_answer_is_unconfirmed(hub, node, change):
+    def answer(op, args):
+        if op == "members" and args[0] == "list":
+            return OK, [["n1"], [], [], [], [], 1]
+        return (OK, [node.id, 1, 0]) if op == "leadership" else (UNKNOWN, None)
+
+    node.answer = answer
+    with connect(hub) as client:
+        client.members(60)
+        with pytest.raises(Unconfirmed):
+            CHANGES.get(change, lambda client: client.wait_for_voter("n2", 0))(client)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_that_was_never_requested_is_only_unavailable(hub, change):
+    with connect(hub) as client:
+        pass
+    with pytest.raises(Unavailable) as raised:
+        CHANGES[change](client)
+    assert not isinstance(raised.value, OutcomeUnknown)
+
+
+@pytest.mark.parametrize("first", [Unavailable("a"), NotLeader("a", "n2"), Overloaded("a"), SessionExpired("a")])
+@pytest.mark.parametrize(
+    ("second", "reads", "is_unknown"),
+    [(1, (), True), (OutcomeUnknown(), (), True), (1, (1,), False), (Unavailable(), (), False)],
+)
+def test_many_requests_are_unconfirmed_if_one_write_may_be_executed(first, second, reads, is_unknown):
+    requests = [(b"", Future()), (b"", Future())]
+    for (_, future), outcome in zip(requests, (first, second), strict=True):
+        (future.set_exception if isinstance(outcome, Exception) else future.set_result)(outcome)
+    with pytest.raises(type(first)) as raised:
+        sync(gather)(requests, lambda batch: None, Settings(), False, reads)
+    error = copy.deepcopy(raised.value)
+    assert isinstance(error, OutcomeUnknown) == is_unknown and vars(error) == vars(first)

@@ -1,0 +1,66 @@
+"""A type checker sees the mistakes in a user's program."""
+
+import re
+import subprocess
+import sys
+from typing import get_args, get_origin
+
+import pytest
+
+PROGRAM = """
+from typing import Any, assert_type
+
+import raftplug
+import raftplug_queue
+import raftplug_sqlite
+from raftplug import Client, Consistency, Future
+from raftplug_kv import AsyncKV, Lease
+from raftplug_primitives import AsyncCounter, AsyncLock
+from raftplug_sqlite.client import Database
+
+raftplug.Clint  # wrong
+raftplug_queue.Jbos  # wrong
+raftplug_sqlite.conect  # wrong
+raftplug.__version__.upper()
+raftplug_sqlite.connect("redis://").commit()
+assert raftplug_sqlite.OperationalError("")
+
+async def use(client: Client, level: Consistency, plain: Future, number: Future[int], lease: Lease) -> None:
+    client.read(1, consistency=level)
+    client.read(1, consistency="stal")  # wrong
+    client.read_async(1, consistency="strong")  # wrong
+    client.pipeline().read(1, consistency="strong")  # wrong
+    Database(client).query("select 1", consistency="strong")  # wrong
+    assert_type(plain.result(), Any)
+    assert_type(number.result(), int)
+    assert_type(await number, int)
+    number.add_done_callback(lambda done: done.result().upper())  # wrong
+    number = client.propose_async(1)
+    number = client.pipeline().propose(1)
+    number = client.status_async()  # wrong
+    assert_type(await client.info_async(), dict[str, Any])
+    assert_type(await client.propose_many_async([1]), list[Any])
+    assert_type(await client.pipeline().execute_async(), list[Any])
+    assert_type(lease.lost, Future[None])
+    assert_type(await AsyncKV(client).get(b"key"), bytes | None)
+    assert_type(await AsyncLock(client, "name").acquire(), bool)
+    assert_type(await AsyncCounter(client, "name").add(), int | float)
+    assert_type(await raftplug_queue.AsyncJobs(client).put("job"), int)
+"""
+
+
+@pytest.mark.process
+def test_mypy_finds_exactly_the_wrong_names_values_and_result_types(tmp_path, pytestconfig):
+    pytest.importorskip("mypy")
+    root = pytestconfig.rootpath
+    sources = ":".join(map(str, [root / "src", *root.glob("plugins/*/src")]))
+    (tmp_path / "mypy.ini").write_text(f"[mypy]\nstrict = True\nfollow_imports = silent\nmypy_path = {sources}\n")
+    (tmp_path / "program.py").write_text(PROGRAM)
+    done = subprocess.run([sys.executable, "-m", "mypy", "program.py"], cwd=tmp_path, capture_output=True, text=True)
+    wrong = [number for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")]
+    assert list(map(int, re.findall(r"program.py:(\d+): error", done.stdout))) == wrong, done.stdout + done.stderr
+
+
+def test_a_future_can_be_subscripted_at_run_time(core):
+    assert (get_origin(core.Future[int]), get_args(core.Future[int])) == (core.Future, (int,))
+    assert not core.Future[int]().done()

@@ -1,0 +1,40 @@
+"""Forked children, and what they say."""
+
+import os
+import signal
+import time
+from collections.abc import Callable
+
+PATIENCE_S = 60.0
+
+
+def in_child(do: Callable[[], object]) -> str:
+    """What `do()` said in a child process: the type and text of its error, or nothing."""
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        said = ""
+        try:
+            do()
+        except BaseException as error:
+            said = f"{type(error).__name__}: {error}"
+        finally:
+            os.write(writer, said.encode())
+            os._exit(0)
+    os.close(writer)
+    assert ended(pid, PATIENCE_S / 2) == 0
+    with open(reader) as file:
+        return file.read()
+
+
+def ended(pid: int, patience_s: float = PATIENCE_S) -> int:
+    """The exit code of a child; it must end by itself in time."""
+    until = time.monotonic() + patience_s
+    while time.monotonic() < until:
+        found, status = os.waitpid(pid, os.WNOHANG)
+        if found:
+            return os.waitstatus_to_exitcode(status)
+        time.sleep(0.01)
+    os.kill(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)
+    raise AssertionError(f"a child did not end within {patience_s:g} s")
