@@ -34,10 +34,10 @@ class Statements:
     def __init__(self, node: Node, group: str, buffers: Buffers) -> None:
         self._node, self._group, self._buffers = node, group, buffers
         self._queue = Queue(AsyncDatabase(node, group, timeout=3600))
-        self._weak = "linearizable"
+        self._weak: Consistency = "linearizable"
         with suppress(InvalidArgument):  # A node on an open transport has no client options.
             if node.client_options()["settings"].lease_ms:
-                self._weak = "lease"
+                self._weak: Consistency = "lease"
 
     async def execute(self, request: Request, options: Options) -> Response:
         """Write, now or later."""
