@@ -37,7 +37,7 @@ class Statements:
         self._weak: Consistency = "linearizable"
         with suppress(InvalidArgument):  # A node on an open transport has no client options.
             if node.client_options()["settings"].lease_ms:
-                self._weak: Consistency = "lease"
+                self._weak = "lease"
 
     async def execute(self, request: Request, options: Options) -> Response:
         """Write, now or later."""
