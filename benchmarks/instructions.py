@@ -1,6 +1,6 @@
 """User-space instructions of a commit, by role: a figure that the noise of the machine does not change.
 
-    python benchmarks/instructions.py [--client [--kv]] [--outstanding 24] [--json FILE]
+    python benchmarks/instructions.py [--client [--kv] [--writes]] [--outstanding 24] [--json FILE]
 
 Three node loops with data directories, and one client's, over a real server, take turns in one thread, on a clock that
 is stopped: no heartbeat and no election falls into the measurement.  callgrind counts while a role has its turn.  Not
@@ -9,7 +9,7 @@ would be due at each commit, since callgrind makes Python 50 times slower.
 
     leader      of a commit: propose, append, sync, answer
     followers   the sum of both
-    client      with --client only: half of its operations are linearizable reads
+    client      with --client only: half of its operations are linearizable reads, unless --writes is given
 
 Needs valgrind with its headers, and gcc.
 """
@@ -77,9 +77,13 @@ class Trio:
         directory: for the data directories.
         measured: called with a role; what runs within belongs to it.
         kv: whether the state machine is that of raftplug-kv, not a counter.
+        writes: whether the client makes no reads.
     """
 
-    def __init__(self, url: str, directory: Path, measured: Callable[[str], Any], kv: bool = False) -> None:
+    def __init__(
+        self, url: str, directory: Path, measured: Callable[[str], Any], kv: bool = False, writes: bool = False
+    ) -> None:
+        self._writes = writes
         self._operations = KV_OPERATIONS if kv else (transition_of(16), None)
         self.now = 1_000_000
         self._measured = measured
@@ -154,7 +158,7 @@ class Trio:
         transition, query = map(codec.encode, self._operations)
         with self._measured("client"):
             for number, future in enumerate(futures):
-                if number % 2:
+                if number % 2 and not self._writes:
                     self.client.call(self.client.read, query, future, until, LINEARIZABLE)
                 else:
                     self.client.call(self.client.propose, transition, future, until, None)
@@ -186,7 +190,7 @@ def counted(options: dict[str, Any]) -> None:
         if role == options["role"]:
             shim.toggle()
 
-    trio = Trio(options["url"], Path(options["directory"]), measured, options["kv"])
+    trio = Trio(options["url"], Path(options["directory"]), measured, options["kv"], options["writes"])
     work = trio.ask if options["client"] else trio.commit
     work(options["outstanding"])
     shim.on()
@@ -218,13 +222,21 @@ def measure(directory: Path, options: dict[str, Any]) -> float:
 @click.command()
 @click.option("--client", is_flag=True, help="Operations of a client, half of them reads, not commits on the leader.")
 @click.option("--kv", is_flag=True, help="With --client: puts and gets of raftplug-kv.")
+@click.option("--writes", is_flag=True, help="With --client: no reads.")
 @click.option("--outstanding", default=1, show_default=True, help="Operations at once.")
 @click.option("--count", default=200, show_default=True, help="Operations that are counted.")
 @click.option("--json", "file", type=click.Path(path_type=Path), help="Write the figures there.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep callgrind's files there.")
 @click.option("--run", hidden=True)
 def main(
-    client: bool, kv: bool, outstanding: int, count: int, file: Path | None, keep: Path | None, run: str | None
+    client: bool,
+    kv: bool,
+    writes: bool,
+    outstanding: int,
+    count: int,
+    file: Path | None,
+    keep: Path | None,
+    run: str | None,
 ) -> None:
     """Count the instructions of a commit."""
     if run is not None:
@@ -235,7 +247,14 @@ def main(
         (directory / "shim.c").write_text(SHIM)
         shim = str(directory / "shim.so")
         subprocess.run(["gcc", "-shared", "-fPIC", str(directory / "shim.c"), "-o", shim], check=True)
-        options = {"shim": shim, "client": client, "kv": kv, "outstanding": outstanding, "count": count}
+        options = {
+            "shim": shim,
+            "client": client,
+            "kv": kv,
+            "writes": writes,
+            "outstanding": outstanding,
+            "count": count,
+        }
         for role in ROLES if client else ROLES[:2]:
             figures[role] = round(measure(directory / role, {**options, "role": role}))
             click.echo(f"{role:10} {figures[role]:>12,}")

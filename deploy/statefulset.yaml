@@ -59,6 +59,7 @@ spec:
     metadata:
       labels: {app: raftplug}
     spec:
+      terminationGracePeriodSeconds: 30  # A stopping node takes up to 10 seconds for its snapshots.
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:

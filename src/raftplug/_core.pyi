@@ -59,6 +59,7 @@ from raftplug.node.gathering import Gathering as Gathering
 from raftplug.node.group_commit import GroupCommit as GroupCommit
 from raftplug.node.turn import Turn as Turn
 from raftplug.replica.applier import Applier as Applier
+from raftplug.replica.checksums import checksum_of as checksum_of
 from raftplug.replica.driver import Driver as Driver
 from raftplug.replica.execution import Execution as Execution
 from raftplug.replica.job import MachineJob as MachineJob
@@ -78,6 +79,9 @@ from raftplug.replica.ticks import Ticks as Ticks
 from raftplug.replica.transition_states import TransitionStates as TransitionStates
 from raftplug.replica.versions import Versions as Versions
 from raftplug.storage.interface import Write
+from raftplug.storage.outcomes import GroupOutcomes as GroupOutcomes
+from raftplug.storage.outcomes import Outcomes as Outcomes
+from raftplug.storage.outcomes import StoppedAt as StoppedAt
 from raftplug.transport.redis_fast_path import RedisFastPath as RedisFastPath
 
 SOURCE_HASH: str

@@ -1217,6 +1217,8 @@ include "node/admission.py"
 
 # The hot classes of a replica, the turn, and a client's loop: `replica/compiled.py` chooses them.
 
+include "storage/outcomes.py"
+include "replica/checksums.pxi"
 include "replica/pace.py"
 include "replica/applier.py"
 include "replica/transition_states.py"
@@ -1246,16 +1248,20 @@ def import_interpreted():
     global Repair, STREAM, SnapshotInstall, Snapshots, Stage, Upgrades, WITNESS, Waits, Write
     global chosen_core, describe, encoded, encoded_exception, encoded_failure, failure, NO_OTHERS, WaitingClient
     global handled, inspect, is_exhausted, local, no_state, recover, results, rules, snapshots, status, stops
+    global OutcomeFile, Replay, SKIPPED, Skips, checksum_of_error
     from raftplug import core as chosen_core
     from raftplug.replica import results, snapshots
+    from raftplug.replica.checksums import SKIPPED, checksum_of_error
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.directory_ids import DirectoryIds
     from raftplug.replica.environment import Context
     from raftplug.replica.install import Installer, SnapshotInstall, Stage
     from raftplug.replica.membership import Membership, describe, no_state
+    from raftplug.replica.replay import Replay
     from raftplug.replica.results import (
         encoded, encoded_exception, encoded_failure, failure, handled, is_exhausted, local, stops,
     )
+    from raftplug.replica.skips import Skips
     from raftplug.replica.snapshots import PLAIN, STREAM, Snapshots, WITNESS
     from raftplug.replica.startup import recover, rules
     from raftplug.replica.state_digests import Divergences
@@ -1263,6 +1269,7 @@ def import_interpreted():
     from raftplug.replica.upgrades import Upgrades
     from raftplug.replica.waits import LocalCaller, WaitingClient, Waits
     from raftplug.storage.interface import NO_OTHERS, Repair, Write
+    from raftplug.storage.outcome_file import OutcomeFile
 
 
 def import_for_client():

@@ -156,11 +156,13 @@ class ItemKind(IntEnum):
     FRAGMENT = 46
     """A part of a large item, or a request for a receipt: see `raftplug.replica.lanes`."""
     RECEIPT = 47
+    HOLD = 48
+    """A replica holds at an entry that is marked to be skipped, or has executed it: see `raftplug.replica.skips`."""
 
 
 REQUEST, REPLY, QUIESCE, QUIESCE_RESPONSE, NODE_HEARTBEAT, DIGESTS, PIECE_REQUEST, PIECE = map(int, list(ItemKind)[:8])
 DISPLACED, INCARNATIONS_WANTED, INCARNATIONS, GREETING, RENEW, MACHINE_VERSION = map(int, list(ItemKind)[8:14])
-FRAGMENT, RECEIPT = map(int, list(ItemKind)[14:])
+FRAGMENT, RECEIPT, HOLD = map(int, list(ItemKind)[14:])
 NO_GROUP: Final = 0
 """The group of an item that belongs to none."""
 

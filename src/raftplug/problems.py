@@ -101,6 +101,14 @@ CODES: Final = {
         "Deadlines pass faster than the state machine expires them.",
         "If this persists, check that the state machine's tick advances due.",
     ),
+    "apply_stuck": _Code(
+        "The state machine has not returned from an entry for eight election timeouts.",
+        "If it never returns on any replica, correct the state machine, or stop the nodes and use `raftplug skip`.",
+    ),
+    "entry_held": _Code(
+        "The node applies nothing, because the next entry is marked to be skipped and the group has not decided yet.",
+        "Run `raftplug skip` for the named members and start them, or remove those that are lost.",
+    ),
     "diverged": _Code(
         "A replica's state differs from that of the others.",
         "Make the state machine deterministic (`raftplug plugins check`), then replace the diverged member.",

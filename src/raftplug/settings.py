@@ -24,7 +24,7 @@ MOST: Final = (1 << 40) - 1
 _NEAR: Final = 0.85  # A name that is this similar to a known one is a misspelling of it.
 _FILE_BYTES: Final = 16 << 20
 _RENAMED: Final = {"quiet_after_ms": "quiesce_after_ms"}
-_BOOLEAN: Final = ("repair_log",)
+_BOOLEAN: Final = ("repair_log", "accept_changed_outcomes")
 _OPTIONAL: Final = ("quiesce_after_ms", "snapshot_entries", "digest_entries", "lease_ms")  # 0 or false disables them.
 _PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
 CONFIG_VARIABLE: Final = "RAFTPLUG_CONFIG"
@@ -47,7 +47,8 @@ class DefaultEntries(int):
 @renamed(**_RENAMED)
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Settings of a node.  Use the same values on every node of a cluster; no value but `lease_ms` affects safety.
+    """Settings of a node.  Use the same values on every node of a cluster; only `lease_ms` and
+    `accept_changed_outcomes` affect safety.
 
     Raises:
         InvalidArgument: from `validate`, which names the field and its valid values.
@@ -120,6 +121,10 @@ class Settings:
     history_bytes: int = 64 << 20
     """Amount of history that a state machine retains, such as old revisions of keys. The leader's value is logged and
     binds later entries on every replica."""
+    accept_changed_outcomes: int = 0
+    """Whether a restarted node goes on when an entry that it replays has another outcome than before, because the
+    state machine was edited. With 0 or false it stops instead. With 1 or true the new outcomes replace acknowledged
+    ones, so set it for one start only; see docs/operations.md."""
 
     @classmethod
     def load(

@@ -146,7 +146,7 @@ def test_a_node_repairs_what_damage_of_a_file_took_from_its_log(tmp_path: Path) 
         return Node(id, peers=IDS, url=url, data_dir=tmp_path / id, state_machine=Counter(), **options)
 
     # Each entry is in a record of its own, also where a node is slow: the newest record would be restored by itself.
-    one_by_one = Settings(max_append_bytes=1, window_appends=1)
+    one_by_one = Settings(max_append_bytes=1, window_appends=1, snapshot_entries=0)
     nodes = [node(id, bootstrap=True, settings=one_by_one).start() for id in IDS]
     try:
         for number in range(1, 201):

@@ -55,6 +55,7 @@ _SHORT_HELP: Final = {
     "backup": "Back up all groups to a file, or to standard output.",
     "restore": "Create a node's data directory from a backup.",
     "log": "Show the Raft log of a stopped node.",
+    "skip": "Turn an entry that stops every replica into a failed transition.",
     "verify": "Check a backup, or a stopped node's data directory, for corruption.",
     "plugins": "List, check and create plugins.",
     "bench": "Measure throughput and latency.",

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, MalformedMessage
+
+if TYPE_CHECKING:
+    from raftplug.storage.outcomes import GroupOutcomes
 
 _COLUMNS: Final = ("index", "term", "kind", "value")
 
@@ -25,13 +28,15 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     """Show the Raft log of a stopped node.
 
     DIR is the node's data directory. Entries covered by a snapshot are not shown. The last entries may be uncommitted:
-    one node's log does not show which are.
+    one node's log does not show which are. A note marks the entry at which the node stopped, and entries that are
+    marked or skipped (see `raftplug skip`).
 
     \b
     Example:
       raftplug log n1 --group accounts --from 1200
     """
     from raftplug import core
+    from raftplug.replica.replay import tie_to_log
     from raftplug.storage.disk import DirectoryStorage
 
     with contextlib.closing(DirectoryStorage(data_dir, None, begin=False)) as storage:
@@ -39,25 +44,45 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
         if stored is None:
             there = ", ".join(storage.groups())
             raise InvalidArgument(f"{data_dir} has no group {group!r}: it has {there}")
+        record = storage.outcomes().of(group)
     log = stored.log(core)
-    first = max(first, log.base_index + 1)
+    tie_to_log(record, log, 0)
+    notes = _notes(record, log)
+    asked, first = first, max(first, log.base_index + 1)
     rows = (  # One entry at a time: decoded and formatted, a log takes many times its size.
         (index, term, *_shown(kind, payload))
         for index in range(first, log.last_index + 1)
         for kind, term, payload in log.entries(index, index + 1)
     )
     if as_json:
-        head = output.as_json({"group": group, "snapshot": log.base_index, "last": log.last_index, "entries": []})
+        ends = {"snapshot": log.base_index, "last": log.last_index}
+        skipped = {"skipped": record.skipped} if record.skipped else {}
+        head = output.as_json({"group": group, **ends, **skipped, "entries": []})
         click.echo(head.removesuffix("]}"), nl=False)
         for row in rows:
-            entry = output.as_json(dict(zip(_COLUMNS, row, strict=True)))
+            note = {"note": notes[row[0]]} if row[0] in notes else {}
+            entry = output.as_json(dict(zip(_COLUMNS, row, strict=True)) | note)
             click.echo(entry if row[0] == first else f", {entry}", nl=False)
         click.echo("]}")
     else:
         line = f"{{:>{max(5, len(str(log.last_index)))}}}  {{:>{max(4, len(str(stored.term)))}}}  {{:13}}  {{}}"
         click.echo(line.format(*map(str.upper, _COLUMNS)))
+        for index in record.skipped:
+            if asked <= index <= log.base_index:
+                click.echo(line.format(index, "-", "transition", "(skipped; covered by the snapshot)"))
         for row in rows:
-            click.echo(line.format(*row[:3], output.as_json(row[3])))
+            remark = f"  ({notes[row[0]]})" if row[0] in notes else ""
+            click.echo(line.format(*row[:3], output.as_json(row[3])) + remark)
+
+
+def _notes(record: GroupOutcomes, log: Any) -> dict[int, str]:
+    """What happened to single entries on this node, by index."""
+    notes = {}
+    if record.stop is not None:
+        notes = dict.fromkeys(range(record.stop.first, record.stop.last + 1), "stopped here")
+    elif record.is_complete and max(record.last, log.base_index) < log.last_index:
+        notes[max(record.last, log.base_index) + 1] = "not applied from here on"
+    return notes | dict.fromkeys(record.marks, "marked to be skipped") | dict.fromkeys(record.skipped, "skipped")
 
 
 def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
@@ -66,6 +91,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug.apply_context import Tick
     from raftplug.core import decode_open, decode_transition
     from raftplug.protocol import FENCE, FENCED, Protocol, StateLimits
+    from raftplug.replica.skips import decision_in
 
     try:
         if kind == constants.SESSION_TRANSITION:
@@ -83,6 +109,8 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
             return "tick", [tick.time_us, tick.wall_us]
         if kind == constants.CONFIGURATION and payload == FENCE:
             return "protocol", Protocol(FENCED)._asdict()
+        if kind == constants.NOOP and (decision := decision_in(payload)) is not None:
+            return decision[0].decode(), decision[1]
         names = {constants.TRANSITION: "transition", constants.CONFIGURATION: "configuration"}
         return names.get(kind, "no-op"), codec.decode(payload) if kind in names else None
     except MalformedMessage:

@@ -106,6 +106,11 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     is_flag=True,
     help="Refuse to start with a corrupt log instead of repairing it from the leader.",
 )
+@click.option(
+    "--accept-changed-outcomes",
+    is_flag=True,
+    help="Go on if an edited state machine gives replayed entries other outcomes than were acknowledged.",
+)
 @options.configured(
     "serve",
     "--serve",
@@ -142,8 +147,8 @@ def command(
 ) -> None:
     """Run a node in the foreground.
 
-    SIGTERM or SIGINT shuts the node down cleanly; a leader first transfers leadership. SIGHUP reloads the key file
-    and the services' tokens and certificates. If Redis is unreachable, the node keeps retrying.
+    SIGTERM or SIGINT shuts the node down cleanly: it transfers leadership and leaves a snapshot. SIGHUP reloads the
+    key file and the services' tokens and certificates. If Redis is unreachable, the node keeps retrying.
 
     The log goes to stderr, one line per event: time (UTC), level, node ID and message.
 
@@ -234,7 +239,14 @@ class _Control:
 
 
 def _run_node(
-    id: Id, control: _Control, machines: dict[str, str], *, core: str | None, no_repair: bool, **more: Any
+    id: Id,
+    control: _Control,
+    machines: dict[str, str],
+    *,
+    core: str | None,
+    no_repair: bool,
+    accept_changed_outcomes: bool,
+    **more: Any,
 ) -> None:
     """Run the node until a signal stops it, or it ends; `more` are the arguments of `Node`."""
     if core is not None:
@@ -247,6 +259,8 @@ def _run_node(
     settings = Settings.load()
     if no_repair:
         settings = replace(settings, repair_log=0)
+    if accept_changed_outcomes:
+        settings = replace(settings, accept_changed_outcomes=1)
     _logger.debug("raftplug %s, Python %s, %s core: %s", VERSION, platform.python_version(), chosen.name, chosen.why)
     _logger.debug("settings: %s", ", ".join(f"{name} {value}" for name, value in asdict(settings).items()))
     plugins = default()

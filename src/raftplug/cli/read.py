@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from raftplug.cli import options, output
+from raftplug.constants import Consistency
 
 
 @click.command("read")
@@ -19,7 +20,7 @@ from raftplug.cli import options, output
     "its local state, however old.",
 )
 @click.argument("query")
-def command(target: options.Target, timeout: float, consistency: str, as_json: bool, query: str) -> None:
+def command(target: options.Target, timeout: float, consistency: Consistency, as_json: bool, query: str) -> None:
     """Query a state machine and print the result.
 
     QUERY is JSON in the format that the group's state machine defines. The result is printed as JSON, with bytes as

@@ -451,6 +451,10 @@ class Raft:
         if self.role == LEADER:
             self._become_follower(self.term, None)
 
+    def resume(self, commit: cython.longlong) -> None:
+        """The log is committed up to `commit`, as this replica knew before its restart."""
+        self.commit = max(self.commit, min(commit, self.log.last_index))
+
     def repair(self, bound: cython.longlong, term: cython.longlong) -> None:
         """Start with a log whose damaged end was cut off.  Call it before the first turn.
 

@@ -9,6 +9,7 @@
 - `probes`: alive, suspect or dead.  `succession`: elections after a loss.  `leader_news`: tells clients the result.
 - `campaigns`: how many elections at once.  `announcements`: the node's record in the directory.
 - `events`: observers.  `services`: servers of plugins.  `recovery`: a new cluster after a quorum is lost for good.
+- `shutdown`: the snapshots of a clean stop.
 """
 
 from raftplug._compat import moved

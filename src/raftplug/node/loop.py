@@ -58,6 +58,7 @@ from raftplug.replica.lanes import Lanes
 from raftplug.replica.pace import Used
 from raftplug.settings import Settings
 from raftplug.storage.interface import Storage, Write
+from raftplug.storage.outcomes import Outcomes
 from raftplug.threads import Executor, run_here
 from raftplug.transport.cluster import Cluster, room_in_messages, trust
 from raftplug.transport.cluster_key import Key
@@ -134,6 +135,9 @@ class NodeLoop:
         InvalidArgument: the storage lacks one of the groups, or the transport is too small for the settings.
         DiskFull, StorageFailed: the first commit failed.
     """
+
+    is_stopping = False
+    """Whether the node makes its last snapshots: then it starts no election."""
 
     def __init__(
         self,
@@ -277,6 +281,7 @@ class NodeLoop:
     ) -> None:
         """Make the driver of each group from what is stored."""
         storage, executors = self._storage, self._executors
+        self._outcomes = storage.outcomes(on_core(self.core, Outcomes))
         view = NodeView(
             directory_id=self._identity.directory_id,
             cluster_identity=self._cluster_identity,
@@ -317,6 +322,7 @@ class NodeLoop:
                     is_watched=is_watched,
                     wall_us=lambda: 1000 * wall_ms(),
                     call=functools.partial(self.call, None),
+                    outcomes=self._outcomes,
                 ),
                 node=view,
                 core=self.core,
@@ -327,6 +333,7 @@ class NodeLoop:
             self._campaigns.add(driver)
         if initial:
             storage.commit(initial)
+        self.call(None, self._outcomes.begin, self._identity.nonce)  # A start that is refused writes nothing.
 
     @property
     def cluster_id(self) -> bytes | None:
@@ -453,6 +460,7 @@ class NodeLoop:
         # Before the look at the queue: a thread that adds a call later sees this, and makes the call itself.
         self.calls.closed = True
         self._turn.run_all_calls()
+        self._outcomes.close()
 
     def visit_due(self, now: int) -> None:
         """Have this turn visit the groups whose deadline has come."""
@@ -482,6 +490,8 @@ class NodeLoop:
         return deadline <= now  # It may have something else to do, such as to answer what has waited too long.
 
     def _may_campaign(self, driver: Driver, now: int) -> bool:
+        if self.is_stopping:
+            return False
         return self._commit.state != WAITING_FOR_SPACE and self._campaigns.may_begin(driver, now)
 
     def remove_group(self, driver: Driver) -> None:
@@ -595,6 +605,10 @@ class NodeLoop:
         for driver in self._commit.wait_for_space():
             self.mark_ready(driver)
             driver.raft.resign()  # A node with space should lead.
+
+    def is_disk_full(self) -> bool:
+        """Whether a commit waits for space."""
+        return _DISK_FULL in self.refused
 
     def space_returned(self) -> None:
         """A commit has succeeded after the disk was full."""

@@ -17,7 +17,7 @@ from raftplug import forks, threads
 from raftplug._compat import StatusRow
 from raftplug.adapters import subject_of
 from raftplug.arguments import check_consistency, seconds
-from raftplug.constants import LINEARIZABLE
+from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, decode, encode, ends_at
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, RaftplugError, TooLarge, Unavailable
 from raftplug.facade import Steps, coroutine, sync
@@ -28,6 +28,7 @@ from raftplug.node.founding import Founding
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.machines import Machines
+from raftplug.node.shutdown import LIMIT_US, Shutdown
 from raftplug.plugins import Plugins, default
 from raftplug.replica import results
 from raftplug.replica.applier import Query
@@ -181,6 +182,7 @@ class Node(forks.OfOneProcess):
         self._thread: LoopThread | None = None
         self._workers: dict[str, Worker] = {}  # By group: the threads of slow state machines.
         self._callbacks = Worker(f"raftplug-callbacks-{self.id}")
+        self._shutdown: Shutdown | None = None
         self._stopping = False
         self._is_idle = False  # After the stop: no state machine is still at work.
         self.failure: BaseException | None = None
@@ -279,10 +281,11 @@ class Node(forks.OfOneProcess):
         return self
 
     def stop(self) -> None:
-        """Stop: end the services, hand over leadership, end pending futures with OutcomeUnknown, and close everything.
+        """Stop: end the services, hand over leadership, leave a snapshot of each group, and close everything.
 
-        It waits at most 5 seconds for the services, until the node has stopped, then at most 5 seconds for observers
-        and callbacks of futures, unless one of these calls it.  In a state machine or a query it returns at once.
+        Pending futures end with OutcomeUnknown.  It waits at most 5 seconds for the services, 10 seconds for the
+        snapshots, until the node has stopped, then at most 5 seconds for observers and callbacks of futures, unless
+        one of these calls it.  In a state machine or a query it returns at once.
         """
         self._require_own_process()
         thread, loop = self._thread, self._loop
@@ -298,6 +301,7 @@ class Node(forks.OfOneProcess):
             return
         self._stop_services(_FINISH_S)
         self._hand_over(loop)
+        self._save(loop, thread)
         self._stopping = True
         loop.cluster.wake()
         thread.join()
@@ -330,6 +334,32 @@ class Node(forks.OfOneProcess):
             time.sleep(0.002)
         if over:
             time.sleep(_REDIRECT_S)
+
+    def _save(self, loop: NodeLoop, thread: LoopThread) -> None:
+        """Leave a snapshot of each group, so that the next start replays no entry: see `shutdown`."""
+        if self._stopping or self.failure is not None:
+            return
+        done, until = threading.Event(), time.monotonic() + LIMIT_US / 1e6 + 1
+
+        def step() -> None:
+            if done.is_set() or loop.calls.closed:
+                return
+            if self._shutdown is None:
+                self._shutdown = Shutdown(loop)
+            if self._shutdown.step():
+                done.set()
+
+        pause_s = 0.002 + 0.00002 * len(self._machines)  # A step looks at every group.
+        while time.monotonic() < until and self.failure is None and not self._stopping and not thread.join(0):
+            loop.call(None, step)
+            if done.wait(pause_s):
+                break
+        done.set()
+        unsaved = {} if self._shutdown is None else dict(self._shutdown.unsaved)
+        for reason in dict.fromkeys(unsaved.values()):
+            groups = listed(group for group in unsaved if unsaved[group] == reason)
+            text = "node %s leaves no snapshot of %s, because %s: the next start replays the log"
+            _logger.warning(text, self.id, groups, reason)
 
     def join(self, timeout: float | None = None) -> bool:
         """Wait until the node has stopped, at most `timeout` seconds (None: no limit).  Returns whether it has.
@@ -385,7 +415,7 @@ class Node(forks.OfOneProcess):
         if len(encoded) > self._settings.max_transition_bytes:
             raise self._too_large(encoded)
         loop = self._enter(len(encoded))
-        future: Future = loop.calls.propose(self._driver(loop, group), encoded, timeout)
+        future: Future = loop.calls.propose(self._driver(loop, group), encoded, timeout)  # type: ignore[assignment]
         return future
 
     def _propose_many(
@@ -418,23 +448,33 @@ class Node(forks.OfOneProcess):
     propose_many_async = coroutine(_propose_many)
 
     def read_async(
-        self, query: Any, *, timeout: float | None = 5.0, group: str | None = None, consistency: str = LINEARIZABLE
+        self,
+        query: Any,
+        *,
+        timeout: float | None = 5.0,
+        group: str | None = None,
+        consistency: Consistency = LINEARIZABLE,
     ) -> Future:
         """As `read`, but returns a future."""
         encoded = b"" if callable(query) else encode(query)
         look = (lambda machine: query(subject_of(machine))) if callable(query) else _asking(encoded)
         if iscoroutinefunction(query):
             raise InvalidArgument("a function that reads must be a plain one: no async def")
-        consistency = check_consistency(consistency)
+        level = check_consistency(consistency)
         until = ends_at(chosen_core.now_us(), timeout)
         loop = self._enter(len(encoded))
         future = Future()
         driver = self._driver(loop, group)
-        loop.call(driver, driver.read, look, future, until, consistency, len(encoded))
+        loop.call(driver, driver.read, look, future, until, level, len(encoded))
         return future
 
     def read(
-        self, query: Any, *, timeout: float | None = 5.0, group: str | None = None, consistency: str = LINEARIZABLE
+        self,
+        query: Any,
+        *,
+        timeout: float | None = 5.0,
+        group: str | None = None,
+        consistency: Consistency = LINEARIZABLE,
     ) -> Any:
         """Read linearizably: the state includes every transition acknowledged before the call (Ongaro 2014 §6.4).
 
@@ -445,7 +485,7 @@ class Node(forks.OfOneProcess):
             group: the group's name; by default the node's first group.
             consistency: "linearizable"; or a weaker one.  "lease": a leader with a valid lease answers without a round
                 to the others; it needs `Settings.lease_ms` on every node, and bounded clock drift.  "stale": the state
-                that this node has applied, of any age; it needs no leader.
+                that this node has applied, of any age but never older than one that it has served; it needs no leader.
 
         Returns: the result of the function, or of `query`.
 
@@ -648,7 +688,8 @@ class Node(forks.OfOneProcess):
 
     def _finish_applies(self) -> None:
         """Wait a bounded time for running state machines and commits."""
-        until = time.monotonic() + _FINISH_S
+        has_waited = self._shutdown is not None and self._shutdown.is_stuck
+        until = time.monotonic() + (0.0 if has_waited else _FINISH_S)
         done = [worker.stop(max(0.0, until - time.monotonic())) for worker in self._workers.values()]
         if self._thread is not None:
             done.append(self._thread.join_jobs(max(0.0, until - time.monotonic())))

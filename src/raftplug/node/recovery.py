@@ -22,9 +22,11 @@ from raftplug.errors import Corrupt, InvalidArgument, MalformedMessage
 from raftplug.ids import NO_CLUSTER, Id, cluster_id_of
 from raftplug.protocol import FENCE, new_epoch
 from raftplug.replica import snapshots
+from raftplug.replica.replay import tie_to_log
 from raftplug.storage.directory import path_of
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Identity, StoredGroup, Write
+from raftplug.storage.outcomes import Outcomes
 from raftplug.storage.records import RecordStorage
 
 _TERMS_AHEAD = 1 << 20
@@ -54,13 +56,25 @@ def recover(data_dir: str | os.PathLike[str], id: Id) -> list[dict[str, Any]]:
     if is_new(path_of(data_dir)):
         raise InvalidArgument(f"there is nothing to recover in {path_of(data_dir)}: it holds no node's data")
     with contextlib.closing(DirectoryStorage(data_dir, id, begin=False)) as storage:
-        writes, reports = [], []
+        writes, reports, outcomes = [], [], storage.outcomes()
         for group in storage.groups():
+            stored = _load(storage, group)
             write, report = sole_voter(storage, group, storage.identity.node, time.time_ns() // 1000)
+            tie_to_log(outcomes.of(group), stored.log(core), 0)
             writes.append(write)
             reports.append(report)
         commit(storage, writes)
+        _cut_outcomes(storage, outcomes, reports)
         return reports
+
+
+def _cut_outcomes(storage: RecordStorage, outcomes: Outcomes, reports: Sequence[dict[str, Any]]) -> None:
+    """Tie the record of outcomes to the recovered logs, which may have got other terms."""
+    for report in reports:
+        record, log = outcomes.of(report["group"]), _load(storage, report["group"]).log(core)
+        record.chain = max(0, log.checksum_at(record.last))
+    with contextlib.suppress(OSError):  # A record that does not fit the log is dropped at the start.
+        outcomes.store(storage.identity.nonce)
 
 
 def commit(storage: RecordStorage, writes: Sequence[Write]) -> None:

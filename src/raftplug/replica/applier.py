@@ -5,6 +5,7 @@ work may be done in the event loop or in another thread, as long as it is done b
 """
 
 import logging
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -42,6 +43,7 @@ from raftplug.state_machine import Abilities, Snapshot, TransitionState, abiliti
 if not cython.compiled:
     from raftplug import core as chosen_core
     from raftplug.core import Sessions, as_reply, decode, decode_bounds, decode_open, decode_transition, encode
+    from raftplug.replica.checksums import SKIPPED, checksum_of, checksum_of_error
     from raftplug.replica.pace import Pace
     from raftplug.replica.results import (
         Encoded,
@@ -99,6 +101,9 @@ class Applier:
         problem: the machine's fault, for `status`; None while none is known.
         deadline: index of an entry, and the logged time at which something expires in the state there, µs; NEVER if
             nothing does.
+        checksums: of the outcome of each entry that `apply` took last; none for a machine with a disk of its own.
+        loaded: index of the snapshot that was loaded last.
+        skipped: index of an entry that fails without a call of the machine; it must be the only one of its job.
     """
 
     machine: Any = cython.declare(object, visibility="readonly")
@@ -116,6 +121,17 @@ class Applier:
     size: int = cython.declare(cython.longlong, visibility="readonly")
     most_at_once: int = cython.declare(cython.longlong, visibility="readonly")
     has_fixed_cost: bool = cython.declare(cython.bint, visibility="readonly")
+    checksums: "array[int]" = cython.declare(object, visibility="readonly")
+    loaded: int = cython.declare(cython.longlong, visibility="readonly")
+    skipped: int = cython.declare(cython.longlong, visibility="public")
+    _checksums: list[int] | None
+    _raised: list[int]
+    _tracks: cython.bint
+    _has_time: cython.bint
+    _transition: Any
+    _run_first: cython.longlong
+    _run_end: cython.longlong
+    _batch: tuple[int, int] | None
     _fixed_us: cython.longlong
     _batched: cython.longlong
     _group: Name
@@ -178,6 +194,14 @@ class Applier:
         # They make the result that is kept, from a value and from an exception.
         self._encoders = encoded, encoded_exception
         self._wanted = True  # Whether a caller waits for the results of this job.
+        self.checksums = array("I")
+        self.loaded = self.skipped = 0
+        self._checksums = None  # Of the entries that are being applied.
+        self._raised = []  # The positions of those on which the machine raised.
+        self._tracks, self._has_time = self.abilities.tracks, self.abilities.has_time
+        self._transition = None  # The machine's method, during a job.
+        self._run_first = self._run_end = 0  # The indexes of the present run are in [first, end); 0 between jobs.
+        self._batch = None  # The first and the last index of the batch that the machine has.
 
     # ---------------------------------------------------------------- entries
 
@@ -208,7 +232,11 @@ class Applier:
         self._first, self._wanted = first, wanted
         outside = self._outside = handled()
         abilities = self.abilities
-        machine = self._apply_at if abilities.has_time else self.machine.apply_transition
+        machine = self._apply_one
+        self._transition = self.machine.apply_at if self._has_time else self.machine.apply_transition
+        self._batch = None
+        del self._raised[:]
+        self._checksums = None if abilities.on_disk else [0] * len(entries)
         kept = failed = None
         if outside is None:  # The usual case.
             kept, failed = local if wanted else None, failure
@@ -224,7 +252,8 @@ class Applier:
             end = min(done + self.size, count)
             if self._digest_entries:  # Taken at the same indexes everywhere: no run reaches beyond one.
                 end = min(end, done + self._digest_entries - self.applied % self._digest_entries)
-            if self._batches or first + done <= self.on_disk:
+            self._run_first, self._run_end = first + done, first + end
+            if self._batches or first + done <= self.on_disk or first == self.skipped:
                 for kind, _, payload in entries[done:end]:
                     outcomes.append(self._take(first + len(outcomes), kind, payload))
             else:  # The shortest way, for what there is most of.
@@ -238,14 +267,47 @@ class Applier:
                 for index, (kind, term, payload) in enumerate(entries[done:end], first + done):
                     self.tell(index, kind, term, payload, TransitionState.Applied)
             if self._digest_entries and self.applied % self._digest_entries == 0:
-                self._take_digest()
+                self._take_digest(self.applied)
             now = self.pace.did(end - done)
             self._adapt(now - began, end - done)
             began, done = now, end
-        self._outcomes = []
         if abilities.has_deadlines:
             self._look_at_deadlines()
+        self._run_first, self._outcomes = 0, []
+        self._end_checksums(outcomes)
         return outcomes
+
+    @cython.cfunc
+    def _end_checksums(self, outcomes: list[Outcome]) -> None:
+        checksums = self._checksums
+        if checksums is None:
+            return
+        while self._raised:
+            at = self._raised.pop()
+            failed = outcomes[at][1]
+            checksums[at] ^= checksum_of_error(failed[0] if type(failed) is list else failed.kind)
+        del checksums[len(outcomes) :]
+        self.checksums = array("I", checksums)
+
+    @cython.cfunc
+    def _note(self, at: cython.longlong, value: Any, has_raised: cython.bint) -> None:
+        """Add a call of the machine to the checksum of the entry at position `at`."""
+        checksums = self._checksums
+        if checksums is None:
+            return
+        if has_raised:
+            self._raised.append(at)
+        elif value is not None:
+            checksums[at] ^= checksum_of(value)
+        if self._tracks:
+            checksums[at] = (31 * checksums[at] + self.machine.take_effects()) & 0xFFFFFFFF
+
+    def running(self) -> tuple[int, int] | None:
+        """The first and the last index of the entries that the machine is applying, or stopped at.  Any thread."""
+        first, end, batch, index = self._run_first, self._run_end, self._batch, self._first + len(self._outcomes)
+        if not first:
+            return None
+        return batch or ((index, index) if first <= index < end else (first, end - 1))
 
     @cython.cfunc
     def _adapt(self, took_us: cython.longlong, count: cython.longlong) -> None:
@@ -283,9 +345,10 @@ class Applier:
         try:
             if index <= self.on_disk:
                 return self._take_again(index, kind, payload)
+            if index == self.skipped:
+                return self._take_skipped(index, kind, payload)
             if kind == SESSION_TRANSITION and not able.batches:
-                machine = self._apply_at if able.has_time else self.machine.apply_transition
-                return sessions.execute(payload, machine, able.has_time, decode, *self._encoders)
+                return sessions.execute(payload, self._apply_one, self._has_time, decode, *self._encoders)
             if kind == SESSION_TRANSITION:
                 time_us, session, sequence, below, transition = decode_transition(payload)
                 known = sessions.admit(session, sequence, below, time_us)
@@ -311,6 +374,8 @@ class Applier:
             self._take_tick(index, payload)
         if kind == CONFIGURATION and payload == FENCE:
             self.sessions.protocol = self.sessions.protocol.after(Protocol(FENCED))
+        if kind == NOOP and self._tracks and self._digest_entries:  # Replicas are compared after each election.
+            self._take_digest(index)
         if kind == NOOP and self._noop_transition is not None:
             return self._join(encode(self._noop_transition), None)
         return _DONE
@@ -328,11 +393,13 @@ class Applier:
             self._call("restored", index)
         if able.has_deadlines and self._next_deadline() <= context.time_us:
             self._call("tick", index)
+        if context.version > version and self._tracks and self._digest_entries:
+            self._take_digest(index)
 
     def _call(self, method: str, index: int) -> None:
         self._context.index, self._context.client = index, 0
         with self._guarded(method):
-            getattr(self.machine, method)(self._context)
+            self._note(index - self._first, getattr(self.machine, method)(self._context), False)
 
     @cython.cfunc
     def _note_tick(self, payload: bytes) -> None:
@@ -387,11 +454,34 @@ class Applier:
         """The topics that transitions have touched since the last call."""
         return self._context.take_touched()
 
-    def _apply_at(self, transition: Any, client: int = 0) -> Any:
+    def _apply_one(self, transition: Any, client: int = 0) -> Any:
         """Apply the transition of the entry whose outcome comes next."""
-        context = self._context
-        context.index, context.client = self._first + len(self._outcomes), client
-        return self.machine.apply_at(transition, context)
+        at: cython.longlong = len(self._outcomes)
+        try:
+            if self._has_time:
+                context = self._context
+                context.index, context.client = self._first + at, client
+                value = self._transition(transition, context)
+            else:
+                value = self._transition(transition)
+        except Exception:
+            self._note(at, None, True)
+            raise
+        self._note(at, value, False)
+        return value
+
+    def _take_skipped(self, index: int, kind: int, payload: bytes) -> Outcome:
+        """An entry that the group has decided to skip: it fails, and the machine does not see it."""
+        once = None
+        if self._checksums is not None:
+            self._checksums[0] = SKIPPED
+        if kind == SESSION_TRANSITION:
+            time_us, session, sequence, below, _ = decode_transition(payload)
+            known, once = self.sessions.admit(session, sequence, below, time_us), (session, sequence)
+            if known is not None:
+                return self.sessions.reply(session, known)
+        text = f"entry {index} was not executed: an operator had it skipped"
+        return self._settle_failed(once, TransitionFailed("EntrySkipped", text))
 
     def _take_again(self, index: int, kind: int, payload: bytes) -> Outcome:
         """An entry that the machine has on its disk: of what came of it only that it was executed is known."""
@@ -417,7 +507,7 @@ class Applier:
             self._run.append((len(self._outcomes), transition, once))
             return _UNDECIDED
         try:
-            value = (self._apply_at if self.abilities.has_time else self.machine.apply_transition)(transition)
+            value = self._apply_one(transition)
         except Exception as raised:
             return self._settle_failed(once, failure(raised, self._outside))
         return self._settle(once, value)
@@ -431,12 +521,16 @@ class Applier:
                 context.indexes = [first + at for at, _, _ in run]
                 context.clients = [once[0] if once else 0 for _, _, once in run]
                 context.index, context.client = context.indexes[-1], 0
+            self._batch = self._first + run[0][0], self._first + run[-1][0]
             results = self._apply_batch([transition for _, transition, _ in run])
             for (at, _, once), result in zip(run, results, strict=True):
-                if issubclass(type(result), BaseException):
+                has_raised = issubclass(type(result), BaseException)
+                self._note(at, result, has_raised)
+                if has_raised:
                     self._outcomes[at] = self._settle_failed(once, failure(result, self._outside))
                 else:
                     self._outcomes[at] = self._settle(once, result)
+            self._batch = None
 
     def _apply_batch(self, transitions: list[Any]) -> list[Any]:
         """Batch boundaries differ between replicas, so an exception from apply_batch cannot become a result."""
@@ -594,8 +688,11 @@ class Applier:
             raise MachineFailed(f"group {self._group}: {text}")
         if self.abilities.on_disk and index > self.on_disk:
             self._set_applied_index(index)
+        if self._tracks:
+            self.machine.take_effects()  # Those of the load belong to no entry.
         self.sessions = reader.sessions
         self.applied = index
+        self.loaded = index
         self._look_at_deadlines()
 
     def _set_applied_index(self, index: int) -> None:
@@ -626,7 +723,7 @@ class Applier:
 
     # ---------------------------------------------------------------- digests
 
-    def _take_digest(self) -> None:
+    def _take_digest(self, index: int) -> None:
         """A digest of machine and sessions; a machine that fails to give one is not asked again."""
         if self.is_ahead():
             return
@@ -642,8 +739,10 @@ class Applier:
             _logger.error("group %s: %s", self._group, self.problem)
             return
         # Of what a machine has on its disk, not every replica knows the results: see `_take_again`.
-        state = msgpack.packb([digest, self.sessions.snapshot(with_results=not self.abilities.on_disk)])
-        self.digests.append((self.applied, blake2b(state, digest_size=_DIGEST_BYTES).digest()))
+        # The results of a tracked machine may hold the place of an error, which an edit moves.
+        with_results = not (self.abilities.on_disk or self._tracks)
+        state = msgpack.packb([digest, self.sessions.snapshot(with_results=with_results)])
+        self.digests.append((index, blake2b(state, digest_size=_DIGEST_BYTES).digest()))
 
     # -------------------------------------------------------------- observers
 

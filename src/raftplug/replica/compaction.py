@@ -15,6 +15,7 @@ from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.replica.install import Installer
 from raftplug.replica.job import MachineJob
+from raftplug.replica.replay import Replay
 from raftplug.replica.snapshot_steps import SnapshotSteps
 from raftplug.replica.snapshots import SnapshotBuilder, Snapshots, SnapshotWrites
 from raftplug.settings import DefaultEntries
@@ -37,17 +38,26 @@ class Compaction:
         job: runs what the state machine has to do for it.
         store: the snapshots on this disk.
         installer: says whether a snapshot of the leader's is being installed.
+        replay: says which states are not verified yet, and has the record to trim.
 
     Attributes:
         failed: whether the state machine failed to make one; none is made until it has loaded one.
         has_begun: whether one was begun or continued since the last turn, so that another turn must follow.
+        is_capturing: whether the state machine's present job captures its state.
     """
 
     def __init__(
-        self, context: Context, applier: Applier, job: MachineJob, store: Snapshots, installer: Installer
+        self,
+        context: Context,
+        applier: Applier,
+        job: MachineJob,
+        store: Snapshots,
+        installer: Installer,
+        replay: Replay,
     ) -> None:
         self.failed = False
-        self.has_begun = False
+        self.has_begun = self.is_capturing = False
+        self._replay = replay
         self._group = context.group
         self._raft = context.raft
         self._settings = context.settings
@@ -58,6 +68,7 @@ class Compaction:
         self._store = store
         self._installer = installer
         self._asked_index = 0  # A request wants a snapshot there or later.
+        self._pinned_index = 0  # The first snapshot there or later keeps no entries behind it.
         self.due_from = 0
         """No snapshot is due while less is applied."""
         self._writing: StoredSnapshot | None = None  # The present write completes it.
@@ -69,7 +80,7 @@ class Compaction:
             self.due_from = 0
             return not self.has_begun and self._steps.is_due(making, applied)
         asked = self._asked_index if self._asked_index > self._raft.snapshot_index else NEVER
-        self.due_from = min(self._due_index(applied), asked)
+        self.due_from = max(min(self._due_index(applied), asked), self._replay.until)
         if applied < self.due_from:
             return False
         return not self.failed and self._may_make() and not self._applier.is_ahead()
@@ -117,9 +128,22 @@ class Compaction:
         if current is not None and current.index >= least:
             return [least, [*snapshots.fields_of(current)]]
         if index is not None and least <= self._raft.commit:
-            self._asked_index = max(self._asked_index, least)
-            self.due_from = 0
+            self.want(least)
         return [least, None]
+
+    def want(self, index: int) -> None:
+        """Have a snapshot made at `index` or later, unless there is one."""
+        self._asked_index = max(self._asked_index, index)
+        self.due_from = 0
+
+    def hurry(self) -> None:
+        """The node stops: make snapshots without pauses, and whatever other processes fetch."""
+        self._steps.is_urgent = True
+
+    def pin(self, index: int) -> None:
+        """The same, and keep no entries behind it: a new member must get the snapshot, not the entries."""
+        self._pinned_index = index
+        self.want(index)
 
     def begin(self, index: int, is_witness: bool) -> None:
         """Have the state machine capture its state, which is that at `index`; or run a step of the captured one."""
@@ -144,12 +168,14 @@ class Compaction:
             return stream
 
         def captured(stream: Iterator[bytes] | Exception) -> None:
+            self.is_capturing = False
             if isinstance(stream, Exception):
                 self._fail(stream)
             elif index > raft.snapshot_index and self._may_make():
                 self._store.make(index, term, checksum, stream)
                 self.has_begun = True
 
+        self.is_capturing = True
         self._job.run(capture, captured)
 
     def _stepped(self, making: SnapshotBuilder, error: BaseException | None) -> None:
@@ -172,7 +198,7 @@ class Compaction:
         if self._writing is not None or self._steps.is_running or not self._installer.is_idle():
             return False
         raft = self._raft
-        if self._store.may_make(raft.now):
+        if self._store.may_make(raft.now) or (self._steps.is_urgent and self._store.making is None):
             return True
         # Slow downloads postpone a snapshot, but not without bound.
         grown = self._bytes_after(raft.snapshot_index, raft.commit)
@@ -200,11 +226,14 @@ class Compaction:
         if made is not None:
             self._store.adopt(made, self._raft.now)
             self._raft.snapshot_stored(made.index, self._entries_to_keep(made.index))
+            self._replay.record.trim(made.index)
         return made
 
     def _entries_to_keep(self, index: int) -> int:
         """How many entries up to a snapshot at `index` stay: replicas that fetch an older snapshot need them."""
         keep, held = self._settings.keep_entries, self._store.held_index(self._raft.now)
+        if self._raft.snapshot_index < self._pinned_index <= index:
+            return 0
         log = self._raft.log
         candidates = range(max(index - keep, log.base_index), index)
         too_early = bisect_left(candidates, True, key=lambda base: self._bytes_after(base, index) <= _KEPT_BYTES)

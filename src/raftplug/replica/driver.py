@@ -15,6 +15,7 @@ from raftplug.constants import (
     APPEND_RESPONSE,
     DIGESTS,
     FOLLOWER,
+    HOLD,
     LEADER,
     LINEARIZABLE,
     MACHINE_VERSION,
@@ -61,7 +62,9 @@ if not cython.compiled:
     from raftplug.replica.quiescence import Quiescence
     from raftplug.replica.reads import Reads
     from raftplug.replica.remote_caller import decode_reply
+    from raftplug.replica.replay import Replay
     from raftplug.replica.requests import Requests
+    from raftplug.replica.skips import Skips
     from raftplug.replica.snapshots import ReadPiece, Snapshots
     from raftplug.replica.startup import recover, rules
     from raftplug.replica.state_digests import Divergence, Divergences
@@ -145,6 +148,8 @@ class Driver:
     compaction: Compaction = cython.declare(object, visibility="readonly")
     execution: Execution = cython.declare(Execution, visibility="readonly")
     requests: Requests = cython.declare(Requests, visibility="readonly")
+    replay: Replay = cython.declare(object, visibility="readonly")
+    skips: Skips = cython.declare(object, visibility="readonly")
     _may_have_pieces: cython.bint
     _has_news: cython.bint
     _on_event: Callable[..., None]
@@ -229,18 +234,19 @@ class Driver:
         )
         self._make_parts(context, joined, stored)
         self._notice_configuration()
-        self.execution.start(recovered.snapshot)
+        self.execution.start(recovered.snapshot, self.replay, self.skips)
 
     def _make_parts(self, context: Context, joined: bool, stored: StoredGroup) -> None:
         raft, settings, applier, node = self.raft, self.settings, self.applier, context.node
         generator = context.environment.generator
+        self.replay = Replay(context, applier, stored)
         self.quiescence = Quiescence(raft, settings, self._send_item, node.heard_at, node.is_lost, node.is_distant)
         self.requester = self.core.Requester(settings=settings, generator=generator, send=self._send_request)
         self.stuck = Stuck(raft, settings)
         self.notices = self.core.Notices(1000 * settings.heartbeat_ms, self._send_item)
         self.divergences = Divergences(context)
         self.states = TransitionStates(context, applier)
-        self.job = MachineJob(context, applier, self.states)
+        self.job = MachineJob(context, applier, self.states, self.replay.name_entry)
         self.directory_ids = DirectoryIds(context, joined)
         self.leadership = Leadership(context, applier, self.directory_ids, self.divergences)
         self.membership = Membership(context)
@@ -252,10 +258,11 @@ class Driver:
         self.proposals = Proposals(
             context, self.states, self.divergences, lambda: self.execution.is_behind(), self.ticks
         )
-        self.reads = Reads(context, self.requester)
+        self.reads = Reads(context, self.requester, self.replay)
         self.waits = Waits(context, self.reads, lambda: applier.applied)
         self.installer = Installer(context, stored, self.snapshots, self.membership, self.directory_ids)
-        self.compaction = Compaction(context, applier, self.job, self.snapshots, self.installer)
+        self.compaction = Compaction(context, applier, self.job, self.snapshots, self.installer, self.replay)
+        self.skips = Skips(context, applier, self.replay, self.compaction)
         self.execution = Execution(
             context,
             applier=applier,
@@ -310,6 +317,8 @@ class Driver:
             self.snapshots.on_request(source, body, self.raft.now)
         elif kind == MACHINE_VERSION:
             self.versions.receive(source, body)
+        elif kind == HOLD:
+            self.skips.receive(source, body)
         elif kind == PIECE:
             self.installer.receive_piece(source, body)
         else:
@@ -474,7 +483,9 @@ class Driver:
             since = None  # A slow query that delays no entry.
         stuck = self.stuck.turn(now, since, self.divergences.known)
         if stuck is not None:
-            _logger.error("group %s: the %s of this node is stuck: it gives up leadership", self.group, stuck)
+            running = self.applier.running() if stuck != "disk" else None
+            at = "" if running is None else f" at entry {running[0]}"
+            _logger.error("group %s: the %s of this node is stuck%s: it gives up leadership", self.group, stuck, at)
         return stuck is None
 
     def _tend(self, now: int) -> None:
@@ -490,6 +501,9 @@ class Driver:
         if self.installer.coming is not None:
             self.installer.turn(now)
         self.snapshots.tick(now)
+        self.skips.turn(now)
+        if now >= self.replay.deadline():
+            self.replay.resume()
         if self.raft.transferee is not None:
             self.leadership.await_successor()
         if self.requests.held:
@@ -510,6 +524,7 @@ class Driver:
         if self.divergences.own is not None:
             self.reads.refuse(self._refusal)
             self.waits.refuse(self._refusal)
+            self.replay.forget_outcomes()
         self.divergences.turn(now)
 
     @cython.ccall
@@ -591,6 +606,8 @@ class Driver:
                 self.divergences.deadline(),
                 self.installer.deadline() if self.installer.coming is not None else NEVER,
                 self.snapshots.deadline(),
+                self.skips.deadline(),
+                self.replay.deadline(),
             )
         reads_due: cython.longlong = self.reads.expires_at
         waits_due: cython.longlong = self.waits.expires_at
@@ -606,6 +623,8 @@ class Driver:
     def close(self) -> None:
         """Answer all that is pending: the other members may still execute entries that were appended."""
         self._closed = self.reads.closed = True
+        if self.job.since is not None:
+            self.replay.note_stop()
         self.job.close()
         self.requester.close()
         self.requester.release_session()

@@ -11,6 +11,7 @@ from raftplug.ids import Id
 from raftplug.replica.cluster_identity import ClusterIdentity
 from raftplug.replica.pace import Used
 from raftplug.settings import Settings
+from raftplug.storage.outcomes import Outcomes
 from raftplug.threads import Executor, run_here
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ class Environment:
         is_watched: whether an observer wants to know the state of every transition.
         wall_us: the wall clock, µs since 1970.
         call: has the loop call a function in its next turn; any thread.  It may do nothing, which costs latency only.
+        outcomes: the node's record of outcomes; None if the replica's storage does not outlast it.
     """
 
     clock: Callable[[], int]
@@ -55,6 +57,7 @@ class Environment:
     is_watched: Callable[[], bool] = lambda: False
     wall_us: Callable[[], int] = lambda: 0
     call: Callable[[Callable[[], None]], None] = lambda function: None
+    outcomes: Outcomes | None = None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from raftplug.constants import CONFIGURATION, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US, TRANSITION
+from raftplug.constants import CONFIGURATION, JOB_ENTRIES, NOOP, PUT_OFF_ENTRIES, PUT_OFF_US, TRANSITION
 from raftplug.core import _cy as cython
 from raftplug.errors import Corrupt, MalformedMessage
 from raftplug.ids import Name
@@ -20,6 +20,8 @@ if not cython.compiled:
     from raftplug.replica.membership import Membership
     from raftplug.replica.proposals import Proposals
     from raftplug.replica.reads import Reads, Refusal
+    from raftplug.replica.replay import Replay
+    from raftplug.replica.skips import Skips
     from raftplug.replica.state_digests import Divergences
     from raftplug.replica.transition_states import TransitionStates
     from raftplug.replica.waits import Waits
@@ -47,11 +49,19 @@ class Execution:
         applied: index of the last entry that was applied and answered.
         put_off_at: since when entries that could be executed are left for a later turn, µs; 0 if none are.
         has_query: whether the state machine answers queries.
+        is_frozen: whether no more entries are applied, because the node stops.
     """
 
     applied: int = cython.declare(cython.longlong, visibility="readonly")
     put_off_at: int = cython.declare(cython.longlong, visibility="readonly")
     has_query: bool = cython.declare(cython.bint, visibility="readonly")
+    is_frozen: bool = cython.declare(cython.bint, visibility="readonly")
+    _replay: Replay
+    _skips: Skips
+    _scanned: cython.longlong  # The log up to there has no decision that `Skips` lacks.
+    _is_paused: cython.bint  # Frozen, or holding at a marked entry.
+    _is_replaying: cython.bint  # `Replay.is_behind`.
+    _only_records: cython.bint  # `Replay.is_over`.
     _has_time: cython.bint
     _group: Name
     _raft: Raft
@@ -96,6 +106,9 @@ class Execution:
     ) -> None:
         self.applied = 0
         self.put_off_at = 0
+        self.is_frozen = self._is_paused = self._only_records = False
+        self._is_replaying = True
+        self._scanned = 0
         self.has_query = applier.abilities.has_query
         self._has_time = applier.abilities.has_time
         self._group = context.group
@@ -119,13 +132,14 @@ class Execution:
         self._waits = waits
         self._refusal = refusal
 
-    def start(self, reader: snapshots.Reader | None) -> None:
+    def start(self, reader: snapshots.Reader | None, replay: Replay, skips: Skips) -> None:
         """Load the stored snapshot, if it is known already whether this member has a state machine.
 
         Raises:
             Corrupt: it is damaged.
             WrongDirectory: see `Membership.check_witness`.
         """
+        self._replay, self._skips = replay, skips
         membership = self._membership
         if reader is not None and reader.kind == snapshots.WITNESS:
             membership.is_witness = True
@@ -140,6 +154,29 @@ class Execution:
         elif reader is not None:
             self._installer.loading = SnapshotInstall(reader.snapshot, Stage.LOADING, reader=reader)
         self.applied = self._applier.applied
+        self._catch_up()
+        if reader is None and self._applier.abilities.tracks:
+            self._compaction.pin(1)  # The state that `__init__` made is in no entry, and an edit may change it.
+
+    def _catch_up(self) -> None:
+        self._replay.catch_up(self.applied)
+        self._is_replaying = self._replay.is_behind
+
+    def freeze(self) -> None:
+        """Apply no more entries after the present job, and make a snapshot of the state."""
+        self.is_frozen = self._is_paused = True
+        self._compaction.hurry()
+        self._compaction.want(self.applied)
+
+    def resume(self) -> None:
+        """Go on if this replica holds at a marked entry, and the group has decided on it.  Raises as `Skips.scan`."""
+        if self._skips.held and self._job.since is None:
+            self._skips.scan()
+            self._is_paused = self.is_frozen or self._skips.held != 0
+
+    @cython.cfunc
+    def _has_entries(self) -> cython.bint:
+        return self._raft.applicable() > self.applied and not self._is_paused
 
     @cython.ccall
     def may_answer(self) -> bool:
@@ -150,6 +187,8 @@ class Execution:
     def is_behind(self) -> cython.bint:
         """Whether the state machine is behind the commit index by as many bytes as it may be."""
         raft = self._raft
+        if self._is_paused and not self.is_frozen:
+            return False  # The decision on a held entry must get into the log.
         if raft.commit <= self.applied or self._membership.is_witness is not False:
             return False  # A new member must receive the entry that makes it a witness, or not.
         low = max(self.applied, raft.log.base_index) + 1
@@ -167,7 +206,7 @@ class Execution:
             return True
         if self.applied >= self._compaction.due_from and self._is_snapshot_due():
             return True
-        is_behind = loading is not None or (self._raft.applicable() > self.applied and not self.put_off_at)
+        is_behind = loading is not None or (self._has_entries() and not self.put_off_at)
         return is_behind and self._membership.is_witness is not None
 
     @cython.ccall
@@ -197,6 +236,8 @@ class Execution:
                 self._membership.learn_whether_witness()
             if self._membership.is_witness:
                 self._pass_over()
+        if self._is_paused:
+            self.resume()
         if not self.has_work():
             return False
         until: cython.longlong = self._clock()
@@ -210,6 +251,8 @@ class Execution:
 
     @cython.cfunc
     def _has_reads(self) -> cython.bint:
+        if self._is_replaying:
+            return False
         return bool(self._ready_reads or (self._waiting_reads and self._reads.may_look(self.applied)))
 
     @cython.cfunc
@@ -219,7 +262,7 @@ class Execution:
             return False
         if self._clock() >= self._writes_until:
             self._writes_until = 0
-        if self._raft.applicable() > self.applied:
+        if self._has_entries():
             return True
         return self.applied >= self._compaction.due_from and self._is_snapshot_due()
 
@@ -260,7 +303,7 @@ class Execution:
             job.run(lambda: applier.look(looks, until), self._end_look)
         elif self.applied >= self._compaction.due_from and self._is_snapshot_due():
             self._compaction.begin(self.applied, bool(is_witness))
-        elif self._raft.applicable() > self.applied and is_witness is False:
+        elif self._has_entries() and is_witness is False:
             self._begin_entries(until)
         else:
             return False
@@ -273,6 +316,10 @@ class Execution:
         end: cython.longlong = min(log.fit(first, self._job_bytes), self._raft.applicable() + 1, first + JOB_ENTRIES)
         if self._applier.has_fixed_cost:
             end = max(end, min(log.fit(first, _BATCH_BYTES), self._raft.applicable() + 1, first + self._applier.size))
+        end = self._limit(first, end)
+        if end == first:
+            self._is_paused = True
+            return
         tell: cython.bint = self._states.are_wanted()
         wanted: cython.bint = len(self._proposals.pending) > 0
         decoded = None
@@ -287,11 +334,38 @@ class Execution:
         )
 
     @cython.cfunc
+    def _limit(self, first: cython.longlong, end: cython.longlong) -> cython.longlong:
+        """The end of a job that could take the entries in [first, end): before one that needs a job of its own."""
+        raft, skips = self._raft, self._skips
+        if self._scanned < raft.commit:
+            base: cython.longlong = raft.log.base_index
+            if 0 < raft.log._find(NOOP, max(self._scanned, base) + 1) <= raft.commit:
+                skips.scan()
+            self._scanned = raft.commit
+        low, high = self._replay.careful
+        if first <= high:
+            end = min(end, max(first + 1, low))
+        return end if skips.next >= end else skips.reach(first, end)
+
+    @cython.cfunc
+    def _record(self, first: cython.longlong, last: cython.longlong) -> None:
+        """Record the outcomes of a job, before any reply.  Raises as `Replay.take`."""
+        chain: cython.longlong = max(0, self._raft.log.checksum_at(last))  # A snapshot may have replaced the log.
+        if self._only_records:
+            self._replay.record.append(first, last, chain, self._applier.checksums)
+        else:
+            self._replay.take(first, last, chain, self._applier.checksums)
+            self._is_replaying, self._only_records = self._replay.is_behind, self._replay.is_over()
+
+    @cython.cfunc
     def _answer(self, first: cython.longlong, entries: list[tuple[int, int, bytes]], outcomes: list[Outcome]) -> None:
         """Answer the callers of the entries from index `first` on: as many were applied as there are outcomes."""
+        self._record(first, self._applier.applied)
         usual = not (self._states.truncated or self._proposals.truncated) and self._divergences.own is None
         self._answer_all(first, entries, outcomes, self._proposals.pending, usual, self.answer_one)
         self.applied = self._applier.applied
+        if self.is_frozen:
+            self._compaction.want(self.applied)
         if self._has_time:
             touched = self._applier.take_touched()
             if touched and self._waits.count:
@@ -321,6 +395,10 @@ class Execution:
         self._touch()
         self._installer.loaded(install)
         self.applied = self._applier.applied
+        self._catch_up()
+        self._replay.record.trim(index)
+        self._skips.release()
+        self._is_paused = self.is_frozen
         self._compaction.failed = False
         self._divergences.forget_own()
         self._waits.touch_all()

@@ -30,6 +30,7 @@ class MachineJob:
         context: see `Context`.
         applier: the state machine.
         states: of transitions; the hooks are called with them after a job.
+        on_stop: is given the error that stops the replica, before it is raised.
 
     Attributes:
         pace: measures the jobs.
@@ -51,8 +52,12 @@ class MachineJob:
     _job: Callable[[], Any] | None
     _then: Callable[[Any], None] | None
     _result: Any
+    _on_stop: Callable[[BaseException], None]
 
-    def __init__(self, context: Context, applier: Applier, states: TransitionStates) -> None:
+    def __init__(
+        self, context: Context, applier: Applier, states: TransitionStates, on_stop: Callable[[BaseException], None]
+    ) -> None:
+        self._on_stop = on_stop
         self.since = None
         self._group = context.group
         self._raft = context.raft
@@ -95,7 +100,9 @@ class MachineJob:
         if self.closed or then is None:
             return
         if error is not None:
-            raise results.stopping(self._group, self._applier.machine, error)
+            error = results.stopping(self._group, self._applier.machine, error)
+            self._on_stop(error)
+            raise error
         then(result)
         if self._applier.told:
             self._states.tell_observers()

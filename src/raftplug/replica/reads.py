@@ -2,7 +2,8 @@
 
 A linearizable read waits until a quorum confirms that this leader still leads, then until the entries that were
 committed when it was asked are applied; then it looks at the state machine (ReadIndex, Ongaro 2014 §6.4).  A follower
-asks its leader for that index.  With a lease the leader need not ask the quorum (§6.4.1).  A stale read only looks.
+asks its leader for that index.  With a lease the leader need not ask the quorum (§6.4.1).  A stale read only looks,
+once a restarted replica has caught up with what it served before: see `replay`.
 
 While a query of another process is slow, its caller gets progress reports instead of retrying, and answers each with
 `Keep`.  So the query runs once, and lasts as long as its caller waits.
@@ -36,9 +37,15 @@ if not cython.compiled:
     from raftplug.replica.applier import Query
     from raftplug.replica.environment import Context
     from raftplug.replica.remote_caller import RemoteCaller
+    from raftplug.replica.replay import Replay
 
 _REMOTE_TIMEOUTS: Final = 4  # Election timeouts after which another process has asked again.
 _QUEUED_TIMEOUTS: Final = 8  # Behind a query that has run for so long, callers are left to try another node.
+_LEADER_TIMEOUTS: Final = 8  # How long a stale read waits for a leader, if it needs one.
+_NO_RECORD: Final = (
+    "this replica has restarted, and cannot tell which entries it had applied, so its state may be older than one that "
+    "it has served: it needs a leader, or `raftplug members recover` if the other nodes are lost"
+)
 _MOST_LOOKS: Final = 256  # In one job: the state machine seldom has time for more.
 
 Finish = Callable[[RaftplugError | None, Any], None]
@@ -92,6 +99,7 @@ class Reads:
     Args:
         context: see `Context`.
         requester: asks the leader.
+        replay: brings a restarted replica to a state that it may show.
 
     Attributes:
         confirming: the rules have them, for a quorum to confirm.
@@ -113,6 +121,7 @@ class Reads:
     _raft: Raft
     _settings: Settings
     _requester: Requester
+    _replay: Replay
     _call: Callable[..., None]
     _election_us: cython.longlong
     _count: cython.longlong
@@ -122,7 +131,8 @@ class Reads:
     _report_at: cython.longlong
     _looked_at: cython.longlong
 
-    def __init__(self, context: Context, requester: Requester) -> None:
+    def __init__(self, context: Context, requester: Requester, replay: Replay) -> None:
+        self._replay = replay
         self.confirming = {}
         self.waiting = deque()
         self.ready = deque()
@@ -238,6 +248,10 @@ class Reads:
             raise InvalidArgument("leases are off: set lease_ms on every node, and read what it assumes of clocks")
         if consistency == STALE:
             self.ready.append(read)
+            if self._replay.is_behind:
+                self._replay.resume()
+                if self._replay.needs_leader():
+                    read.deadline = min(read.deadline, self._raft.now + _LEADER_TIMEOUTS * self._election_us)
         elif self._raft.role == LEADER:
             self._raft.read(read, lease)
             self.confirming[read] = None
@@ -381,8 +395,9 @@ class Reads:
         self._collect()
         late = [read for read in (*self.confirming, *self.waiting, *self.looking) if read.deadline <= now]
         late += [read for read in (*self.ready, *self.deferred) if read.deadline <= now]
+        text = _NO_RECORD if late and self._replay.needs_leader() else "this replica did not answer the read in time"
         for read in late:
-            read.answer(Unavailable("this replica did not answer the read in time"))
+            read.answer(Unavailable(text))
         if late:
             self._drop_answered()
         if now >= self._report_at:

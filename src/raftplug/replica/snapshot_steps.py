@@ -34,10 +34,11 @@ class SnapshotSteps:
 
     Attributes:
         is_running: whether a step has begun and not ended.
+        is_urgent: whether no entries are applied any more, so that no step waits for them.
     """
 
     def __init__(self, context: Context) -> None:
-        self.is_running = False
+        self.is_running = self.is_urgent = False
         self._context = context
         self._raft = context.raft
         self._clock = context.environment.clock
@@ -49,6 +50,8 @@ class SnapshotSteps:
         """Whether to run a step now.  Entries that wait get a job between any two steps."""
         if self.is_running or making.ready or making.is_complete:
             return False
+        if self.is_urgent:
+            return True
         if applied == self._applied and self._raft.applicable() > applied:
             return False
         return not making.paused_until or self._owed(making, applied) >= _OWED_BYTES
@@ -59,7 +62,9 @@ class SnapshotSteps:
         budget_us = self._context.settings.apply_budget_us
         if owed:
             self._busy_until = self._raft.now + _BUSY_US
-        is_busy = self._raft.now < self._busy_until
+        is_busy = self._raft.now < self._busy_until and not self.is_urgent
+        if self.is_urgent:
+            budget_us = max(budget_us, _LONGEST_US)
         pieces: list[Piece] = []
 
         def step() -> None:

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from raftplug.constants import LEADER, LIMIT, ROLE_NAMES
 from raftplug.ids import Id
 from raftplug.problems import Problem, coded, columns
+from raftplug.replica.replay import entries_named
 from raftplug.replica.state_digests import Divergence
+from raftplug.replica.stuck import TIMEOUTS
 from raftplug.storage.interface import StoredSnapshot
 
 if TYPE_CHECKING:
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from raftplug.replica.quiescence import Quiescence
     from raftplug.replica.reads import Reads
     from raftplug.replica.requests import Requests
+    from raftplug.replica.skips import Skips
     from raftplug.replica.snapshots import Snapshots
     from raftplug.replica.state_digests import Divergences
     from raftplug.replica.ticks import Ticks
@@ -61,6 +64,7 @@ class _Driver(Protocol):
     reads: Reads
     requester: Requester
     requests: Requests
+    skips: Skips
     snapshots: Snapshots
     states: TransitionStates
     ticks: Ticks | None
@@ -161,6 +165,12 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
         yield Problem("digest_failed", driver.applier.problem)
     if driver.ticks is not None and (text := driver.ticks.problem()) is not None:
         yield Problem("ticks_behind", text)
+    since, running = driver.job.since, driver.applier.running()
+    took_ms = 0 if since is None else (driver.clock() - since) // 1000
+    if running is not None and took_ms >= TIMEOUTS * driver.settings.election_timeout_ms:
+        yield Problem("apply_stuck", f"the state machine has been applying {entries_named(*running)} for {took_ms} ms")
+    if (text := driver.skips.problem()) is not None:
+        yield Problem("entry_held", text)
     current = raft.configuration.members() if raft.role == LEADER else ()  # Only a leader learns of others' repair.
     for id, divergence in driver.divergences.known.items():
         if id == driver.id or id in current:

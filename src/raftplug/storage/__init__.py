@@ -3,7 +3,7 @@
 `interface` defines `Storage`, which a node calls.  `records` stores term, vote, log and snapshots as rows with
 checksums.  `rows` defines a transactional store of rows, `journal` implements it in files.  `directory` locks the data
 directory and detects changes by other processes.  `disk` combines them.  `migration` converts a directory of the
-earlier format, which `format2` reads.
+earlier format, which `format2` reads.  `outcomes` records what came of applied entries, in an `outcome_file`.
 """
 
 from raftplug._compat import moved

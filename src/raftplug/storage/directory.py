@@ -24,6 +24,8 @@ from raftplug.syncs import sync_all
 _logger = logging.getLogger("raftplug")
 PID_NAME: Final = "pid"
 """The file with the pid of the process that holds the directory, for error messages; it is not a lock."""
+OUTCOMES_NAME: Final = "outcomes"
+"""The file with the record of outcomes."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _OTHERS: Final = 0o077  # Permission bits of other users.
 _RESTORE: Final = "put back what was there and start the node again, or replace it by a new one with a new id"
@@ -333,7 +335,7 @@ class Directory:
         mode = stat.S_IMODE(os.fstat(self._place).st_mode)
         if not mode & _OTHERS:
             return
-        if set(os.listdir(self._place)) - {"machines"} == self.parts():
+        if set(os.listdir(self._place)) - {"machines", OUTCOMES_NAME} == self.parts():
             with contextlib.suppress(PermissionError):
                 os.fchmod(self._place, 0o700)
                 _logger.warning("%s: other users could open it (mode %o); its mode is 700 now", self.path, mode)

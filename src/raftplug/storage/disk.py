@@ -15,6 +15,7 @@ from raftplug.storage.files import Files
 from raftplug.storage.journal import Journal
 from raftplug.storage.migration import DATABASE, WAL, clean_up, migrate, open_format_2
 from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
+from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
 from raftplug.storage.records import RecordStorage, new_directory
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Transactional
 
@@ -91,6 +92,7 @@ class DirectoryStorage(RecordStorage):
         progress: Progress = lambda done, total: None,
     ) -> None:
         self._directory = Directory(path_of(data_dir), FILE_NAME)
+        self._outcomes = DirectoryOutcomeFile(self._directory)
         self._journal: Journal | None = None
         self._format_2: SQLiteRows | None = None
         self._look_at = 0.0  # When a commit looks at the files again.
@@ -131,6 +133,9 @@ class DirectoryStorage(RecordStorage):
         rows = MemoryRows()
         rows.where = path
         return rows
+
+    def outcome_file(self) -> OutcomeFile:
+        return self._outcomes
 
     def begin(self) -> None:
         with self._lock:
@@ -222,6 +227,7 @@ class DirectoryStorage(RecordStorage):
         self._lock = threading.RLock()  # A thread of the parent may have held the old one.
         self._failed = f"{self._directory.path} belongs to the process that was forked: open it there"
         self._rows, self._tail = MemoryRows(), None
+        self._outcomes.close()
         if self._journal is not None:
             self._journal.forked()
 
@@ -236,6 +242,7 @@ class DirectoryStorage(RecordStorage):
                 pass  # All commits are durable; only the closing record is missing.
             finally:
                 super().close()
+                self._outcomes.close()
                 if self._journal is not None:
                     self._journal.close()
                 self._directory.release()

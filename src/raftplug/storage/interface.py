@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from raftplug._compat import accept_repair, renamed
+from raftplug.storage.outcome_file import OutcomeFile
+from raftplug.storage.outcomes import Outcomes
 
 
 @renamed(check="checksum")
@@ -321,6 +323,18 @@ class Storage(ABC):
             InvariantViolated: the term decreases, the vote changes within a term, or the log has a gap; nothing was
                 written.
         """
+
+    def outcome_file(self) -> OutcomeFile:
+        """Return the file with the record of outcomes.  Called by the thread that starts the node.
+
+        By default it is empty at each start, so a restarted node compares no outcomes, and answers stale reads only
+        once a leader has told it what is committed.
+        """
+        return OutcomeFile()
+
+    def outcomes(self, make: type[Outcomes] = Outcomes) -> Outcomes:
+        """Read the record of outcomes, as an instance of `make`.  Called by the thread that starts the node."""
+        return make(self.outcome_file(), self.identity.past[-1] if self.identity.past else None)
 
     def set_cluster_id(self, cluster_id: bytes, replaced: bytes = b"") -> None:
         """Set the cluster's id in the identity.

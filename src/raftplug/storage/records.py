@@ -61,6 +61,7 @@ from raftplug.storage.interface import (
     StoredSnapshot,
     Write,
 )
+from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Put, Transactional
 
 _LAST_NUMBER: Final = LIMIT - 1
@@ -189,6 +190,9 @@ class RecordStorage(Storage):
     def rows(self) -> Transactional:
         """The stored rows, for tests that make the disk fail."""
         return self._rows
+
+    def outcome_file(self) -> OutcomeFile:
+        return self._rows.outcome_file or OutcomeFile()
 
     def _identify(self, node: str | int | None, cluster: bytes | None, bootstrap: bool, groups: set[str]) -> Identity:
         where, used = self._rows.where, self.groups()

@@ -11,6 +11,8 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
+from raftplug.storage.outcome_file import OutcomeFile
+
 _Result = TypeVar("_Result")
 REPLACE: Final = "replace this node by a new one, with an empty directory and a new id"
 
@@ -45,6 +47,9 @@ class Transactional(ABC):
 
     lost: Sequence[int] = ()
     """Sequence numbers of damaged transactions: rows of the log and of snapshots may be missing."""
+
+    outcome_file: OutcomeFile | None = None
+    """Holds the record of outcomes beside these rows."""
 
     @abstractmethod
     def names(self, table: str) -> list[str]:
@@ -96,6 +101,7 @@ class MemoryRows(Transactional):
 
     def __init__(self) -> None:
         self.where = "memory"
+        self.outcome_file = OutcomeFile()
         self._values: dict[tuple[str, str], dict[int, bytes]] = {}
         self._numbers: dict[tuple[str, str], list[int]] = {}
         self._lock = threading.Lock()

@@ -13,6 +13,7 @@ from raftplug.client.client import Client
 from raftplug.ids import Id
 from raftplug.machine_factory import for_node
 from raftplug.node.loop import NodeLoop
+from raftplug.node.loop_thread import LoopThread
 from raftplug.node.node import Node
 from raftplug.settings import Settings
 from raftplug.transport.memory import MemoryHub
@@ -26,6 +27,10 @@ class _Node(Node):
     def _hand_over(self, loop: NodeLoop) -> None:
         if not self.is_killed:
             super()._hand_over(loop)
+
+    def _save(self, loop: NodeLoop, thread: LoopThread) -> None:
+        if not self.is_killed:
+            super()._save(loop, thread)
 
 
 class ThreeNodes:
@@ -92,7 +97,7 @@ class ThreeNodes:
         self._ending.close()
 
     def kill(self, id: Id) -> None:
-        """End a node as a crash does: without handing over its leadership.  Its data directory remains."""
+        """End a node as a crash does: without a hand-over of leadership or a snapshot.  Its data directory remains."""
         node = self.nodes.pop(id)
         self._killed.add(id)
         cast("_Node", node).is_killed = True

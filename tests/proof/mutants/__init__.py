@@ -15,6 +15,7 @@ from mutants import (
     links,
     node,
     plugins,
+    replay,
     rules,
     services,
     sessions,
@@ -28,6 +29,7 @@ from mutants import (
 from mutants.mutant import Mutant
 
 AREAS: dict[str, tuple[Mutant, ...]] = {
+    "replay": replay.MUTANTS,
     "rules": rules.MUTANTS,
     "joining": joining.MUTANTS,
     "compiled": compiled.MUTANTS,

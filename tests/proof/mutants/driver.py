@@ -653,8 +653,8 @@ MUTANTS = (
         "a failed transition is kept as executed",
         APPLY,
         "Applier._keep",
-        "self.sessions.record(*once, *result)",
-        "self.sessions.record(*once, OK, result[1])",
+        "result[0], result[1]",
+        "OK, result[1]",
         tests=("tests/replica/test_apply.py::test_who_repeats_what_failed_is_told_the_same_failure",),
     ),
     Mutant(

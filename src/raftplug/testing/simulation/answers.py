@@ -94,7 +94,17 @@ class Answers(Component):
         future.add_done_callback(ended)
         deadline = process.clock() + self.random.choice((50, 500, 2_000, 2_000)) * MS
         process.deadlines.add("a read", future, deadline)
-        node.call(driver, driver.read, lambda machine: machine.query({"key": key}), future, deadline, consistency)
+        disk = process.disk
+
+        def look(machine: Any) -> Any:
+            if process.node is node and process.disk is disk:
+                if machine.count < process.served:
+                    text = f"{machine.count} transitions, after it has shown {process.served}"
+                    self.world.raise_soon(Violation(f"monotonic reads: {process.id} shows a state of {text}"))
+                process.served = machine.count
+            return machine.query({"key": key})
+
+        node.call(driver, driver.read, look, future, deadline, consistency)
         process.wake()
 
     def check_state(self, who: Id, driver: Driver, answer: Any) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed
 from raftplug.storage.journal import Journal
+from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.records import pieces_named_by
 from raftplug.storage.rows import Delete, MemoryRows, Put
 from raftplug.testing.simulation.files import BLOCK, Image, ReadFiles, RecordedFiles
@@ -26,6 +27,7 @@ class SimulatedRows(MemoryRows):
     def __init__(self, name: str) -> None:
         super().__init__()
         self.where = f"disk of {name}"
+        self.outcome_file: OutcomeFile = OutcomeFile()
         self.full = False
         self.failing = False
         self.tears: random.Random | None = None
@@ -55,6 +57,12 @@ class SimulatedRows(MemoryRows):
         if self._refused:
             raise Corrupt(self._refused)
         return super().names(table)
+
+    def lose_power(self, chance: random.Random) -> None:
+        """Restart the host: any end of the record of outcomes is lost, since it is written without a sync."""
+        file = self.outcome_file
+        file.host_boot = chance.randbytes(8)
+        del file.data[chance.randint(0, len(file.data)) :]
 
     def rows(self) -> list[tuple[tuple[str, str], int]]:
         """The places and numbers of all rows, in a fixed order."""

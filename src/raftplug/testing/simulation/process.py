@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from raftplug import codec
+from raftplug.constants import STALE
 from raftplug.core import Configuration, Log
 from raftplug.errors import Corrupt, DiskFull, Removed, StorageFailed, WrongDirectory
 from raftplug.ids import Id
@@ -17,6 +18,7 @@ from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import Superseded
 from raftplug.replica.driver import Driver
 from raftplug.storage.interface import Repair, Write
+from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.records import RecordStorage
 from raftplug.testing.simulation.account import Account, Older
 from raftplug.testing.simulation.alarms import Alarms
@@ -33,6 +35,7 @@ from raftplug.testing.simulation.world import Component, Process, World
 from raftplug.threads import Job
 
 _UPTIME_US: Final = 30 * 24 * 3_600 * 1_000_000  # The most that a machine's clock shows when a process starts on it.
+_POWER_LOSSES: Final = 0.3  # The share of a process's ends that are its host's.
 
 
 class NodeProcess(Component, Process):
@@ -51,7 +54,7 @@ class NodeProcess(Component, Process):
         *("node", "observer", "offset", "older", "outdated", "paused_until", "quiet_under", "rate", "rows"),
         *("started_at", "state", "struck", "term", "term_asked", "term_campaigned", "timers", "turned_at"),
         *("waited", "wake_at", "wall_us", "_heartbeat_us", "is_old", "pauses", "runs", "_journal", "_senders"),
-        "_turning",
+        *("_turning", "served", "has_diverged"),
     )
 
     def __init__(self, world: World, id: str, configuration: Configuration) -> None:
@@ -80,7 +83,7 @@ class NodeProcess(Component, Process):
         self.good_rows = None
         self.older = None
         self.lost = []
-        self.displaced = self.mistaken = self.outdated = False
+        self.displaced = self.mistaken = self.outdated = self.has_diverged = False
         self._new_disk(configuration)
 
     def driver(self) -> Driver:
@@ -156,6 +159,7 @@ class NodeProcess(Component, Process):
 
     def _take(self, older: Older) -> None:
         self.rows.put_back(older.rows)
+        self.rows.outcome_file, self.served = OutcomeFile(), 0
         self.rows.full = self.rows.failing = False
         self.good_rows, self.term_asked = None, 0
         self.disk, self.configuration = older.disk, older.configuration
@@ -190,6 +194,7 @@ class NodeProcess(Component, Process):
 
     def _new_disk(self, configuration: Configuration) -> None:
         self.disk = Account(configuration)
+        self.rows.outcome_file, self.served = OutcomeFile(), 0
         storage = RecordStorage(
             self.rows, self.id, cluster=self.world.cluster_id, bootstrap=True, entropy=self.random.randbytes
         )
@@ -240,6 +245,8 @@ class NodeProcess(Component, Process):
         self._begin_checks(storage, node)
         self.world.note("boot", self.id, self.term, self.driver().raft.log.last_index)
         self.wake()
+        if self.served and not self.world.quiet:
+            self.world.answers.probe(self, STALE)
 
     def _open(self) -> tuple[RecordStorage, NodeLoop, Link]:
         """Make a node on the disk, with a random state machine."""
@@ -251,6 +258,8 @@ class NodeProcess(Component, Process):
             settings = replace(settings, lead_reluctance=1)
         if self.good_rows is not None and not (self.disk.repairing or self.world.faults.disks.may_repair(self)):
             settings = replace(settings, repair_log=0)
+        if self.has_diverged:
+            settings = replace(settings, accept_changed_outcomes=1)
         machine = self.random.choice(self.plan.machines)(self.world.ledger)
         if isinstance(machine, Alarms):
             machine.moments = self.world.timeline
@@ -348,6 +357,9 @@ class NodeProcess(Component, Process):
             self.world.network.links.pop(self.id, None)
         self.world.note("down", self.id)
         self.close_journal()
+        chance = random.Random(f"{self.id} {self.world.now}")
+        if chance.random() < _POWER_LOSSES:
+            self.rows.lose_power(chance)
         if restart_after is not None:
             self.world.after(restart_after, self.boot_if_down)
 

@@ -57,7 +57,7 @@ class JournalRows(Transactional):
     """
 
     def __init__(self, disk: SimulatedRows, run: Run) -> None:
-        self.where, self.lost = disk.where, disk.lost
+        self.where, self.lost, self.outcome_file = disk.where, disk.lost, disk.outcome_file
         self._disk, self._run = disk, run
         self._chance = random.Random(run.random.getrandbits(32))
         self._written = SimulatedRows(disk.where)  # Without the damage that faults do from now on.

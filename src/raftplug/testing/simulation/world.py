@@ -75,6 +75,8 @@ class Process(Protocol):
     heard_lives: dict[tuple[Id, bytes], tuple[int, int]]  # By node and directory: the newest boot and nonce accepted.
     # Of its disk:
     disk: Account
+    served: int  # The most transitions in a state that a read has seen.
+    has_diverged: bool  # A fault changed its machine's results, so a replay may differ.
     rows: SimulatedRows
     good_rows: Rows | None  # The rows before they were damaged.
     lost: list[Account]  # Of earlier disks.

@@ -6,6 +6,7 @@ import contextlib
 
 from raftplug.constants import LEADER, LINEARIZABLE, NAMED_SESSION_TIMEOUT_US, SESSION_TIMEOUT_US, STALE
 from raftplug.errors import RaftplugError
+from raftplug.node.shutdown import Shutdown
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.world import Process
@@ -52,8 +53,24 @@ class ProcessFaults(Kind):
             return
         if node in self.world.turning or (self.world.now < until and node.driver().leader in (None, node.id)):
             self.world.after(2 * MS, self._stop, node, incarnation, until)
-        else:
+        elif self.random.random() < 0.5:
             node.end(self.down_for())
+        else:
+            self._save(node, incarnation, Shutdown(node.node))
+
+    def _save(self, node: Process, incarnation: int, shutdown: Shutdown, ended: list[bool] | None = None) -> None:
+        """Have the node leave its snapshots, then end it."""
+        if node.node is None or node.incarnation != incarnation:
+            return
+        steps = [] if ended is None else ended
+        if (any(steps) or self.world.quiet) and node not in self.world.turning:
+            node.end(MS if self.world.quiet else self.down_for())
+            return
+        if ended is None or steps:  # No step is waiting for the loop.
+            steps.clear()
+            node.node.call(None, lambda: steps.append(shutdown.step()))
+            node.wake()
+        self.world.after(5 * MS, self._save, node, incarnation, shutdown, steps)
 
     def do_crash_after_sync(self) -> None:
         fitting = [each for each in self.world.processes.values() if each.job is not None and not each.rows.full]
@@ -184,7 +201,7 @@ class ProcessFaults(Kind):
         """Change the state of a running node's machine."""
         self.world.fault("diverge", node.id)
         self.world.diverged = True
-        node.machine().flipped = 1
+        node.machine().flipped, node.has_diverged = 1, True
         if self.world.may("slow_apply"):  # Calls are under way when it learns of its divergence.
             node.apply_us = 20 * MS
             self.world.after(2_000 * MS, setattr, node, "apply_us", 0)

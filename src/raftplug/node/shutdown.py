@@ -1,0 +1,86 @@
+"""The last work of a node that stops cleanly: apply what is committed, and leave a snapshot of each group.
+
+The next start then replays no entry, so it may run edited code.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftplug.constants import LEADER, NEVER
+from raftplug.node.loop import NodeLoop
+from raftplug.replica.driver import Driver
+
+LIMIT_US: Final = 10_000_000
+"""The time for all groups together."""
+STUCK_US: Final = 5_000_000
+"""A state machine that spends so long on one job, other than a snapshot, is given up."""
+
+
+class Shutdown:
+    """Only the thread that has the loop uses it.
+
+    Args:
+        loop: of the node, which has handed over its leaderships as far as it could.
+
+    Attributes:
+        unsaved: the groups that were given up, with the reason.
+        is_stuck: whether a state machine was among the reasons.
+    """
+
+    def __init__(self, loop: NodeLoop) -> None:
+        self.unsaved: dict[str, str] = {}
+        self.is_stuck = False
+        self._loop = loop
+        self._began = loop.now
+        # The last entry of each group that is still at work: a caller may have its result from another node already.
+        self._open = {driver: driver.raft.log.last_index for driver in loop.drivers.values()}
+        loop.is_stopping = True
+
+    def step(self) -> bool:
+        """Go on as far as possible; returns whether the node may stop now.  Call it again after a few milliseconds."""
+        for driver, last in list(self._open.items()):
+            if self._is_saved(driver, last):
+                del self._open[driver]
+            elif (reason := self._obstacle(driver)) is not None:
+                self.unsaved[driver.group] = reason
+                del self._open[driver]
+        for driver in self._loop.drivers.values():  # A leader that applies nothing would block its group.
+            if driver.raft.role == LEADER and driver.execution.is_frozen and len(driver.raft.configuration.voters) > 1:
+                self._loop.mark_ready(driver)
+                driver.raft.resign()
+        return not self._open
+
+    def _is_saved(self, driver: Driver, last: int) -> bool:
+        raft, execution, able = driver.raft, driver.execution, driver.abilities
+        if driver.group not in self._loop.drivers or driver.is_witness is not False or driver.diverged is not None:
+            return True
+        if not able.snapshots or able.on_disk or not driver.settings.snapshot_entries:
+            return True
+        if not execution.is_frozen:
+            if driver.replay.deadline() < NEVER:
+                self._loop.mark_ready(driver)
+                driver.replay.resume()
+            is_soon = self._loop.now - self._began < 2000 * driver.settings.heartbeat_ms
+            if is_soon and raft.leader is not None and raft.applicable() < last:
+                return False  # The notice of the commit index is on its way.
+            last = self._open[driver] = min(last, raft.commit)
+            if driver.applied < last and not driver.skips.held:
+                return False
+            self._loop.mark_ready(driver)
+            execution.freeze()
+        return driver.job.since is None and raft.snapshot_index >= driver.applied
+
+    def _obstacle(self, driver: Driver) -> str | None:
+        took = self._loop.now - self._began
+        if self._loop.is_disk_full():
+            return "the disk is full"
+        if driver.compaction.failed:
+            return "the state machine failed to make one"
+        if driver.execution.is_frozen and driver.job.since is None and driver.applied < driver.replay.until:
+            return "its replay is not complete"
+        since = driver.job.since
+        if since is not None and since <= self._loop.now - STUCK_US and not driver.compaction.is_capturing:
+            self.is_stuck = took >= STUCK_US
+            return "the state machine does not return" if self.is_stuck else None
+        return f"it takes more than {LIMIT_US // 1_000_000} seconds" if took >= LIMIT_US else None

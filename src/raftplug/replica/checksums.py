@@ -1,0 +1,69 @@
+"""The 32-bit checksum of a transition's result.  `checksums.pxi` computes the same one in the compiled core.
+
+It ignores the order of the items in lists and dicts: a state machine that iterates over a set gets another order in
+each process, and its replay must not be taken for that of edited code.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Any, Final
+from zlib import crc32
+
+from raftplug.codec import DEPTH
+
+_MASK: Final = (1 << 32) - 1
+_ODD: Final = 0x9E3779B97F4A7C15
+_FALSE, _TRUE, _INT, _FLOAT, _STR, _BYTES, _LIST, _DICT, _OTHER, _RAISED = range(1, 11)
+_DOUBLE: Final = Struct("<d")
+SKIPPED: Final = 11
+"""The checksum of an entry that was skipped."""
+
+
+class _TooDeep(Exception):
+    """The value is nested more deeply than plain data, or contains itself."""
+
+
+def checksum_of(value: Any) -> int:
+    """Return the checksum of a value.  That of None is 0; values that are not plain data all have the same one."""
+    try:
+        return _checksum(value, DEPTH)
+    except _TooDeep:
+        return _OTHER
+
+
+def checksum_of_error(kind: str) -> int:
+    """Return the checksum of an exception of this kind.  Its text is left out: that may hold an object's address."""
+    return crc32(kind.encode("utf-8", "surrogatepass"), _RAISED)
+
+
+def _checksum(value: Any, depth: int) -> int:
+    kind = type(value)
+    if kind is str:
+        return crc32(value.encode("utf-8", "surrogatepass"), _STR)
+    if kind is int:
+        return int((value + _INT) * _ODD >> 32 & _MASK)
+    if value is None:
+        return 0
+    if kind is bool:
+        return _TRUE if value else _FALSE
+    if kind is bytes:
+        return crc32(value, _BYTES)
+    if kind is float:
+        return crc32(_DOUBLE.pack(value), _FLOAT)
+    if kind is not list and kind is not dict:
+        return _OTHER
+    if not depth:
+        raise _TooDeep
+    depth -= 1
+    if kind is list:
+        total = _LIST
+        for item in value:
+            mixed = (_checksum(item, depth) + 1) * _ODD >> 32 & _MASK
+            total += mixed * mixed >> 16
+    else:
+        total = _DICT
+        for key, item in value.items():
+            mixed = ((_checksum(key, depth) << 32 | _checksum(item, depth)) + 1) * _ODD >> 32 & _MASK
+            total += mixed * mixed >> 16
+    return total & _MASK

@@ -1,0 +1,227 @@
+"""Skips an entry that stops every replica: it becomes a failed transition on all of them, or is applied on all.
+
+An operator marks the entry in each data directory (`raftplug skip`).  A replica applies the log up to a marked entry,
+and *holds* there until the log has a decision: a no-op entry that names it.  The leader logs SKIP once every member
+with a state machine holds, and KEEP once it learns that one has executed the entry.  The first decision counts.
+
+A replica that holds executes the entry only after KEEP, so no member has executed one that is skipped.  A member that
+joins later gets a snapshot, or finds the decision in the log; it stops if it has executed the entry by then.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from struct import Struct
+from typing import Any, Final
+
+from raftplug.constants import HOLD, LEADER, NEVER, NOOP, SESSION_TRANSITION, TRANSITION
+from raftplug.errors import InvalidArgument, MachineFailed, MalformedMessage
+from raftplug.ids import Id, listed
+from raftplug.replica.applier import Applier
+from raftplug.replica.compaction import Compaction
+from raftplug.replica.environment import Context
+from raftplug.replica.replay import Replay
+from raftplug.storage.outcomes import MOST_NOTED, GroupOutcomes
+
+_logger = logging.getLogger("raftplug")
+SKIP: Final = b"skip"
+KEEP: Final = b"keep"
+_DECISION: Final = Struct("<4sQ")
+_HOLD: Final = Struct("<Q?")  # The entry, and whether the sender has executed it instead of holding there.
+
+
+def decision_in(payload: bytes) -> tuple[bytes, int] | None:
+    """Return SKIP or KEEP and the entry that the payload of a no-op decides on; None for a leader's no-op."""
+    if len(payload) != _DECISION.size or not payload.startswith((SKIP, KEEP)):
+        return None
+    return _DECISION.unpack(payload)
+
+
+def decisions_in(log: Any, first: int, last: int) -> Iterator[tuple[int, bytes, int]]:
+    """Yield index, SKIP or KEEP, and the entry concerned, of each decision from `first` to `last`."""
+    at = log.find(NOOP, first)
+    while 0 < at <= last:
+        decision = decision_in(log.payload_at(at))
+        if decision is not None and decision[1] < at:
+            yield at, *decision
+        at = log.find(NOOP, at + 1)
+
+
+def mark(record: GroupOutcomes, log: Any, index: int) -> None:
+    """Mark an entry in the record of a stopped node.
+
+    Raises:
+        InvalidArgument: the entry is no transition of this log, or this node has executed it or may have.
+    """
+    if index in record.skipped:
+        return
+    if index <= max(record.last, log.base_index):
+        raise InvalidArgument(f"this node has executed entry {index}, so it cannot be skipped")
+    if index > log.last_index:
+        raise InvalidArgument(f"the log ends at entry {log.last_index}: start the node, so that it gets entry {index}")
+    if log.kind_at(index) not in (TRANSITION, SESSION_TRANSITION):
+        raise InvalidArgument(f"entry {index} is not a transition, so it cannot be skipped: correct the state machine")
+    if not record.is_complete and (record.stop is None or index < record.stop.first):
+        text = f"this node may have executed entry {index}, since its record of outcomes is incomplete"
+        raise InvalidArgument(f"{text}: start it, and repeat this command once it has stopped at that entry")
+    if len(record.marks) >= MOST_NOTED:
+        raise InvalidArgument(f"at most {MOST_NOTED} entries can be marked at a time")
+    record.marks[index] = log.checksum_at(index)
+
+
+class Skips:
+    """The marks and decisions of one replica.  The loop's thread calls all of it.
+
+    Args:
+        context: see `Context`.
+        applier: the state machine.
+        replay: has the record with the marks.
+        compaction: makes the snapshot that follows a skip.
+
+    Attributes:
+        held: the entry at which this replica holds; 0 if it does not.
+        next: the first entry that is marked or to be skipped; NEVER if there is none.
+    """
+
+    def __init__(self, context: Context, applier: Applier, replay: Replay, compaction: Compaction) -> None:
+        log = context.raft.log
+        self.held = 0
+        self._scanned = log.base_index  # The log up to there was searched for decisions.
+        self._context = context
+        self._raft = context.raft
+        self._applier = applier
+        self._record = replay.record
+        self._compaction = compaction
+        self._decided = dict.fromkeys(replay.record.skipped, SKIP)  # By entry, until a snapshot covers it.
+        self._holders: set[Id] = set()
+        self._proposed: dict[int, int] = {}  # The term in which this leader logged a decision, by entry.
+        self._due = 0
+        for _, verdict, index in decisions_in(log, log.base_index + 1, log.last_index):
+            if verdict == SKIP and index <= replay.until:  # It was known to be committed before the restart.
+                self._decided.setdefault(index, verdict)
+        self.next = self._find_next()
+
+    def _find_next(self) -> int:
+        skipped = [index for index, verdict in self._decided.items() if verdict == SKIP]
+        marked = [index for index in self._record.marks if index not in self._decided]
+        done = max(self._applier.applied, self._applier.on_disk)
+        return min((index for index in (*skipped, *marked) if index > done), default=NEVER)
+
+    def scan(self) -> None:
+        """Take the decisions that were committed since the last call.  The state machine must have no job.
+
+        Raises:
+            MachineFailed: this replica has executed an entry that the group skips.
+        """
+        raft, applier = self._raft, self._applier
+        first, self._scanned = max(self._scanned, raft.log.base_index) + 1, raft.commit
+        for _, verdict, index in decisions_in(raft.log, first, raft.commit):
+            self._decided = {at: each for at, each in self._decided.items() if at > raft.log.base_index}
+            if index in self._decided or index in self._record.skipped:
+                continue
+            if verdict == SKIP and max(applier.loaded, applier.on_disk) < index <= applier.applied:
+                raise MachineFailed(
+                    f"group {self._context.group}: this replica has executed entry {index}, which the others skipped: "
+                    "start it once with the setting accept_changed_outcomes, or replace it by a new member"
+                )
+            self._decided[index] = verdict
+            if verdict == KEEP and index in self._record.marks:
+                text = "group %s: entry %d is not skipped, because a replica has executed it"
+                _logger.error(text, self._context.group, index)
+                del self._record.marks[index]
+                self._record.save()
+            self.held, self.next = 0, self._find_next()
+
+    def reach(self, first: int, end: int) -> int:
+        """Return the end of the next job, which would apply the entries in [first, end); `first` if it must hold.
+
+        An entry that is skipped has a job of its own.
+        """
+        index = self.next = self._find_next()
+        if index > first:
+            return min(end, index)
+        if self._decided.get(index) == SKIP:
+            self._skip(index)
+            return index + 1
+        if self._record.marks[index] != self._raft.log.checksum_at(index):  # A leader has replaced the marked entry.
+            del self._record.marks[index]
+            return first + 1
+        self.held, self._holders, self._due = index, {self._raft.id}, 0
+        self._context.touch()
+        return first
+
+    def _skip(self, index: int) -> None:
+        record = self._record
+        self._applier.skipped = index
+        self._compaction.pin(index)
+        if index not in record.skipped:
+            _logger.warning(
+                "group %s: entry %d is skipped: it counts as a failed transition", self._context.group, index
+            )
+            record.skipped = [*record.skipped, index][-MOST_NOTED:]
+            record.marks.pop(index, None)
+            record.save()
+
+    def release(self) -> None:
+        """A snapshot has replaced the state: look again where to hold."""
+        self.held = 0
+
+    def deadline(self) -> int:
+        """When `turn` is due: µs."""
+        return self._due if self.held else NEVER
+
+    def turn(self, now: int) -> None:
+        """Tell the other members that this replica holds, and as the leader decide once all do."""
+        if now < self.deadline():
+            return
+        self._due = now + 2000 * self._context.settings.heartbeat_ms
+        for id in self._members():
+            if id != self._raft.id:
+                self._context.send(id, HOLD, _HOLD.pack(self.held, False))
+        if not self._missing():
+            self._decide(SKIP, self.held)
+
+    def receive(self, source: Id, body: bytes) -> None:
+        """Take a HOLD item.
+
+        Raises:
+            MalformedMessage: it is none.
+        """
+        if len(body) != _HOLD.size:
+            raise MalformedMessage("a notice of a held entry with a wrong length")
+        index, is_executed = _HOLD.unpack(body)
+        if source not in self._members():
+            return
+        if is_executed:
+            if index == self.held:
+                self._decide(KEEP, index)
+        elif index == self.held:
+            self._holders.add(source)
+        elif 0 < index <= max(self._record.last, self._applier.loaded, self._applier.on_disk):
+            # If it was skipped instead, the log has that decision, which counts because it is the first.
+            self._context.send(source, HOLD, _HOLD.pack(index, True))
+            self._decide(KEEP, index)
+
+    def _decide(self, verdict: bytes, index: int) -> None:
+        raft, log = self._raft, self._raft.log
+        if raft.role != LEADER or raft.transferee is not None or self._proposed.get(index) == raft.term:
+            return
+        self._proposed = {at: term for at, term in self._proposed.items() if term == raft.term} | {index: raft.term}
+        if all(at != index for _, _, at in decisions_in(log, max(index, log.base_index) + 1, log.last_index)):
+            raft.propose(NOOP, _DECISION.pack(verdict, index))
+
+    def _members(self) -> list[Id]:
+        configuration = self._raft.configuration
+        return [id for id in configuration.members() if id not in configuration.witnesses]
+
+    def _missing(self) -> list[Id]:
+        return [id for id in self._members() if id not in self._holders]
+
+    def problem(self) -> str | None:
+        """Why this replica applies nothing, for `status`."""
+        if not self.held:
+            return None
+        missing = self._missing()
+        waits_for = f"{listed(map(str, missing))} to hold there too" if missing else "a leader to decide"
+        return f"holds at entry {self.held}, which is marked to be skipped, and waits for {waits_for}"

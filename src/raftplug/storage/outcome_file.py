@@ -1,0 +1,117 @@
+"""The file that holds the record of outcomes: appended to without a sync, and replaced as a whole."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+from typing import Final
+
+from raftplug.storage.directory import OUTCOMES_NAME, Directory, create
+from raftplug.syncs import sync_all
+
+_NEW_NAME: Final = OUTCOMES_NAME + ".new"
+
+
+class OutcomeFile:
+    """A file in memory, for storages without a directory.  The methods of a subclass may raise OSError.
+
+    Attributes:
+        data: the content.
+        host_boot: see `boot_of_host`.
+    """
+
+    def __init__(self) -> None:
+        self.data = bytearray()
+        self.host_boot = b"memory"
+
+    def boot_of_host(self) -> bytes:
+        """Return a value that changes whenever writes without a sync may have been lost; empty if that is unknown."""
+        return self.host_boot
+
+    def read(self) -> bytes:
+        """Return the content."""
+        return bytes(self.data)
+
+    def replace(self, data: bytes, durably: bool) -> None:
+        """Replace the content, all or nothing.  Call it before `append`."""
+        self.data = bytearray(data)
+
+    def append(self, data: bytes) -> int:
+        """Append, and return the number of bytes that were written."""
+        self.data += data
+        return len(data)
+
+    def overwrite(self, at: int, data: bytes) -> None:
+        """Change bytes in place, which needs no free space."""
+        self.data[at : at + len(data)] = data
+
+    def close(self) -> None:
+        """Release the descriptor.  May be called again."""
+
+
+class DirectoryOutcomeFile(OutcomeFile):
+    """The file in a data directory, which is locked.  `append` is `os.write` itself, since each job calls it."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._descriptor = -1
+        self.close()
+
+    def boot_of_host(self) -> bytes:
+        return _boot_of_host()
+
+    def read(self) -> bytes:
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+        with open(os.open(OUTCOMES_NAME, flags, dir_fd=self._directory.descriptor), "rb") as file:
+            return file.read()
+
+    def replace(self, data: bytes, durably: bool) -> None:
+        place = self._directory.descriptor
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(_NEW_NAME, dir_fd=place)
+        descriptor = create(_NEW_NAME, place)
+        try:
+            if os.geteuid() == 0:  # A command that root runs must leave the file readable for the node.
+                owner = os.stat(self._directory.file)
+                os.fchown(descriptor, owner.st_uid, owner.st_gid)
+            with open(descriptor, "wb", closefd=False) as file:
+                file.write(data)
+            if durably:
+                sync_all(descriptor)
+            os.rename(_NEW_NAME, OUTCOMES_NAME, src_dir_fd=place, dst_dir_fd=place)
+        except BaseException:
+            os.close(descriptor)
+            with contextlib.suppress(OSError):
+                os.unlink(_NEW_NAME, dir_fd=place)
+            raise
+        self.close()
+        self._descriptor = descriptor
+        self.append = functools.partial(os.write, descriptor)  # type: ignore[method-assign]
+        if durably:
+            sync_all(place)
+
+    def overwrite(self, at: int, data: bytes) -> None:
+        os.pwrite(self._descriptor, data, at)
+
+    def close(self) -> None:
+        descriptor, self._descriptor = self._descriptor, -1
+        self.append = functools.partial(os.write, -1)  # type: ignore[method-assign]
+        if descriptor >= 0:
+            os.close(descriptor)
+
+
+@functools.cache
+def _boot_of_host() -> bytes:
+    if sys.platform == "darwin":
+        import subprocess
+
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            command = ["/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"]
+            return subprocess.run(command, capture_output=True, check=True, timeout=5).stdout.strip()
+    try:
+        with open("/proc/sys/kernel/random/boot_id", "rb") as file:
+            return file.read().strip()
+    except OSError:
+        return b""

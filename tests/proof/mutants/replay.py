@@ -1,0 +1,53 @@
+"""Mutants of the record of outcomes, of clean stops and of skipped entries."""
+
+from mutants.mutant import Mutant
+
+_REPLAY = "tests/replica/test_replay.py::test_"
+_SKIPS = "tests/replica/test_skips.py::test_"
+DIFFERS = (_REPLAY + "a_replay_that_differs_stops_before_it_is_served_or_saved",)
+
+MUTANTS = (
+    Mutant(
+        "changed outcome accepted", "replica/replay.py", "Replay._compare", "not self._accepts", "False", tests=DIFFERS
+    ),
+    Mutant(
+        "snapshot of an unverified replay",
+        "replica/compaction.py",
+        "Compaction.is_due",
+        "self._replay.until",
+        "0",
+        tests=(_REPLAY + "no_snapshot_is_made_before_the_replay_is_verified",),
+    ),
+    Mutant(
+        "read during a replay",
+        "replica/execution.py",
+        "Execution._has_reads",
+        "if self._is_replaying:",
+        "if False:",
+        faults=("crash",),
+    ),
+    Mutant(
+        "record believed after a power loss",
+        "storage/outcomes.py",
+        "Outcomes._load",
+        "writer[1] == self._file.boot_of_host()",
+        "True",
+        tests=(_REPLAY + "a_record_that_may_be_behind_makes_stale_reads_wait_for_a_leader",),
+    ),
+    Mutant(
+        "entry skipped without all members",
+        "replica/skips.py",
+        "Skips.turn",
+        "if not self._missing():",
+        "if True:",
+        tests=(_SKIPS + "nothing_is_skipped_while_a_member_is_missing",),
+    ),
+    Mutant(
+        "skipped entry executed in silence",
+        "replica/skips.py",
+        "Skips.scan",
+        "< index <= applier.applied",
+        "< index <= 0",
+        tests=(_SKIPS + "a_member_that_replays_the_whole_log_skips_the_entry_or_stops",),
+    ),
+)

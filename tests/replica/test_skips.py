@@ -1,0 +1,242 @@
+"""An entry that stops every replica is named, and is skipped on all of them or on none."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftplug.constants import STALE
+from raftplug.core import Future
+from raftplug.errors import InvalidArgument, MachineFailed, TransitionFailed
+from raftplug.foreign import described
+from raftplug.replica.skips import mark
+from raftplug.settings import Settings
+from raftplug.state_machine import StateMachine
+from raftplug.storage.records import RecordStorage
+from support.world import GROUP, IDS, Counter, World
+
+BAD = {"add": 1_000, "tag": "bad"}
+
+
+class Fragile(StateMachine):
+    """It makes no snapshots."""
+
+    raises: type[BaseException] = RecursionError
+    value = 0
+
+    def apply_transition(self, transition: Any) -> int:
+        if transition.get("tag") == "bad":
+            raise self.raises
+        self.value += transition["add"]
+        return self.value
+
+
+class FragileCounter(Counter):
+    def apply_transition(self, transition: Any) -> int:
+        if transition.get("tag") == "bad":
+            raise MemoryError
+        return super().apply_transition(transition)
+
+
+class FragileBatches(Fragile):
+    def apply_batch(self, transitions: list[Any]) -> list[Any]:
+        if any(each.get("tag") == "bad" for each in transitions):
+            raise KeyError
+        return [self.apply_transition(each) for each in transitions]
+
+
+class Mortal(World):
+    """A node that raises is gone, and `errors` has the reason."""
+
+    def __init__(self, core: Any, machine: Any) -> None:
+        super().__init__(core, machine=machine)
+        self.errors: dict[str, str] = {}
+        self.result(self.propose(self.elect(), {"add": 1}))
+        self.run(300)
+
+    def run(self, milliseconds: int) -> None:
+        for _ in range(milliseconds):
+            self.now += 1_000
+            for id, node in list(self.nodes.items()):
+                try:
+                    node.turn()
+                except Exception as error:
+                    self.errors[id] = described(error)
+                    self.nodes.pop(id).close()
+            for client in self.clients:
+                client.turn(self.now)
+
+    def poison(self, *transitions: Any) -> int:
+        """Propose, and run until the group is without a quorum; returns the index of the first one."""
+        leader = self.elect()
+        index: int = self.raft(leader).log.last_index + 1
+        for transition in transitions:
+            self.propose(leader, transition)
+        self.collapse()
+        return index
+
+    def collapse(self) -> None:
+        self.until(lambda: len(self.nodes) < 2)
+        while self.nodes:
+            self.nodes.popitem()[1].close()
+
+    def skip(self, id: str, *indexes: int) -> None:
+        """As `raftplug skip`."""
+        storage = RecordStorage(self.rows[id], id)
+        stored, outcomes = storage.load(GROUP), storage.outcomes()
+        assert stored is not None
+        try:
+            for index in indexes:
+                mark(outcomes.of(GROUP), stored.log(self.core), index)
+        finally:
+            outcomes.store(storage.identity.nonce)
+
+    def skip_everywhere(self, *indexes: int) -> None:
+        for id in IDS:
+            self.skip(id, *indexes)
+            self.restart(id)
+
+    def values(self) -> list[int]:
+        return [self.result(self.read(id)) for id in self.nodes]
+
+
+@pytest.mark.parametrize("raises", [RecursionError, MemoryError, SystemExit])
+def test_a_stop_names_the_entry(core: Any, raises: type[BaseException]) -> None:
+    world = Mortal(core, type("Machine", (Fragile,), {"raises": raises}))
+    index = world.poison({"add": 1}, BAD, {"add": 1}) + 1
+    assert all(f"entry {index} of group counters" in text and "raftplug skip" in text for text in world.errors.values())
+
+
+def test_the_entry_in_a_batch_is_named_at_the_next_start(core: Any) -> None:
+    world = Mortal(core, FragileBatches)
+    index = world.poison({"add": 1}, BAD, {"add": 1}) + 1
+    first = next(iter(world.errors))
+    assert f"entries {index - 1} to {index + 1} " in world.errors[first]
+    for id in IDS:
+        world.restart(id)
+    world.collapse()
+    assert any(f"entry {index} " in text for text in world.errors.values())
+
+
+@pytest.mark.parametrize("machine", [Fragile, FragileCounter, FragileBatches])
+def test_a_skipped_entry_fails_for_its_session_and_stays_skipped(core: Any, machine: Any) -> None:
+    world = Mortal(core, machine)
+    client = world.client()
+    world.result(world.ask(client, {"add": 1}))
+    index, future = world.raft(world.elect()).log.last_index + 1, Future()
+    client.propose(core.encode(BAD), future, world.now + 60_000_000)
+    world.collapse()
+    world.skip_everywhere(index)
+    with pytest.raises(TransitionFailed, match=f"EntrySkipped.*entry {index}"):
+        world.result(future)
+    assert world.result(world.ask(client, {"add": 1})) == 3
+    assert world.values() == [3, 3, 3]
+    for id in IDS:
+        world.nodes.clear()
+        world.restart(id)
+        assert world.result(world.read(id, consistency=STALE)) == 3
+
+
+def test_a_replica_that_skipped_an_entry_takes_the_decision_after_its_snapshot(core: Any) -> None:
+    world = Mortal(core, FragileCounter)
+    index = world.poison(BAD)
+    world.skip_everywhere(index)
+    record = world.driver("n1").replay.record
+    while not record.skipped:  # It ends between the skip and the snapshot.
+        world.now += 1_000
+        for node in world.nodes.values():
+            node.turn()
+            if record.skipped:
+                break
+    world.nodes.clear()
+    world.errors.clear()
+    world.restart("n1", settings=Settings(snapshot_entries=1, keep_entries=0))
+    world.run(2_000)
+    world.restart("n2")
+    assert world.values() == [1, 1] and not world.errors
+
+
+def test_several_entries_are_skipped_at_once_or_one_after_the_other(core: Any) -> None:
+    world = Mortal(core, Fragile)
+    index = world.poison(BAD, BAD, BAD, {"add": 1})
+    world.skip_everywhere(index)
+    world.collapse()
+    world.skip_everywhere(index + 1, index + 2)
+    assert world.values() == [2, 2, 2]
+
+
+def test_nothing_is_skipped_while_a_member_is_missing(core: Any) -> None:
+    world = Mortal(core, Fragile)
+    index = world.poison(BAD)
+    for id in IDS[:2]:
+        world.skip(id, index)
+        world.restart(id)
+    world.run(3_000)
+    assert world.driver("n1").applied == index - 1
+    assert any("waits for n3" in text for text in world.driver("n1").status()["problems"])
+    world.skip("n3", index)
+    world.restart("n3")
+    assert world.values() == [1, 1, 1]
+
+
+@pytest.mark.parametrize("robust", IDS)
+def test_an_entry_that_a_forgotten_member_executes_is_not_skipped(core: Any, robust: str) -> None:
+    world = Mortal(core, Fragile)
+    index = world.poison(BAD)
+    world.machine = Counter
+    for id in IDS:
+        if id != robust:
+            world.skip(id, index)
+        world.restart(id)
+    assert world.values() == [1_001] * 3
+    assert not any(world.driver(id).replay.record.marks for id in IDS)
+
+
+def test_only_a_transition_that_this_node_has_not_executed_is_marked(core: Any) -> None:
+    world = Mortal(core, Fragile)
+    index = world.poison(BAD)
+    with pytest.raises(InvalidArgument, match="has executed"):
+        world.skip("n1", index - 1)
+    with pytest.raises(InvalidArgument, match="the log ends"):
+        world.skip("n1", index + 100)
+    with pytest.raises(InvalidArgument, match="not a transition"):
+        world.skip(list(world.errors)[1], index + 1)  # The no-op of the second leader.
+    world.rows["n1"].outcome_file = None
+    with pytest.raises(InvalidArgument, match="may have executed"):
+        world.skip("n1", index - 1)
+
+
+@pytest.mark.parametrize("entry_by_entry", [False, True])
+def test_a_member_that_replays_the_whole_log_skips_the_entry_or_stops(core: Any, entry_by_entry: bool) -> None:
+    world = Mortal(core, Fragile)
+    index = world.poison(BAD)
+    world.skip_everywhere(index)
+    assert world.values() == [1, 1, 1]
+    late = next(id for id in IDS if id != world.elect())
+    world.rows[late].outcome_file, world.machine = None, Counter  # As a new member, it has neither mark nor record.
+    world.restart(late)
+    if entry_by_entry:  # It learns that the entry is committed before it learns of the decision.
+        world.raft(late).resume(index)
+        world.driver(late).apply()
+        world.until(lambda: late in world.errors and late not in world.nodes)
+        assert f"has executed entry {index}, which the others skipped" in world.errors[late]
+    else:
+        assert world.values() == [1, 1, 1]
+
+
+def test_status_names_the_entry_from_which_a_machine_does_not_return(core: Any) -> None:
+    seen: list[str] = []
+
+    class Endless(Counter):
+        def apply_transition(self, transition: Any) -> int:
+            world.now += 5_000_000
+            seen.extend(world.driver(leader).status()["problems"])
+            raise MachineFailed("enough") from MemoryError()
+
+    world = World(core, machine=Endless)
+    leader = world.elect()
+    world.propose(leader, {"add": 1})
+    with pytest.raises(MachineFailed):
+        world.run(100)
+    assert any(f"applying entry {world.raft(leader).log.last_index} " in text for text in seen)
