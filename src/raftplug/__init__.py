@@ -1,8 +1,8 @@
 """Strongly consistent replicated state for Python programs that already have a Redis.
 
-Write a `StateMachine`, run it in a `Node` on each machine, and give all nodes the URL of the Redis: every node applies
-the same transitions in the same order, also after crashes.  `Client` is for processes that are no members.  `Replica`
-runs one replica over your own `Cluster`.
+Write a `Replicated` class or a `StateMachine`, run it in a `Node` on each machine, and give all nodes the URL of the
+Redis: every node applies the same transitions in the same order, also after crashes.  `Client` is for processes that
+are no members.  `Replica` runs one replica over your own `Cluster`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Any
 from raftplug import errors as errors
 
 if TYPE_CHECKING:
+    from raftplug import heapq as heapq
+    from raftplug import logged as logged
     from raftplug.apply_context import ApplyContext as ApplyContext
+    from raftplug.classes.base import Replicated as Replicated
+    from raftplug.classes.base import unchecked as unchecked
+    from raftplug.classes.proxies import AsyncProxy as AsyncProxy
+    from raftplug.classes.proxies import async_proxy as async_proxy
+    from raftplug.classes.proxies import proxy as proxy
+    from raftplug.classes.proxies import wait as wait
+    from raftplug.classes.proxies import watch as watch
     from raftplug.client.client import Client as Client
     from raftplug.constants import Consistency as Consistency
     from raftplug.core import Future as Future
@@ -22,7 +31,6 @@ if TYPE_CHECKING:
     from raftplug.node.events import Event as Event
     from raftplug.node.node import Node as Node
     from raftplug.replica.little_raft import Replica as Replica
-    from raftplug.replicated_class import proxy as proxy
     from raftplug.replicated_class import replicated as replicated
     from raftplug.settings import Settings as Settings
     from raftplug.state_machine import Snapshot as Snapshot
@@ -31,11 +39,14 @@ if TYPE_CHECKING:
     from raftplug.state_machine import TransitionState as TransitionState
     from raftplug.state_machine import Wait as Wait
     from raftplug.transport.cluster import Cluster as Cluster
+    from raftplug.typed.client import TypedClient as TypedClient
+    from raftplug.typed.types import Types as Types
 
     __version__: str
 
 _HOMES = {
     "ApplyContext": "apply_context",
+    "AsyncProxy": "classes.proxies",
     "Client": "client.client",
     "Cluster": "transport.cluster",
     "Consistency": "constants",
@@ -44,15 +55,22 @@ _HOMES = {
     "Gauge": "gauges",
     "Node": "node.node",
     "Replica": "replica.little_raft",
+    "Replicated": "classes.base",
     "Settings": "settings",
     "Snapshot": "state_machine",
     "StateMachine": "state_machine",
     "TransitionAbandonedReason": "state_machine",
     "TransitionState": "state_machine",
+    "TypedClient": "typed.client",
+    "Types": "typed.types",
     "Wait": "state_machine",
+    "async_proxy": "classes.proxies",
     "hookimpl": "hooks",
-    "proxy": "replicated_class",
+    "proxy": "classes.proxies",
     "replicated": "replicated_class",
+    "unchecked": "classes.base",
+    "wait": "classes.proxies",
+    "watch": "classes.proxies",
 }
 
 
@@ -62,6 +80,8 @@ def _public(name: str) -> Any:
         from raftplug.version import VERSION
 
         return VERSION
+    if name in ("heapq", "logged"):
+        return import_module(f"raftplug.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'raftplug' has no attribute {name!r}")
     value = getattr(import_module(f"raftplug.{_HOMES[name]}"), name)

@@ -111,6 +111,11 @@ class ApplyContext:
         """
         return self.index + self.epoch
 
+    @property
+    def has_tick(self) -> bool:
+        """Whether a leader has logged a time; only entries from before the machine had `apply_at` have none."""
+        return self._seed is not NO_TICK.seed
+
     def random(self, position: int | None = None) -> random.Random:
         """A generator that gives the same numbers on every replica, and others at every index.
 

@@ -3,10 +3,13 @@
 RaftplugError
 ├── CallerError                 the caller can fix it
 │   ├── InvalidArgument         an invalid name, option or setting
+│   │   ├── UnsafeCode          a `Replicated` class uses a clock, randomness, I/O or untracked state
 │   │   └── UnknownMachine      no installed plugin has a state machine of that name
 │   ├── InvalidTransition       not plain data
 │   ├── TooLarge                a transition above the limit, or a result that cannot be delivered
 │   ├── MachineFailed           the state machine broke its contract: its replica stops rather than diverge
+│   ├── ReadOnlyState           a `Replicated` object was to change outside a replicated call
+│   ├── UpgradePending          a call needs a version of the class that not every member runs yet
 │   ├── TransitionFailed        the state machine raised; that is the transition's result, on every replica
 │   │   └── QuotaExceeded       the state would grow beyond its quota; nothing was changed
 │   ├── QueryFailed             the state machine raised while it answered a read
@@ -54,6 +57,10 @@ class UnknownMachine(InvalidArgument):
     """No installed plugin has a state machine of that name."""
 
 
+class UnsafeCode(InvalidArgument):
+    """A `Replicated` class uses a clock, randomness, I/O or untracked state; the message names each line."""
+
+
 class InvalidTransition(CallerError):
     """Not plain data: None, bool, int, float, str, bytes, list or dict."""
 
@@ -74,8 +81,19 @@ class MachineFailed(CallerError):
     """The state machine broke its contract: its replica stops, since it might diverge."""
 
 
+class ReadOnlyState(CallerError):
+    """The state of a `Replicated` object was to change outside a replicated call; nothing was changed."""
+
+
+class UpgradePending(CallerError):
+    """A call needs a version of a `Replicated` class that not every member runs yet; nothing was changed."""
+
+
 class _MachineRaised(CallerError):
     """The state machine raised an exception."""
+
+    place: str | None = None
+    fields: object = None  # Of a declared exception, as plain data.
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(kind, message)  # Unchanged, so that a pickle or a copy has the same arguments.
@@ -83,7 +101,7 @@ class _MachineRaised(CallerError):
         self.message = message
 
     def __str__(self) -> str:
-        return f"{self.kind}: {self.message}"
+        return f"{self.kind}: {self.message}" + (f" (at {self.place})" if self.place else "")
 
 
 class TransitionFailed(_MachineRaised):
@@ -92,6 +110,7 @@ class TransitionFailed(_MachineRaised):
     Attributes:
         kind: name of the class of the exception.
         message: its text.
+        place: file, line and function of a bug; None if the machine raised on purpose, or the result is a cached one.
     """
 
     def __new__(cls, *args: object, **kwargs: object) -> TransitionFailed:
@@ -120,6 +139,7 @@ class QueryFailed(_MachineRaised):
     Attributes:
         kind: name of the class of the exception.
         message: its text.
+        place: file, line and function of a bug; None if the machine raised on purpose, or the result is a cached one.
     """
 
     def __init__(self, kind: str = "", message: str | None = None) -> None:

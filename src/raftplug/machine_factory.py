@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug import replicated_class
+from raftplug.adapters import HOOK
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.foreign import described, is_interrupt
 from raftplug.signatures import signature_of
@@ -22,7 +22,7 @@ def asked(factory: Any) -> tuple[str, ...]:
     """The arguments that a factory asks for; none if it is a state machine itself."""
     if not callable(factory):
         return ()
-    if not isinstance(factory, type) and (hasattr(factory, "apply_transition") or hasattr(factory, "apply_at")):
+    if not isinstance(factory, type) and any(hasattr(factory, each) for each in ("apply_transition", "apply_at", HOOK)):
         return ()
     try:
         parameters = signature_of(factory).parameters.values()
@@ -63,6 +63,8 @@ def make(factory: Callable[..., Any], what: str, maker: str, **offered: Any) -> 
 
 def close(machine: Any) -> None:
     """Close the machine of a factory that asked.  In a `@replicated` class, `close` is an operation for clients."""
-    is_replicated = getattr(type(machine), "apply_transition", None) is replicated_class.apply_transition
+    kind = type(machine)
+    applies = getattr(kind, "apply_transition", None) or getattr(kind, "apply_at", None)
+    is_replicated = hasattr(kind, HOOK) and (applies is None or applies.__module__.startswith("raftplug.classes."))
     if not is_replicated and callable(getattr(machine, "close", None)):
         machine.close()

@@ -58,6 +58,7 @@ from raftplug.errors import (
     TransitionFailed,
     Unavailable,
 )
+from raftplug.failures import error_of
 from raftplug.ids import Id
 from raftplug.operations import Operation, name_of
 from raftplug.settings import Settings
@@ -152,6 +153,7 @@ class _Call:
     working: cython.bint
     moves: cython.longlong
     barrier: cython.longlong
+    place: Any
 
     def __init__(
         self,
@@ -190,6 +192,7 @@ class _Call:
         self.working = False  # The target has said that it works on the call, since the call was last due.
         self.moves = 0  # `Requester._moves` when it was last sent or due.
         self.barrier = 0  # The newest counter of all calls when this one began to wait for the link; else 0.
+        self.place = None  # Of a bug in the state machine, as its node reported before the failure.
 
     @cython.cfunc
     def unsettled(self) -> cython.bint:
@@ -471,7 +474,7 @@ class Requester:
             return
         call: _Call | None = self._counters.get(counter)
         if call is None:
-            self._on_working(source, -counter)
+            self._on_working(source, -counter, value)
             return
         outcome: tuple[Any, Any] | None = None
         if code in _OUTCOMES:
@@ -691,11 +694,12 @@ class Requester:
 
     # -- inside: answers -------------------------------------------------------------------------------------------
 
-    def _on_working(self, source: Id, counter: int) -> None:
+    def _on_working(self, source: Id, counter: int, place: object) -> None:
         """A node works on an attempt: do not retry, and tell it that the answer to a query is still wanted."""
         call: _Call | None = self._counters.get(counter)
         if call is None:
             return
+        call.place = place
         call.working = call.working or source == call.target or call.kind == _READ
         if source == self._target:
             self._heard_us = self.now
@@ -1017,8 +1021,8 @@ def _outcome(call: _Call, code: object, value: Any) -> tuple[Any, RaftplugError 
     if code == FAILED:
         if call.kind == _OPEN or type(value) is not list or len(value) != 2:
             return None
-        kind, message = str(value[0]), str(value[1])
-        return None, (TransitionFailed if call.kind == _PROPOSE else QueryFailed)(kind, message)
+        failed: Any = TransitionFailed if call.kind == _PROPOSE else QueryFailed
+        return None, error_of(failed, [*value, call.place])
     if call.kind == _ASK:
         return value, None
     if call.kind == _OPEN:

@@ -311,8 +311,8 @@ class Sessions:
         machine: Callable[..., Any],
         takes_client: cython.bint,
         decode: Callable[[bytes], Any],
-        encoded: Callable[[Any], tuple[int, bytes]],
-        failed: Callable[[Exception], tuple[int, bytes]],
+        encoded: Callable[[Any], tuple[Any, ...]],
+        failed: Callable[[Exception], tuple[Any, ...]],
     ) -> tuple[int, Any]:
         """Execute the transition of a SESSION_TRANSITION entry, unless it was; nothing is under way.
 
@@ -600,10 +600,11 @@ class Sessions:
             self._bytes -= freed
 
 
-def as_reply(result: tuple[int, bytes | None]) -> tuple[int, Any]:
-    """The reply with a result that is kept."""
-    code, value = result
-    return (code, codec.decode(value)) if code == FAILED and value is not None else result
+def as_reply(result: tuple[Any, ...]) -> tuple[int, Any]:
+    """The reply with a result that is kept; a failure may be followed by its place."""
+    if result[0] == FAILED and result[1] is not None:
+        return FAILED, codec.decode(result[1]) if len(result) == 2 else [*codec.decode(result[1]), result[2]]
+    return result
 
 
 def _number(value: object) -> int:

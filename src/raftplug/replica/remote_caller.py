@@ -4,7 +4,7 @@ from typing import Any
 
 import msgpack
 
-from raftplug.constants import LIMIT, OK, REPLY
+from raftplug.constants import FAILED, LIMIT, OK, REPLY
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id
@@ -40,12 +40,15 @@ class RemoteCaller:
     @cython.ccall
     def reply(self, code: object, value: Any) -> None:
         """Send the reply: OK or another code of a REPLY, and its value."""
+        if code == FAILED and type(value) is list and len(value) > 2:
+            self.report_progress(value[2])  # The place of a bug: earlier releases accept only kind and message.
+            value = value[:2]
         self._send(self.source, REPLY, pack([self.nonce, self.counter, code, value]))
 
-    def report_progress(self) -> None:
+    def report_progress(self, place: Any = None) -> None:
         """Tell the caller not to retry yet.  Release 892cfac ignores it, since it knows no such counter."""
         if 0 < self.counter < LIMIT:
-            self._send(self.source, REPLY, pack([self.nonce, -self.counter, OK, None]))
+            self._send(self.source, REPLY, pack([self.nonce, -self.counter, OK, place]))
 
     @cython.ccall
     def key(self) -> tuple[Id, int, int]:

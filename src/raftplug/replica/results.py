@@ -27,75 +27,25 @@ from raftplug.errors import (
     RaftplugError,
     TransitionFailed,
 )
+from raftplug.failures import describe, result_of
+from raftplug.failures import is_exhausted as is_exhausted
+from raftplug.failures import reply_of as reply_of
+from raftplug.failures import stops as stops
 from raftplug.foreign import described, is_a, is_interrupt, text_of, type_name
 from raftplug.replica.remote_caller import decode_reply as decode_reply
 from raftplug.state_machine import NotOverridden, Wait
 
-_ERRNO: Final = OSError.__dict__["errno"]  # A subclass can have a property of that name.
-_CAUSE: Final = BaseException.__dict__["__cause__"]
-_CONTEXT: Final = BaseException.__dict__["__context__"]
-_CHAIN: Final = 1_000
-_SQLITE_STORAGE: Final = {
-    3: "access permission denied",
-    5: "database is locked",
-    6: "database table is locked",
-    7: "out of memory",
-    8: "attempt to write a readonly database",
-    10: "disk I/O error",
-    11: "database disk image is malformed",
-    13: "database or disk is full",
-    14: "unable to open database file",
-    15: "locking protocol",
-    26: "file is not a database",
-}
-"""SQLite's primary result codes that depend on the host, and their messages."""
 _SHORT: Final = 1_000_000  # Characters of a text that can be delivered whatever they are.
 
-Encoded = tuple[int, bytes]
-"""A result as it is kept and sent: OK and plain data; FAILED and [kind, message]; or UNDELIVERABLE and its size."""
+Encoded = tuple[Any, ...]
+"""A result as it is kept and sent: OK and plain data; FAILED and [kind, message]; or UNDELIVERABLE and its size.
+
+The place of a bug follows as a third element, which is not kept."""
 
 
 def handled() -> BaseException | None:
     """The exception that raftplug's caller handles now: Python makes it the context of each one that is raised."""
     return sys.exc_info()[1]
-
-
-def is_exhausted(raised: BaseException) -> bool:
-    """Whether an exception says that this process has no memory left, or that its system or storage failed."""
-    if is_a(raised, LocalFailure) or _is_of_sqlite_storage(raised):
-        return True
-    return is_a(raised, MemoryError) or (is_a(raised, OSError) and isinstance(_ERRNO.__get__(raised), int))
-
-
-def _is_of_sqlite_storage(raised: BaseException) -> bool:
-    for module, attribute in (("sqlite3", "sqlite_errorcode"), ("apsw", "result")):
-        base = getattr(sys.modules.get(module), "Error", None)
-        if base is not None and is_a(raised, base):
-            code = getattr(raised, attribute, None)  # None if a wrapper raised it again, with the message only.
-            return code & 0xFF in _SQLITE_STORAGE if type(code) is int else text_of(raised) in _SQLITE_STORAGE.values()
-    return False
-
-
-def stops(raised: BaseException, outside: BaseException | None = None) -> bool:
-    """Whether what a machine raised stops its replica, rather than be a result.
-
-    Args:
-        raised: the exception.
-        outside: the exception that was `handled` when the machine was called; it is not the machine's.
-    """
-    pending: list[BaseException | None] = [raised]
-    seen: set[int] = set()
-    while pending and len(seen) < _CHAIN:
-        each = pending.pop()
-        if each is None or each is outside or id(each) in seen:
-            continue
-        seen.add(id(each))
-        if not is_a(each, Exception) or is_a(each, RecursionError) or is_exhausted(each):
-            return True
-        pending += [_CAUSE.__get__(each), _CONTEXT.__get__(each)]
-        if is_a(each, BaseExceptionGroup):
-            pending += BaseExceptionGroup.exceptions.__get__(each)
-    return False
 
 
 def failure(raised: BaseException, outside: BaseException | None = None) -> TransitionFailed:
@@ -106,17 +56,13 @@ def failure(raised: BaseException, outside: BaseException | None = None) -> Tran
     """
     if stops(raised, outside):
         raise raised
-    return TransitionFailed(type_name(raised), text_of(raised, passes=lambda error: stops(error, outside)))
+    text = text_of(raised, passes=lambda error: stops(error, outside))
+    return describe(TransitionFailed(type_name(raised), text), raised)
 
 
 def query_failure(raised: BaseException) -> QueryFailed:
     """The answer to a read on which the machine raised."""
-    return QueryFailed(type_name(raised), text_of(raised))
-
-
-def reply_of(error: TransitionFailed | QueryFailed) -> list[Any]:
-    """The value of the FAILED reply that carries `error`."""
-    return [error.kind, error.message]
+    return describe(QueryFailed(type_name(raised), text_of(raised)), raised)
 
 
 def stopping(group: str, machine: object, error: BaseException) -> BaseException:
@@ -158,7 +104,8 @@ def encoded(value: Any, outside: BaseException | None = None) -> Encoded:
 
 def encoded_failure(failed: TransitionFailed) -> Encoded:
     """The exception of a transition, as it is kept and sent."""
-    return FAILED, encode([failed.kind, failed.message])
+    data = encode(result_of(failed))
+    return (FAILED, data) if failed.place is None else (FAILED, data, failed.place)
 
 
 def encoded_exception(raised: BaseException, outside: BaseException | None = None) -> Encoded:

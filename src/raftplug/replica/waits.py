@@ -19,6 +19,7 @@ from raftplug.apply_context import Topic
 from raftplug.constants import FAILED, LINEARIZABLE, NEVER, OK, REFUSED_NOT_LEADER, STALE
 from raftplug.core import Future, decode
 from raftplug.errors import NotLeader, Overloaded, QueryFailed, RaftplugError, Unavailable
+from raftplug.failures import error_of
 from raftplug.replica import results
 from raftplug.replica.environment import Context
 from raftplug.replica.reads import Reads, Refusal
@@ -62,7 +63,7 @@ class LocalCaller:
         if code == OK:
             self._future.set_result(decode(value))
         else:
-            self._future.set_exception(QueryFailed(*value))
+            self._future.set_exception(error_of(QueryFailed, value))
 
     def refuse(self, error: RaftplugError) -> None:
         """See `Waiting`."""

@@ -1,6 +1,7 @@
 """Public tools for tests of plugins and of raftplug.
 
 nodes.py            `ThreeNodes`: a whole cluster in the process of a test
+timers.py           `advance`: logged time for a `Replicated` object in a unit test
 fixtures.py         pytest fixtures: a cluster on fakeredis
 kits/               what the state machine, transport or service of a plugin must hold
 simulation/         the simulator
@@ -9,18 +10,19 @@ linearizability.py  whether a history is linearizable
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from raftplug.testing.nodes import ThreeNodes as ThreeNodes
+    from raftplug.testing.timers import advance as advance
 
-__all__ = ["ThreeNodes"]
+__all__ = ["ThreeNodes", "advance"]
+_HOMES = {"ThreeNodes": "nodes", "advance": "timers"}
 
 
 def __getattr__(name: str) -> Any:
-    """Import `ThreeNodes` at its first use: the processes of a kit need no node."""
-    if name != "ThreeNodes":
+    """Import a name at its first use: the processes of a kit need no node."""
+    if name not in _HOMES:
         raise AttributeError(f"module 'raftplug.testing' has no attribute {name!r}")
-    from raftplug.testing.nodes import ThreeNodes
-
-    return ThreeNodes
+    return getattr(import_module(f"raftplug.testing.{_HOMES[name]}"), name)

@@ -10,16 +10,16 @@ DISCOVERY = "client/discovery.py"
 MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "keyword arguments are sent to old replicas",
-        "replicated_class.py",
-        "_Proxy._propose",
+        "classes/proxies.py",
+        "_BareProxy._propose",
         "self._client.upgrade_protocol(timeout)",
         "pass",
         tests=("tests/replica/test_replicated_class.py::test_a_group_with_an_old_member_is_sent_only_lists",),
     ),
     Mutant(
         "a default replaces a keyword argument",
-        "replicated_class.py",
-        "_request",
+        "classes/calls.py",
+        "request_of",
         "rest.pop(each.name, each.default)",
         "(rest.pop(each.name, None), each.default)[1]",
         tests=("tests/replica/test_replicated_class.py::test_a_group_with_an_old_member_is_sent_only_lists",),

@@ -6,16 +6,21 @@ import itertools
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug.adapters import subject_of
+from raftplug.classes.machine import ReplicatedMachine
 from raftplug.constants import NEVER, NOOP, SESSION_OPEN, SESSION_TRANSITION, TRANSITION
 from raftplug.core import decode_transition, encode_open, encode_transition
 from raftplug.errors import InvalidArgument
 from raftplug.foreign import described, is_interrupt, short, type_name
+from raftplug.testing.kits.calls import example_call
 from raftplug.testing.kits.replica import FIRST, TERM, Entry, Replica
 from raftplug.testing.kits.sources import watched
+from raftplug.typed.machine import TypedMachine
 
 _ENTRIES: Final = 300
 _STEPS_US: Final = (0, 1, 1_000, 1_000_000)
@@ -68,6 +73,8 @@ def write(make: Callable[[], Any], next_transition: Next, next_query: Next | Non
 
     try:
         append((NOOP, TERM, b""))
+        if able.tracks:  # Entries before the first tick are those of a class without the base class.
+            append(replica.tick_entry(time_us, _WALL_US))
         while len(history.entries) < _ENTRIES:
             if able.has_time and random.random() < 0.5:
                 time_us += random.choice(_STEPS_US)
@@ -131,10 +138,35 @@ def examples(given: Any, machine: Any, method: str) -> Callable[[], Next]:
     Raises:
         InvalidArgument: it is none of these, or there is no such method, or no example.
     """
+    source = _source(given, machine, method)
+    if not isinstance(machine, ReplicatedMachine | TypedMachine) or (given is None and not _gives(machine, method)):
+        return source
+
+    def encoded() -> Next:
+        example = source()
+        return lambda machine, random: machine.types.encode(example(machine, random))
+
+    return encoded
+
+
+def has_example_queries(machine: Any) -> bool:
+    """Whether a machine gives example queries, or they can be made for it."""
+    return _gives(machine, "example_query") or (
+        isinstance(machine, ReplicatedMachine) and bool(machine.state.definition.reads)
+    )
+
+
+def _gives(machine: Any, method: str) -> bool:
+    return callable(getattr(subject_of(machine), method, None))
+
+
+def _source(given: Any, machine: Any, method: str) -> Callable[[], Next]:
     if given is None:
-        if not callable(getattr(machine, method, None)):
-            raise InvalidArgument(f"{type_name(machine)} has no examples: write {method}(self, random)")
-        return lambda: lambda machine, random: getattr(machine, method)(random)
+        if _gives(machine, method):
+            return lambda: lambda machine, random: getattr(subject_of(machine), method)(random)
+        if isinstance(machine, ReplicatedMachine) and machine.state.definition.writes:
+            return lambda: partial(example_call, writes=method == "example_transition")
+        raise InvalidArgument(f"{type_name(machine)} has no examples: write {method}(self, random)")
     hypothesis = sys.modules.get("hypothesis")
     if hypothesis is not None and isinstance(given, hypothesis.strategies.SearchStrategy):
         given = _drawn(hypothesis, given)

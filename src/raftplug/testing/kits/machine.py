@@ -9,10 +9,13 @@ clients make mistakes.  The machine gives the examples itself, or a test does::
 
         def example_query(self, random):               # optional: without it no answers are compared
             return "value"
+
+For a `Replicated` class without these methods, calls are made from the annotations.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import subprocess
@@ -33,7 +36,7 @@ from raftplug.foreign import short
 from raftplug.state_machine import Wait
 from raftplug.testing.kits import Check, CheckFailed
 from raftplug.testing.kits.factory import Factory
-from raftplug.testing.kits.history import History, examples, mistakes, shown, write
+from raftplug.testing.kits.history import History, examples, has_example_queries, mistakes, shown, write
 from raftplug.testing.kits.replica import FIRST, TERM, Entry, Replica, difference, without_places
 
 __all__ = ["checks"]
@@ -94,8 +97,13 @@ def checks(
 
 
 def _run(factory: Factory, check: Callable[[], None]) -> None:
-    with closing(factory):
-        check()
+    logger = logging.getLogger("raftplug.machine")
+    was_disabled, logger.disabled = logger.disabled, True  # The wrong transitions would be logged as bugs.
+    try:
+        with closing(factory):
+            check()
+    finally:
+        logger.disabled = was_disabled
 
 
 def _skip(why: str) -> None:
@@ -110,7 +118,7 @@ class _Kit:
         self.able = replica.applier.abilities
         self._make = make
         self._transitions = examples(transitions, replica.machine, "example_transition")
-        asks = self.able.has_query and (queries is not None or hasattr(replica.machine, "example_query"))
+        asks = self.able.has_query and (queries is not None or has_example_queries(replica.machine))
         self._queries = examples(queries, replica.machine, "example_query") if asks else None
         self._seed = seed
 

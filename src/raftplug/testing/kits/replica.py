@@ -9,8 +9,9 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug.apply_context import Tick
-from raftplug.constants import NEVER, SESSION_TRANSITION, TICK
+from raftplug.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
 from raftplug.errors import TransitionFailed
+from raftplug.failures import error_of
 from raftplug.foreign import short, text_of, type_name
 from raftplug.replica import results, snapshots
 from raftplug.replica.applier import Applier
@@ -40,8 +41,8 @@ class Replica:
     """
 
     def __init__(self, make: Callable[[], Any], last: int = 0) -> None:
-        self.machine = make()
-        self.applier = Applier(group="kit", machine=self.machine, settings=Settings(), clock=lambda: 0)
+        self.applier = Applier(group="kit", machine=make(), settings=Settings(), clock=lambda: 0)
+        self.machine = self.applier.machine
         self.applier.start(last)
         if not last:
             self.applier.initial_snapshot()
@@ -51,7 +52,7 @@ class Replica:
         """Apply entries in one call, and return the reply code and the result of each, as plain data."""
         outcomes = self.applier.apply(self.applier.applied + 1, list(entries), 1, tell=False)
         return [
-            [code, codec.decode(value) if kind == SESSION_TRANSITION and type(value) is bytes else _plain(value)]
+            [code, codec.decode(value) if kind == SESSION_TRANSITION and type(value) is bytes else _plain(code, value)]
             for (kind, _, _), (code, value) in zip(entries, outcomes, strict=True)
         ]
 
@@ -118,7 +119,9 @@ class Replica:
         return {"snapshot": data if kind == snapshots.STREAM else codec.decode(data, codec.SNAPSHOT_DEPTH)}
 
 
-def _plain(value: Any) -> Any:
+def _plain(code: int, value: Any) -> Any:
+    if code == FAILED and type(value) is list:
+        value = error_of(TransitionFailed, value)
     if isinstance(value, TransitionFailed):
         return [value.kind, value.message]
     return text_of(value) if isinstance(value, BaseException) else value

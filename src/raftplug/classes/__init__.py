@@ -1,0 +1,22 @@
+"""Plain classes as state machines: `Replicated`, and classes with bare `@replicated` methods.
+
+The state of a `Replicated` object consists of tracked containers and records.  Each refuses a change outside a call,
+and during one logs how to undo it.  New values stay ordinary objects until the call ends, so that local variables and
+the state refer to the same ones; then they are checked, and replaced by tracked copies.  The same pass computes a
+checksum of the changes, by which replicas and replays are compared.
+
+calls.py       the requests that stand for calls
+current.py     the call that is under way in a thread, and its undo log
+containers.py  tracked dicts, lists, deques and sets
+records.py     tracked dataclasses, pydantic models and other declared classes
+commit.py      the end of a call: tracks new values, and computes the checksum
+snapshots.py   writes the objects of a state as a stream while calls go on, and reads them
+timers.py      calls at a later logged time
+scan.py        finds clocks, randomness, I/O and untracked changes in a class's bytecode
+definition.py  what is known of a class: methods, types, version
+machine.py     the adapter that a replica drives
+base.py        `Replicated`
+collector.py   keeps garbage collections short beside a large state
+bare.py        classes without the base class
+proxies.py     the caller's side
+"""

@@ -1,0 +1,137 @@
+"""`Replicated`: the base of a plain class whose calls are atomic, and whose state changes only through the log."""
+
+from __future__ import annotations
+
+import inspect
+from abc import ABCMeta
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, ClassVar, TypeVar
+
+from raftplug.adapters import HOOK
+from raftplug.classes import definition
+from raftplug.classes.calls import MARK
+from raftplug.classes.current import Tracked, here
+from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.scan import UNCHECKED
+from raftplug.errors import InvalidArgument, ReadOnlyState
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def unchecked(function: F) -> F:
+    """Exempt a function, and what only it calls, from the check for clocks, randomness and I/O.
+
+    Use it where these affect neither the state nor a result, such as a timing that is only logged.
+    """
+    for each in (function, getattr(function, "__wrapped__", function)):
+        setattr(each, UNCHECKED, True)
+    return function
+
+
+class _Meta(ABCMeta):
+    def __init__(cls, name: str, bases: tuple[type, ...], members: dict[str, Any], **options: Any) -> None:
+        super().__init__(name, bases, members, **options)
+        if not any(isinstance(base, _Meta) for base in bases):
+            return
+        if members.get("__slots__"):
+            raise InvalidArgument(f"{name} must not have __slots__: raftplug tracks its attributes in __dict__")
+        type.__setattr__(cls, HOOK, _adapter)
+        for each in definition.marked(cls):
+            method = getattr(cls, each)
+            if not hasattr(method, "_raftplug_method") or method._raftplug_method is not method.__wrapped__:
+                type.__setattr__(cls, each, _guarded(name, each, method))
+        definition.check(cls)
+
+    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        subject: Any = object.__new__(cls)  # type: ignore[arg-type]
+        machine = ReplicatedMachine.of(subject)
+        object.__setattr__(subject, "_raftplug_machine", machine)
+        machine.start(lambda: subject.__init__(*args, **kwargs))
+        return subject
+
+    @property
+    def __signature__(cls) -> inspect.Signature:
+        """That of the constructor, by which a factory asks for its options."""
+        return definition.signature_in(cls, "__init__") if cls.__init__ is not object.__init__ else inspect.Signature()  # type: ignore[misc]
+
+    def __setattr__(cls, name: str, value: Any) -> None:
+        if here.log is not None and not name.startswith("__"):
+            raise ReadOnlyState(f"{cls.__name__}.{name} belongs to the class, not to the state: assign to self.{name}")
+        super().__setattr__(name, value)
+
+
+def _adapter(subject: Any) -> Any:
+    return subject._raftplug_machine
+
+
+def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a replicated method for direct calls."""
+    inner = inspect.unwrap(method)
+    if inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner) or inspect.isgeneratorfunction(inner):
+        raise InvalidArgument(f"{owner}.{name} is replicated, so it must be a plain method, without async or yield")
+
+    @wraps(method)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if here.machine is not None and here.machine.subject is self:
+            return method(self, *args, **kwargs)
+        machine = self._raftplug_machine
+        if machine.is_attached:
+            raise ReadOnlyState(
+                f"{owner}.{name} is replicated, and a node runs this object: call it through raftplug.proxy, or from "
+                "another replicated method"
+            )
+        return machine.call(name, args, kwargs)
+
+    vars(call).update({"_raftplug_method": method, MARK: True})
+    return call
+
+
+class Replicated(Tracked, metaclass=_Meta):
+    """The base of a plain class that runs as a state machine.
+
+    ::
+
+        class Stock(raftplug.Replicated):
+            def __init__(self):
+                self.items = {}
+
+            @raftplug.replicated
+            def add(self, name, count=1):
+                self.items[name] = self.items.get(name, 0) + count
+                return self.items[name]
+
+            def count(self, name):
+                return self.items.get(name, 0)
+
+    The attributes are the state.  Only methods with the mark can change it, and a call that raises changes nothing.
+    Other public methods are reads.  `raftplug.logged` provides time, ids, random numbers and timers.  A method
+    `migrate(self, old_version)` is called once for each version that the state passes.
+
+    An object that no node runs executes its calls directly, under the same rules.
+
+    Raises:
+        UnsafeCode: when the class is defined or first used: a replicated method uses a clock, randomness or I/O.
+        InvalidArgument: an attribute cannot be stored.
+    """
+
+    __slots__ = ("__dict__", "__weakref__", "_raftplug_machine")
+    _tag_ = 1
+
+    version: ClassVar[int] = 1
+    """Raise it with each change that gives a call other effects, or adds methods, attributes or fields."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if hasattr(type(getattr(type(self), name, None)), "__set__"):
+            object.__setattr__(self, name, value)
+        else:
+            self.__dict__[name] = value
+
+    def __delattr__(self, name: str) -> None:
+        if name in self.__dict__:
+            del self.__dict__[name]
+        else:
+            object.__delattr__(self, name)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        raise InvalidArgument(f"a {type(self).__name__} cannot be copied or pickled: copy its attributes")

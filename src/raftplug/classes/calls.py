@@ -1,0 +1,62 @@
+"""The requests that stand for the calls of a class's methods.
+
+A transition or query is a list: the method's name, then its arguments.  Other calls are {FORM: [name, args, kwargs]}:
+
+"raftplug.call"   a keyword argument cannot be given by position; release 892cfac refuses it
+"raftplug.typed"  an argument is no plain data; a node whose class lacks the base class refuses it
+
+Two further queries wait.  {"raftplug.wait": [query, digest]} is answered with [digest, answer] once the answer has
+another digest; with None in its place, once the answer is true.  {"raftplug.version": n} waits for that version.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Final
+
+from raftplug.foreign import short
+
+CALL: Final = "raftplug.call"
+TYPED: Final = "raftplug.typed"
+VERSION: Final = "raftplug.version"
+WAIT: Final = "raftplug.wait"
+MARK: Final = "_raftplug_replicated"
+"""The attribute of a marked method; `functools.wraps` passes it on."""
+
+_SCALARS: Final = (type(None), bool, int, float, str, bytes)
+
+
+def request_of(name: str, signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """The transition or query for a call: a list, which every release executes, where that means the same."""
+    parameters = list(signature.parameters.values())
+    checked = dict(kwargs)
+    for each in parameters:
+        if each.kind is each.POSITIONAL_ONLY and parameters[-1].kind is each.VAR_KEYWORD:
+            checked.pop(each.name, None)  # It belongs to **kwargs, but `bind` refuses it in some Python versions.
+    signature.bind(*args, **checked)
+    positional, rest = [name, *args], dict(kwargs)
+    for each in parameters[len(args) :]:
+        if not rest or each.kind is not each.POSITIONAL_OR_KEYWORD:
+            break
+        if each.name not in rest and type(each.default) not in _SCALARS:
+            break  # A tuple, a sentinel or a shared list would not arrive as itself.
+        positional.append(rest.pop(each.name, each.default))
+    return {CALL: [name, list(args), kwargs]} if rest else positional
+
+
+def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple[str, list[Any], dict[str, Any]]:
+    """The method's name, the positional and the keyword arguments of a request.
+
+    Raises:
+        ValueError: it is no call of a method in `names`.
+    """
+    keywords: dict[str, Any] = {}
+    if type(request) is dict and len(request) == 1:
+        match next(iter(request.items())):
+            case form, [name, list(arguments), dict(keywords)] if form in forms:
+                request = [name, *arguments]
+    if type(request) is not list or not request or type(request[0]) is not str or request[0] not in names:
+        raise ValueError(
+            f"a list is wanted: one of {', '.join(sorted(names))}, and its arguments, not {short(request)}"
+        )
+    return request[0], request[1:], keywords

@@ -1,0 +1,294 @@
+"""The end of a call: either undo its changes, or track its new values and compute the checksum of its changes.
+
+The checksum is a sum over the places that were written, each with its last value.  So it does not depend on the order
+of independent statements, nor on what a later version of the class adds before that version is in effect.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from datetime import datetime, time
+from typing import Any, Final
+from zlib import crc32
+
+import msgpack
+
+from raftplug import codec
+from raftplug.classes.containers import TRACKED, Keyed, Spliced, option_of
+from raftplug.classes.current import GONE, Entry, Tracked
+from raftplug.classes.records import Record, new_record
+from raftplug.errors import InvalidTransition
+from raftplug.foreign import short, type_name
+from raftplug.typed.scalars import SCALARS, keeps_zone
+from raftplug.typed.sets import SortedFrozenSet, in_order
+from raftplug.typed.shapes import shape_of
+from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
+
+MASK: Final = (1 << 32) - 1
+_AS_THEY_ARE: Final = frozenset({*ATOMS, *SCALARS} - {datetime, time})
+
+Hidden = Mapping[type, frozenset[str]]
+"""By class, the fields that a version of it added which is not in effect yet."""
+
+
+def roll_back(log: list[Entry]) -> None:
+    """Undo the changes of a call."""
+    deleted: dict[int, tuple[Keyed, set[Any]]] = {}
+    for target, place, old in reversed(log):
+        if isinstance(target, Keyed) and old is not GONE and target._get(place, GONE) is GONE:
+            deleted.setdefault(id(target), (target, set()))[1].add(place)
+        target._undo_(place, old)
+    for target, keys in deleted.values():
+        target.restore_order(keys)
+        target.settle()
+
+
+def immutable_form(value: Any, types: Types, hidden: Hidden) -> dict[str, Any]:
+    """The tag and the parts of an immutable value that msgpack cannot pack, for its hook `default`."""
+    kind = type(value)
+    if kind in SCALARS:
+        tag, write, _ = SCALARS[kind]
+        return {tag: write(value)}
+    if kind is tuple:
+        return {"~tuple": list(value)}
+    if isinstance(value, frozenset):
+        return {"~frozenset": list(in_order(value))}
+    if isinstance(value, enum.Enum):
+        return {"~enum": [types.name_of(kind), member_name(value)]}
+    fields = visible(shape_of(kind).read(value), kind, hidden)
+    return {"~object": [types.name_of(kind), list(fields), list(fields.values())]}
+
+
+def visible(fields: dict[str, Any], kind: type, hidden: Hidden) -> dict[str, Any]:
+    """The fields of a record without the hidden ones."""
+    names = hidden.get(kind) if hidden else None
+    if not names:
+        return fields
+    fields = {name: value for name, value in fields.items() if name not in names}
+    if unset := tuple(each for each in fields.pop("~unset", ()) if each not in names):
+        fields["~unset"] = unset
+    return fields
+
+
+class Commit:
+    """Ends the calls of one machine.
+
+    Args:
+        types: the declared classes.
+        factory_name: returns the name under which snapshots store a `default_factory`; None if it has none.
+
+    Attributes:
+        hidden: see `Hidden`.
+        attributes: the `__dict__` of the machine's object.
+        hidden_attributes: those of its keys that are hidden.
+        count: of the objects that it has tracked.
+    """
+
+    def __init__(self, types: Types, factory_name: Callable[[Any], str | None]) -> None:
+        self.hidden: Hidden = {}
+        self.attributes: Any = None
+        self.hidden_attributes: frozenset[str] = frozenset()
+        self.count = 0
+        self._types = types
+        self._factory_name = factory_name
+        self._pack = msgpack.Packer(default=self._form, strict_types=True).pack
+        self._copies: dict[int, tuple[Any, Any]] = {}  # By the id of a new value: the value, and its tracked copy.
+        self._unfilled: list[tuple[Any, Any]] = []  # A tracked copy, and its ordinary content.
+        self._sums: set[int] = set()
+
+    def __call__(self, log: list[Entry]) -> int:
+        """Track the new values in a call's changes, and return the checksum.
+
+        Raises:
+            InvalidTransition: a value cannot be stored; the caller rolls back.
+        """
+        try:
+            if self.hidden or self.hidden_attributes:  # An object that both kinds of places hold is not hidden.
+                self._take([entry for entry in log if not self._is_hidden(entry)], True)
+                self._take([entry for entry in log if self._is_hidden(entry)], False)
+            else:
+                self._take(log, True)
+            if self._copies:
+                self._redo_splices(log)
+            checksum = sum(self._sums) & MASK
+        except UnicodeEncodeError:
+            raise InvalidTransition("a str with a lone surrogate cannot be stored: use bytes") from None
+        finally:
+            self._sums.clear()
+            if self._copies:
+                self._copies, self._unfilled = {}, []
+        for target, _, old in log:
+            if old is not GONE and isinstance(target, Keyed) and target._order is not None:
+                target.settle()
+        return checksum
+
+    def _is_hidden(self, entry: Entry) -> bool:
+        target, place, _ = entry
+        if target._tag_ is None:
+            return True
+        if target is self.attributes:
+            return place in self.hidden_attributes
+        return isinstance(target, Record) and place in self.hidden.get(target.__class__, ())
+
+    def _take(self, log: list[Entry], counts: bool) -> None:
+        pack, sums, inserted = self._pack, self._sums, 0
+        for target, place, old in log:
+            tag = target._tag_ if counts else None
+            if isinstance(target, Keyed):
+                if type(place) not in _AS_THEY_ARE:
+                    self._check_key(place)
+                value = target._get(place, GONE)
+                if value is GONE:
+                    change = [place]
+                elif type(value) in _AS_THEY_ARE:
+                    change = [place, value]
+                elif value is old and isinstance(value, Tracked):
+                    continue  # As by `self.items += [item]`.
+                else:
+                    change = [place, self._track(value, self._tag(tag, place))]
+                    target._put(place, change[1])
+                if old is GONE:
+                    inserted += 1
+                    change.append(inserted)  # The order of the keys is a part of the state.
+            elif isinstance(target, Spliced):
+                start, items = place
+                change = [start, len(old), *self._track_items(items, tag, start)]
+            else:
+                fields = target._content_()
+                if place in fields and fields[place] is old.get(place) and isinstance(fields[place], Tracked):
+                    continue
+                tracked = self._track_fields(fields, tag, target.__class__)
+                if tracked is not fields:
+                    target._fill_(tracked)
+                change = [place, tracked[place]] if place in tracked else [place]
+            data = pack(change)
+            if tag is not None:
+                sums.add(crc32(data, tag))
+        if self._unfilled:
+            self._fill()
+
+    def _redo_splices(self, log: list[Entry]) -> None:
+        """Put tracked copies into the sequences.  Later splices have moved the items, so all are repeated."""
+        splices = [entry for entry in log if isinstance(entry[0], Spliced)]
+        for target, place, old in reversed(splices):
+            target._undo_(place, old)
+        for target, (start, items), old in splices:
+            target.replace(start, len(old), [self._copies.get(id(each), (0, each))[1] for each in items])
+
+    def _tag(self, tag: int | None, key: Any) -> int | None:
+        return None if tag is None else crc32(key.encode() if type(key) is str else self._pack(key), tag)
+
+    def _track_items(self, items: Any, tag: int | None, start: int = 0) -> Any:
+        if _AS_THEY_ARE.issuperset(map(type, items)):
+            return items
+        return [self._track(each, tag and (31 * tag + number) & MASK) for number, each in enumerate(items, start + 1)]
+
+    def _track_fields(self, fields: Any, tag: int | None, kind: Any = None, depth: int = codec.DEPTH) -> Any:
+        """Return `fields` itself if no value needs a tracked copy, else a new dict."""
+        if _AS_THEY_ARE.issuperset(map(type, fields.values())):
+            return fields
+        hidden, copies = self.hidden.get(kind, ()), {}
+        for key, value in fields.items():
+            if type(value) not in _AS_THEY_ARE and not isinstance(value, Tracked):
+                copies[key] = self._track(value, None if key in hidden else self._tag(tag, key), depth)
+        return {**fields, **copies} if copies else fields
+
+    def _track(self, value: Any, tag: int | None, depth: int = codec.DEPTH) -> Any:
+        """Return what the state holds in place of a value.  A mutable copy is filled later, which permits cycles."""
+        kind = type(value)
+        if kind in _AS_THEY_ARE or isinstance(value, Tracked):
+            return value
+        known = self._copies.get(id(value))
+        if known is not None:
+            return known[1]
+        kind = STANDS_FOR.get(kind, kind)
+        if kind in TRACKED:
+            option = option_of(value)
+            if kind is defaultdict and option is not None and self._factory_name(option) is None:
+                raise InvalidTransition(
+                    f"a defaultdict of {short(option)} cannot be stored: use a class such as int or list, or create it "
+                    "in __init__ as an attribute"
+                )
+            made = TRACKED[kind].empty(tag, option)
+            self._unfilled.append((made, value))
+        elif (
+            self._types.name_of(kind) and not isinstance(value, enum.Enum | Exception) and not shape_of(kind).is_frozen
+        ):
+            made = new_record(kind, tag)
+            self._unfilled.append((made, shape_of(kind).read(value)))
+        else:
+            made = self._immutable(value, kind, tag, depth - 1)
+        self._copies[id(value)] = value, made
+        return made
+
+    def _immutable(self, value: Any, kind: type, tag: int | None, depth: int) -> Any:
+        if depth <= 0:
+            raise InvalidTransition("tuples or frozen objects are nested too deep to be stored")
+        if kind is tuple:
+            return tuple([self._track(each, self._tag(tag, number), depth) for number, each in enumerate(value)])
+        if kind is frozenset:
+            for each in value:
+                self._check_key(each, depth)
+            return SortedFrozenSet(value)
+        if kind is datetime or kind is time:
+            if not keeps_zone(value):
+                raise InvalidTransition(f"a time in {type_name(value.tzinfo)} cannot be stored: use zoneinfo.ZoneInfo")
+            return value
+        if self._types.name_of(kind) is None or issubclass(kind, Exception):
+            raise self._types.unsupported(value)
+        if issubclass(kind, enum.Enum):
+            return value
+        shape = shape_of(kind)
+        return shape.build(self._track_fields(shape.read(value), tag, kind, depth))
+
+    def _check_key(self, key: Any, depth: int = codec.DEPTH) -> None:
+        """A key must not change, and must mean the same after a snapshot."""
+        kind = type(key)
+        if kind in _AS_THEY_ARE:
+            return
+        if kind is tuple or isinstance(key, frozenset):
+            parts = key
+        elif kind in (datetime, time) or isinstance(key, enum.Enum):
+            self._immutable(key, kind, None, depth)
+            return
+        elif self._types.name_of(kind) is not None and shape_of(kind).is_frozen:
+            parts = shape_of(kind).read(key).values()
+        elif isinstance(key, Tracked | list | dict | set) or self._types.name_of(kind) is not None:
+            raise InvalidTransition(f"{type_name(key)} is mutable, and cannot be a key or in a set: use its id")
+        else:
+            raise self._types.unsupported(key)
+        if depth <= 0:
+            raise InvalidTransition("a key is nested too deep to be stored")
+        for each in parts:
+            self._check_key(each, depth - 1)
+
+    def _fill(self) -> None:
+        for made, content in self._unfilled:  # It grows meanwhile.
+            tag = made._tag_
+            if isinstance(made, Record):
+                kind = made.__class__
+                content = self._track_fields(content, tag, kind)
+                form: Any = dict(sorted(visible(content, kind, self.hidden).items()))
+            elif isinstance(made, Spliced):
+                content = form = self._track_items(content if type(content) is list else list(content), tag)
+            else:
+                if not _AS_THEY_ARE.issuperset(map(type, content)):
+                    for key in content:
+                        self._check_key(key)
+                if isinstance(made, set):
+                    content = form = list(in_order(content))
+                else:
+                    content = form = self._track_fields(content if type(content) is dict else {**content}, tag)
+            made._fill_(content)
+            data = self._pack(form)
+            if tag is not None:
+                self._sums.add(crc32(data, tag ^ MASK))
+        self.count += len(self._unfilled)
+        self._unfilled = []
+
+    def _form(self, value: Any) -> Any:
+        if isinstance(value, Tracked):
+            return {0: value._tag_}
+        return immutable_form(value, self._types, self.hidden)

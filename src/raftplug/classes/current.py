@@ -1,0 +1,65 @@
+"""The call that is under way in this thread, and the base of the objects that log their changes to it."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any, Final
+
+from raftplug.errors import ReadOnlyState
+
+GONE: Final[Any] = object()
+"""In the undo log: there was no value."""
+
+Entry = tuple[Any, Any, Any]
+"""A change: the tracked object, the place in it, and what was there."""
+
+
+class Tracked:
+    """A mutable part of a replicated state.
+
+    Attributes:
+        _tag_: a checksum of the path by which it entered the state; None while it belongs to an attribute of a version
+            that is not in effect yet, whose changes replicas do not compare.
+    """
+
+    __slots__ = ()
+    _tag_: int | None
+
+    def _content_(self) -> Any:
+        """A shallow copy: a dict of the items or fields, or a list."""
+        raise NotImplementedError
+
+    def _fill_(self, content: Any) -> None:
+        """Add content to a new object, without a log."""
+        raise NotImplementedError
+
+    def _undo_(self, place: Any, old: Any) -> None:
+        """Take back the last change."""
+        raise NotImplementedError
+
+
+class _Here(threading.local):
+    log: list[Entry] | None = None
+    """The undo log of the call; None outside a call."""
+    machine: Any = None
+    """The adapter whose call, constructor or migration runs."""
+
+
+here: Final = _Here()
+
+
+def changing(target: Tracked) -> list[Entry]:
+    """Return the undo log, before `target` is changed.
+
+    Raises:
+        ReadOnlyState: no call is under way in this thread.
+    """
+    log = here.log
+    if log is None:
+        raise ReadOnlyState("the state can change only in a replicated method: mark it with @raftplug.replicated")
+    captures = here.machine.captures
+    if captures:
+        for reference in captures:
+            if (capture := reference()) is not None:
+                capture.preserve(target)
+    return log

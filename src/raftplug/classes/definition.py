@@ -1,0 +1,115 @@
+"""`Definition`: the methods, types and version of a `Replicated` class, after its code was checked."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftplug.classes import bare
+from raftplug.classes.calls import MARK
+from raftplug.classes.scan import Scan
+from raftplug.errors import InvalidArgument, UnsafeCode
+from raftplug.foreign import short
+from raftplug.protocol import NO_MACHINE_VERSION
+from raftplug.signatures import signature_of
+from raftplug.typed.machine import DECLARED
+from raftplug.typed.shapes import annotated, is_value_class
+from raftplug.typed.types import Types
+
+MIGRATE: Final = "migrate"
+_HOOKS: Final = (MIGRATE, "example_transition", "example_query", "state_gauges", "state_sizes")
+_MOST_FINDINGS: Final = 10
+_OWN: Final = "_raftplug_definition"
+
+
+def marked(kind: type) -> list[str]:
+    """The names of the replicated methods; an override of one is replicated as well."""
+    names = {name for base in kind.__mro__ for name, each in vars(base).items() if is_marked(each)}
+    return sorted(name for name in names if callable(getattr(kind, name, None)))
+
+
+def is_marked(member: object) -> bool:
+    """Whether a member of a class has the mark."""
+    return inspect.getattr_static(member, MARK, False) is True
+
+
+def check(kind: type) -> None:
+    """Check the code that changes the state, as far as its names are defined by now.
+
+    Raises:
+        UnsafeCode: it has hazards.
+    """
+    declared = getattr(kind, DECLARED, None)
+    _require_safe(kind, Scan(kind, [*marked(kind), MIGRATE], declared.given() if declared else ()))
+
+
+def _require_safe(kind: type, scan: Scan) -> None:
+    if scan.findings:
+        lines = "".join(f"\n  {each}" for each in list(scan.findings)[:_MOST_FINDINGS])
+        raise UnsafeCode(
+            f"{kind.__name__} would give replicas different states:{lines}\n"
+            "Mark a function with @raftplug.unchecked if this affects neither the state nor a result."
+        )
+
+
+class Definition:
+    """What raftplug needs to know of a `Replicated` class.
+
+    Attributes:
+        version: the class's.
+        writes, reads: the methods that callers may call, by name, with their signatures without `self`.
+        types: the classes that it declares, or that its code names.
+        interface: plain data that a snapshot keeps: the parameters of each method, and the fields of each class.
+
+    Raises:
+        InvalidArgument: the class is invalid.
+    """
+
+    def __init__(self, kind: type) -> None:
+        self.version = getattr(kind, "version", 1)
+        if type(self.version) is not int or not 1 <= self.version < NO_MACHINE_VERSION - 1:
+            raise InvalidArgument(
+                f"{kind.__name__}.version must be a whole number from 1 on, not {short(self.version)}: it counts the "
+                "versions of the class; give another attribute another name, or assign it in __init__"
+            )
+        self.writes = {name: signature_in(kind, name) for name in marked(kind)}
+        public = [name for name in dir(kind) if not name.startswith("_") and name not in (*_HOOKS, *self.writes)]
+        self.reads = {name: signature_in(kind, name) for name in public if _is_method(kind, name)}
+        self.migrates = MIGRATE not in self.writes and _is_method(kind, MIGRATE)
+        given: Types = getattr(kind, DECLARED, None) or Types()
+        named = [*Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given()).classes]
+        self.types = given.extended([*named, *filter(is_value_class, annotated(kind))])
+        _require_safe(kind, Scan(kind, [*self.writes, MIGRATE], self.types.classes().values()))
+        self.interface = {
+            "writes": {name: list(each.parameters) for name, each in self.writes.items()},
+            "reads": {name: list(each.parameters) for name, each in self.reads.items()},
+            "classes": self.types.known(),
+        }
+
+
+def definition_of(kind: type) -> Definition:
+    """The definition of a class.  It is made at the first use, when the class's module is complete."""
+    found: Definition | None = vars(kind).get(_OWN)
+    if found is None:
+        found = Definition(kind)
+        type.__setattr__(kind, _OWN, found)
+    return found
+
+
+def _is_method(kind: type, name: str) -> bool:
+    member = inspect.getattr_static(kind, name, None)
+    if getattr(member, "__module__", None) == bare.__name__:
+        return False  # A base class with bare marks was given it.
+    return inspect.isfunction(member) or isinstance(member, staticmethod | classmethod)
+
+
+def signature_in(kind: type, name: str) -> inspect.Signature:
+    """The signature of a method as its caller sees it."""
+    method: Callable[..., Any] = getattr(kind, name)
+    signature = signature_of(method)
+    if isinstance(inspect.getattr_static(kind, name), staticmethod | classmethod):
+        return signature
+    parameters = list(signature.parameters.values())
+    has_self = bool(parameters) and parameters[0].kind is not inspect.Parameter.VAR_POSITIONAL
+    return signature.replace(parameters=parameters[has_self:])

@@ -1,0 +1,90 @@
+"""The functions and objects that give replicas different results, each with its replacement."""
+
+from __future__ import annotations
+
+import datetime
+import functools
+import inspect
+import os
+import random
+from collections.abc import Iterator
+from typing import Any, Final
+
+CLOCK: Final = "use raftplug.logged.now() or raftplug.logged.time()"
+RANDOM: Final = "use raftplug.logged.random()"
+ARGUMENT: Final = "do that in the caller, and pass the result as an argument"
+IN_STATE: Final = "keep the value in an attribute that __init__ assigns"
+_UUID: Final = "use raftplug.logged.uuid4()"
+_TRACKING: Final = "it bypasses the tracking of changes; assign to the attribute or the item"
+
+_BY_MODULE: Final = {
+    "time": CLOCK,
+    "_heapq": "it bypasses the tracking of changes; use `from raftplug import heapq`",
+    **dict.fromkeys(("secrets", "numpy.random", "faker"), RANDOM),
+    **dict.fromkeys(
+        (
+            *("os", "posix", "genericpath", "shutil", "tempfile", "glob", "fileinput", "mmap", "getpass", "platform"),
+            *("socket", "_socket", "ssl", "select", "subprocess", "multiprocessing", "threading", "concurrent"),
+            *("asyncio", "sqlite3", "_sqlite3", "dbm", "shelve", "smtplib", "urllib.request", "http.client"),
+            *("requests", "httpx", "urllib3", "aiohttp", "redis", "sqlalchemy", "psycopg", "psycopg2", "boto3"),
+        ),
+        ARGUMENT,
+    ),
+}
+_BY_NAME: Final = {
+    **{f"uuid.uuid{number}": _UUID for number in (1, 4, 6, 7, 8)},
+    **dict.fromkeys(("posix.urandom", "posix.getrandom", "random.SystemRandom"), RANDOM),
+    **dict.fromkeys(("io.open", "_io.open", "codecs.open", "gzip.open", "pathlib.Path", "builtins.input"), ARGUMENT),
+    **dict.fromkeys(("pathlib._local.Path", "uuid.getnode", "builtins.eval", "builtins.exec"), ARGUMENT),
+    "builtins.hash": "it differs between processes; use hashlib or zlib.crc32",
+    "builtins.id": "it differs between processes; use raftplug.logged.serial() or a counter in the state",
+    "builtins.globals": IN_STATE,
+    **dict.fromkeys(
+        ("decimal.getcontext", "decimal.setcontext"), "the context belongs to a thread; use decimal.localcontext()"
+    ),
+}
+_HARMLESS: Final = frozenset({"time.sleep", "time.struct_time", "posix.fspath", "genericpath.commonprefix"})
+_MODULES: Final = {"random": RANDOM, "uuid": _UUID, "heapq": _BY_MODULE["_heapq"], **_BY_MODULE}
+
+MUTATORS: Final = frozenset(
+    {"append", "appendleft", "extend", "extendleft", "insert", "remove", "pop", "popleft", "popitem", "clear", "sort"}
+    | {"reverse", "rotate", "update", "setdefault", "add", "discard", "subtract", "move_to_end", "difference_update"}
+    | {"intersection_update", "symmetric_difference_update", "__setitem__", "__delitem__", "__iadd__", "__ior__"}
+)
+"""The methods that change a built-in container."""
+
+
+def of_module(name: str) -> str | None:
+    """The advice for a module that is used as a whole, for example by `getattr`."""
+    return _MODULES.get(name)
+
+
+def hazard(value: Any, in_constructor: bool = False) -> str | None:
+    """The advice for a value that a replicated method must not use; None if it may."""
+    owner = getattr(value, "__self__", None) if inspect.isroutine(value) else None
+    if isinstance(owner, random.Random) or isinstance(value, random.Random):
+        return RANDOM
+    if isinstance(owner, type) and issubclass(owner, datetime.date) and value.__name__ in ("now", "utcnow", "today"):
+        return CLOCK
+    if value is os.environ:
+        return ARGUMENT
+    if isinstance(value, Iterator) and not hasattr(value, "write"):
+        return IN_STATE
+    base = getattr(value, "__objclass__", None) if inspect.ismethoddescriptor(value) else None
+    if base is object and value.__name__ in ("__setattr__", "__delattr__"):
+        return None if in_constructor else _TRACKING
+    if base is not None and value.__name__ in MUTATORS:
+        return _TRACKING
+    if isinstance(value, functools.cached_property):
+        return "its value is no part of the state; use @property"
+    named = value if inspect.isroutine(value) or isinstance(value, type) else type(value)
+    if isinstance(named, type) and issubclass(named, BaseException):
+        return None
+    module = str(getattr(named, "__module__", ""))
+    name = f"{module}.{getattr(named, '__qualname__', '')}"
+    if name in _HARMLESS:
+        return None
+    if isinstance(value, os.PathLike) and hasattr(value, "open"):
+        return ARGUMENT
+    parts = module.split(".")
+    return _BY_NAME.get(name) or _BY_MODULE.get(parts[0]) or _BY_MODULE.get(".".join(parts[:2]))

@@ -1,0 +1,245 @@
+"""The state machine that a replica drives for a `Replicated` object."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from hashlib import blake2b
+from typing import Any, Final
+
+from raftplug import codec
+from raftplug.adapters import Adapter
+from raftplug.apply_context import ApplyContext, Tick
+from raftplug.classes import bare
+from raftplug.classes.calls import CALL, TYPED, call_in
+from raftplug.classes.current import here
+from raftplug.classes.definition import MIGRATE
+from raftplug.classes.state import BARE, State
+from raftplug.constants import LARGEST_RESULT
+from raftplug.errors import InvalidTransition, TooLarge, UpgradePending
+from raftplug.failures import stops
+from raftplug.foreign import log_raised, type_name
+from raftplug.state_machine import Snapshot, Wait
+from raftplug.typed.exceptions import attach_fields
+from raftplug.typed.types import Undeclared
+
+_logger = logging.getLogger("raftplug.machine")
+_CHANGED: Final = "state"
+_FORMS: Final = (CALL, TYPED)
+_TIMERS_AT_ONCE: Final = 1_000
+_SMALL: Final = (type(None), bool, int, float)
+
+
+class ReplicatedMachine(Adapter):
+    """Executes calls, timers and migrations, each atomically.
+
+    Its version is that of the class plus one.  So a group applies at version 1 as long as a member runs the class
+    without the base class, and a state that such members made keeps their rules until then.
+
+    Attributes:
+        is_attached: whether a replica drives it; else `call` executes calls, at a time that only `advance` changes.
+    """
+
+    state: State
+
+    def start(self, initialize: Callable[[], None]) -> None:
+        """Make the initial state."""
+        self.is_attached = False
+        self.state = State(self.subject, initialize)
+        self.types = self.state.types
+        self.version = self.state.definition.version + 1
+        self._local: ApplyContext | None = None
+        self._added: set[str] = set()  # The attributes that a state of version BARE lacks.
+
+    def attach(self) -> None:
+        self.is_attached = True
+
+    def apply_at(self, transition: Any, at: ApplyContext) -> Any:
+        state = self.state
+        if not at.has_tick and state.version != BARE:  # No leader has logged a time, so none had the base class.
+            self._become_bare(None)
+        if state.version == BARE:
+            return self._call_bare(transition, state.definition.writes)
+        state.at, state.random, chain = at, None, state.chain
+        try:
+            result = state.atomically(self._execute, *self._call_in(transition, "writes"))
+        except Exception as raised:
+            attach_fields(raised, self.types)
+            raise
+        if state.chain != chain:
+            at.touch(_CHANGED)
+        return result
+
+    def _call_in(self, request: Any, role: str) -> tuple[str, list[Any], dict[str, Any]]:
+        """The call in a request, unless a replica whose class has the state's version would refuse it."""
+        state = self.state
+        methods = getattr(state.definition, role)
+        name, args, kwargs = call_in(request, methods, _FORMS)
+        is_behind = state.version < state.definition.version
+        if is_behind:
+            parameters = state.interface[role].get(name)
+            if parameters is None or not methods[name].bind_partial(*args, **kwargs).arguments.keys() <= {*parameters}:
+                raise self._pending(name)
+        decode, known = self.types.decode, state.interface["classes"]
+        try:
+            return name, decode(args, known), {key: decode(each, known) for key, each in kwargs.items()}
+        except Undeclared:
+            if is_behind:
+                raise self._pending(name) from None
+            raise
+
+    def _pending(self, name: str) -> UpgradePending:
+        return UpgradePending(
+            f"this call of {name} needs version {self.state.definition.version} of {type_name(self.subject)}, which "
+            "is in effect once every member runs it"
+        )
+
+    def _execute(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        """Call a method, and return its result as plain data that can be delivered."""
+        method = getattr(type(self.subject), name)  # An attribute of the same name must not hide it.
+        result = getattr(method, "_raftplug_method", method)(self.subject, *args, **kwargs)
+        try:
+            plain = self.types.encode(result)
+            size = 0 if type(plain) in _SMALL else len(codec.encode(plain))
+        except InvalidTransition as error:
+            raise InvalidTransition(f"the result: {error}") from None
+        if size > LARGEST_RESULT:
+            raise TooLarge(f"the result has {size} bytes, more than can be delivered: nothing was changed")
+        return plain
+
+    def query(self, request: Any) -> Any:
+        state = self.state
+        match request:
+            case {"raftplug.version": int(version)}:
+                return state.version >= version or Wait(_CHANGED, answer=False)
+            case {"raftplug.wait": [call, None | bytes() as seen]}:
+                answer = self.query(call)
+                if seen is None:
+                    return answer if self.types.decode(answer) else Wait(_CHANGED, answer=answer)
+                digest = blake2b(codec.encode(answer), digest_size=16).digest()
+                return Wait(_CHANGED) if digest == seen else [digest, answer]
+        if state.version == BARE:
+            return self._call_bare(request, state.definition.reads)
+        try:
+            name, args, kwargs = self._call_in(request, "reads")
+            return self.types.encode(_bound(self.subject, name)(*args, **kwargs))
+        except Exception as raised:
+            attach_fields(raised, self.types)
+            raise
+
+    def due(self) -> int | None:
+        first = self.state.timers.first()
+        return None if first is None else first[0]
+
+    def tick(self, at: ApplyContext) -> None:
+        """Call the timers that are due.  One that fails is dropped."""
+        state = self.state
+        state.at, state.random = at, None
+        for _ in range(_TIMERS_AT_ONCE):
+            first = state.timers.first()
+            if first is None or first[0] > at.time_us:
+                break
+            _, name, args, kwargs = state.timers.table[first[1]]
+            state.atomically(state.timers.cancel, first[1])
+            try:
+                state.atomically(lambda: _bound(self.subject, name)(*args, **dict(kwargs)))  # noqa: B023
+            except Exception as raised:
+                if stops(raised) or not self.is_attached:
+                    raise
+                log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
+            at.touch(_CHANGED)
+
+    def upgraded(self, at: ApplyContext) -> None:
+        state, target = self.state, at.version - 1
+        state.at, state.random = at, None
+        if state.version == BARE:
+            initial, timers = state.initial()
+            kept = {name: each for name, each in vars(self.subject).items() if name not in self._added}
+            attributes = {**kept, **{name: each for name, each in initial.items() if name in self._added}}
+            state.begin(dict(sorted(attributes.items())), 1, timers)
+        if state.version < target:
+            state.reveal()
+        while state.version < target:
+            old, state.version = state.version, state.version + 1
+            if state.definition.migrates:
+                state.atomically(_bound(self.subject, MIGRATE), old)
+        at.touch(_CHANGED)
+
+    def take_effects(self) -> int:
+        effects, self.state.effects = self.state.effects, 0
+        return effects
+
+    def digest(self) -> bytes:
+        return b"" if self.state.version == BARE else b"%d %d" % (self.state.version, self.state.chain)
+
+    def stream_snapshot(self, index: int, term: int) -> Iterator[bytes] | None:
+        return None if self.state.version == BARE else self.state.capture()
+
+    def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
+        self.state.load(pieces)
+
+    def state_sizes(self) -> Any:
+        return self.subject.state_sizes()
+
+    # A state that the class made before it had the base class.
+
+    def create_snapshot(self, index: int, term: int) -> Snapshot:
+        attributes = {name: each for name, each in vars(self.subject).items() if name not in self._added}
+        return Snapshot(index, term, deepcopy(attributes))
+
+    def set_snapshot(self, snapshot: Snapshot) -> None:
+        if type(snapshot.data) is not dict or not all(type(name) is str for name in snapshot.data):
+            raise ValueError("the snapshot is not that of a plain class")
+        self._become_bare(deepcopy(snapshot.data))
+
+    def _become_bare(self, stored: dict[str, Any] | None) -> None:
+        initial, _ = self.state.initial()
+        if stored is None:
+            self._added = {name for name, each in initial.items() if type(each) not in bare.PLAIN}
+        else:
+            initial = bare.restored(initial, stored)
+            self._added = initial.keys() - stored.keys()
+        self.state.untrack(initial)
+
+    def _call_bare(self, request: Any, methods: Any) -> Any:
+        state, outer = self.state, here.machine
+        if methods is state.definition.writes:
+            bare.require_plain(self.subject, self._added)
+        if type(request) is dict and TYPED in request:
+            raise self._pending("a method with such arguments")
+        state.at, here.machine = None, state
+        try:
+            return bare.call(self.subject, request, methods)
+        finally:
+            here.machine = outer
+
+    # An object that no replica drives, as in a unit test.
+
+    def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Execute a call as a replica would; an exception arrives as it was raised."""
+        encode = self.types.encode
+        request = {TYPED: [name, encode(list(args)), {key: encode(each) for key, each in kwargs.items()}]}
+        return self.types.decode(self.apply_at(request, self._next_entry(0)))
+
+    def advance(self, microseconds: int) -> None:
+        """Let logged time pass, and call each timer at its time."""
+        end = self._next_entry(0).time_us + microseconds
+        while (due := self.due()) is not None and due <= end:
+            self.tick(self._next_entry(due))
+        self._next_entry(end)
+
+    def _next_entry(self, time_us: int) -> ApplyContext:
+        at = self._local = self._local or ApplyContext()
+        passed = max(0, time_us - at.time_us)
+        wall_us = at.wall_us or time.time_ns() // 1000
+        at.set_tick(Tick(at.time_us + passed, wall_us + passed, os.urandom(8), self.version))
+        at.index += 1
+        return at
+
+
+def _bound(subject: Any, name: str) -> Any:
+    """A method, also if an attribute has the same name."""
+    return getattr(type(subject), name).__get__(subject) if name in vars(subject) else getattr(subject, name)

@@ -1,0 +1,50 @@
+"""The timers of a `Replicated` object: calls of its methods at a later logged time."""
+
+from __future__ import annotations
+
+import heapq
+from typing import Any, Final
+
+_LAST: Final = 0  # The key of the last id that was given.
+
+
+class Timers:
+    """The timers are a part of the state, so a failed call sets and cancels none.  The heap is only an index.
+
+    Args:
+        table: by id, the logged time in µs, the method's name, and its arguments.
+    """
+
+    def __init__(self, table: dict[Any, Any]) -> None:
+        self.table = table
+        self._heap: list[tuple[int, int]] = []
+        self._index()
+
+    def _index(self) -> None:
+        self._heap = [(timer[0], id) for id, timer in self.table.items() if id != _LAST]
+        heapq.heapify(self._heap)
+
+    def add(self, due_us: int, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+        """Set a timer, within a call; returns its id."""
+        id: int = self.table.get(_LAST, 0) + 1
+        self.table[_LAST] = id
+        self.table[id] = due_us, name, args, tuple(kwargs.items())
+        heapq.heappush(self._heap, (due_us, id))
+        return id
+
+    def cancel(self, id: Any) -> bool:
+        """Remove a timer, within a call; returns whether it was pending."""
+        return id != _LAST and self.table.pop(id, None) is not None
+
+    def first(self) -> tuple[int, int] | None:
+        """The time and the id of the next timer; outside a call."""
+        if len(self._heap) > 2 * len(self.table) + 1_000:
+            self._index()
+        heap = self._heap
+        while heap:
+            due_us, id = heap[0]
+            timer = self.table.get(id)
+            if timer is not None and timer[0] == due_us:
+                return due_us, id
+            heapq.heappop(heap)  # Cancelled, done, or set by a call that failed.
+        return None

@@ -1,0 +1,114 @@
+"""Time, ids, random numbers and timers for the methods of a `Replicated` class, equal on every replica.
+
+In a replicated method, a timer or `migrate`, the values come from the log.  In a read and in a client, `now`, `time`,
+`uuid4` and `random` use this process's clock and entropy, so they also serve as a `default_factory`.
+"""
+
+from __future__ import annotations
+
+import math
+import time as _time
+import uuid
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from random import Random
+from typing import Any, Final, ParamSpec
+
+from raftplug.apply_context import ApplyContext
+from raftplug.classes.current import here
+from raftplug.errors import InvalidArgument, ReadOnlyState
+from raftplug.foreign import short
+
+__all__ = ["call_later", "cancel", "monotonic", "now", "random", "serial", "time", "uuid4", "version"]
+
+P = ParamSpec("P")
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_LONGEST_S: Final = 100 * 365 * 86_400
+
+
+def _state(name: str) -> Any:
+    if here.machine is None:
+        raise ReadOnlyState(f"logged.{name} works only in a replicated method: mark it with @raftplug.replicated")
+    return here.machine
+
+
+def _entry(name: str) -> ApplyContext:
+    at: ApplyContext | None = _state(name).at
+    if at is None:
+        raise InvalidArgument(
+            f"logged.{name} has no value in __init__, nor before every member runs the class with its base class"
+        )
+    return at
+
+
+def now() -> datetime:
+    """Return the leader's wall clock at this call, in UTC.  It may go back after a change of the leader."""
+    return datetime.now(UTC) if here.machine is None else _EPOCH + timedelta(microseconds=_entry("now").wall_us)
+
+
+def time() -> float:
+    """Return `now` as seconds since 1970."""
+    return _time.time() if here.machine is None else _entry("time").wall_us / 1e6
+
+
+def monotonic() -> float:
+    """Return logged time in seconds: it never goes back, and pauses while the group has no leader."""
+    return _entry("monotonic").time_us / 1e6
+
+
+def serial() -> int:
+    """Return a number that is higher at every later log entry, also after a restore, such as a fencing token."""
+    return _entry("serial").serial
+
+
+def version() -> int:
+    """Return the version of the class that is in effect: an earlier one until every member runs this one."""
+    return max(1, int(_state("version").version))
+
+
+def random() -> Random:
+    """Return the call's random generator.  Its seed is in the log, so its numbers are no secrets.
+
+    `random`, `getrandbits` and `randbytes` are equal on all versions of Python; the other methods may differ.
+    """
+    state = here.machine
+    if state is None:
+        return Random()
+    state.random = state.random or _entry("random").random()
+    generator: Random = state.random
+    return generator
+
+
+def uuid4() -> uuid.UUID:
+    """Return a new random UUID."""
+    return uuid.uuid4() if here.machine is None else uuid.UUID(int=random().getrandbits(128), version=4)
+
+
+def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> int:
+    """Have a method of the object called after `delay` of logged time, atomically and once; return the timer's id.
+
+    The timer is a part of the state.  If the method raises, its changes are undone and the nodes log the error.
+
+    Args:
+        delay: seconds.
+        method: such as `self._expire`; it needs no mark.
+        args, kwargs: its arguments.
+    """
+    state = _state("call_later")
+    limit = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    if not isinstance(limit, int | float) or math.isnan(limit) or limit > _LONGEST_S:
+        raise InvalidArgument(f"the delay must be a timedelta or seconds, up to 100 years, not {short(delay)}")
+    function = getattr(method, "__func__", None)
+    owners = type(state.subject).__mro__ if getattr(method, "__self__", None) is state.subject else ()
+    name = next((name for owner in owners for name, each in vars(owner).items() if each is function), None)
+    if name is None:
+        raise InvalidArgument(f"a timer calls a method of the object, such as self._expire, not {short(method)}")
+    began_us = 0 if state.is_initializing else _entry("call_later").time_us
+    id: int = state.timers.add(began_us + max(1, round(max(0, limit) * 1e6)), name, args, kwargs)
+    return id
+
+
+def cancel(timer: int | None) -> bool:
+    """Cancel a timer by its id; return False if it has run or was cancelled."""
+    return bool(_state("cancel").timers.cancel(timer))

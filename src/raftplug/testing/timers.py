@@ -1,0 +1,25 @@
+"""`advance`: logged time for a `Replicated` object that no node runs."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from raftplug.adapters import driven
+from raftplug.classes.base import Replicated
+from raftplug.errors import InvalidArgument
+from raftplug.foreign import short
+
+
+def advance(subject: Replicated, delay: float | timedelta) -> None:
+    """Let logged time pass at once for an object in a unit test, and call the timers that become due.
+
+    The exception of a timer is raised here.
+
+    Args:
+        subject: an instance of a `Replicated` class that no node runs.
+        delay: seconds.
+    """
+    if not isinstance(subject, Replicated) or driven(subject).is_attached:
+        raise InvalidArgument(f"expected a Replicated object that no node runs, not {short(subject)}")
+    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    driven(subject).advance(round(seconds * 1e6))

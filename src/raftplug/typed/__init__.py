@@ -1,0 +1,10 @@
+"""Python's usual values for state machines that ask for them: they are converted to plain data, and back.
+
+scalars.py     Decimal, UUID, dates, times and large integers
+sets.py        sets whose order is the same in every process
+shapes.py      reads and writes the fields of dataclasses, pydantic models and other declared classes
+types.py       `Types`: the declared classes of a machine, and the conversion
+exceptions.py  declared exceptions, from the machine to the caller
+machine.py     the adapter of a `StateMachine` that declares `Types`
+client.py      `TypedClient`, the caller's side
+"""

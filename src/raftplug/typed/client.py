@@ -1,0 +1,85 @@
+"""`TypedClient`: sends Python's usual values to a state machine that declares `Types`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from raftplug.constants import LINEARIZABLE, Consistency
+from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
+from raftplug.facade import Steps, coroutine, sync
+from raftplug.foreign import short
+from raftplug.typed.exceptions import as_declared
+from raftplug.typed.types import Types
+
+if TYPE_CHECKING:
+    from raftplug.client.client import Client
+    from raftplug.node.node import Node
+
+
+class TypedClient:
+    """Wraps a `Client` or a `Node`: converts transitions, queries and results, and raises declared exceptions.
+
+    ::
+
+        bank = raftplug.TypedClient(Bank.types, client)
+        balance = bank.propose(Transfer("alice", "bob", Decimal("9.90")))
+
+    A declared exception is an instance of its own class, and of `TransitionFailed` or `QueryFailed`.  Arguments and
+    other errors are those of the `Client` methods of the same names.
+
+    Args:
+        types: those of the group's state machine.
+        client: a client of the group, or a node that carries it.
+        group: the group of a node; by default its first.
+    """
+
+    def __init__(self, types: Types, client: Client | Node, *, group: str | None = None) -> None:
+        if not isinstance(types, Types):
+            raise InvalidArgument(f"expected the raftplug.Types of a state machine, not {short(types)}")
+        is_client = hasattr(client, "propose_async")
+        if not hasattr(client, "read_async") or (is_client and group is not None):
+            raise InvalidArgument(f"expected a raftplug.Client of the group, or a Node and group=, not {short(client)}")
+        self.types = types
+        self._client: Any = client
+        self._start_proposal = getattr(client, "propose_async" if is_client else "propose")
+        self._options = {} if group is None else {"group": group}
+
+    def proposing(self, plain: Any, timeout: float | None, **options: Any) -> Steps[Any]:
+        """The steps of `propose` for plain data, as `raftplug.facade` runs them."""
+        return self._send(self._start_proposal, plain, timeout=timeout, **options)
+
+    def reading(self, plain: Any, timeout: float | None, consistency: Consistency) -> Steps[Any]:
+        """Likewise for `read`."""
+        return self._send(self._client.read_async, plain, timeout=timeout, consistency=consistency)
+
+    def waiting(self, plain: Any, timeout: float | None) -> Steps[Any]:
+        """Likewise for `wait`."""
+        return self._send(self._client.wait_async, plain, timeout=timeout)
+
+    def _send(self, start: Callable[..., Any], plain: Any, **options: Any) -> Steps[Any]:
+        try:
+            result = yield start(plain, **self._options, **options)
+        except (TransitionFailed, QueryFailed) as error:
+            raise as_declared(error, self.types) from None
+        return self.types.decode(result)
+
+    def _propose(self, transition: Any, timeout: float | None = 10.0, *, sequence: int | None = None) -> Steps[Any]:
+        """Propose a transition, and return its result."""
+        options = {} if sequence is None else {"sequence": sequence}
+        return self.proposing(self.types.encode(transition), timeout, **options)
+
+    def _read(self, query: Any, timeout: float | None = 10.0, *, consistency: Consistency = LINEARIZABLE) -> Steps[Any]:
+        """Return the answer to a query."""
+        return self.reading(self.types.encode(query), timeout, consistency)
+
+    def _wait(self, query: Any, timeout: float | None = 10.0) -> Steps[Any]:
+        """Return the answer to a query once it is more than "not yet", or at the timeout."""
+        return self.waiting(self.types.encode(query), timeout)
+
+    propose = sync(_propose)
+    propose_async = coroutine(_propose)
+    read = sync(_read)
+    read_async = coroutine(_read)
+    wait = sync(_wait)
+    wait_async = coroutine(_wait)

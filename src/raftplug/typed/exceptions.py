@@ -1,0 +1,78 @@
+"""Declared exceptions: their fields go into the result, and the caller gets their class."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug import codec
+from raftplug.errors import InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.failures import FIELDS
+
+if TYPE_CHECKING:
+    from raftplug.typed.types import Types
+
+_MOST_BYTES: Final = 64 << 10
+_DEPTH: Final = codec.DEPTH - 5  # The result nests them.
+_NOT_RAISED: Final = (StopIteration, StopAsyncIteration, BaseExceptionGroup, RaftplugError)
+
+
+def attach_fields(raised: BaseException, types: Types) -> None:
+    """Leave the arguments and attributes of a declared exception where the replica finds them.
+
+    One that has no plain form, or exceeds the size limit, is left out: the class and the message still arrive.
+    """
+    if types.name_of(type(raised)) is None:
+        return
+    attributes = vars(raised)
+    fields = {name: value for name, value in attributes.items() if not name.startswith(("__", FIELDS))}
+    if len(raised.args) != 1 or type(raised.args[0]) is not str or type(raised).__str__ is not Exception.__str__:
+        fields["args"] = list(raised.args)
+    fields.update({name: getattr(raised, name) for name in getattr(raised, "__slots__", ()) if hasattr(raised, name)})
+    encoded, room = {}, _MOST_BYTES
+    for name, value in fields.items():
+        with suppress(InvalidTransition):
+            plain = types.encode(value, _DEPTH)
+            if (size := len(codec.encode(plain))) <= room:
+                encoded[name], room = plain, room - size
+    if encoded:
+        attributes[FIELDS] = encoded
+
+
+def as_declared(error: BaseException, types: Types) -> BaseException:
+    """Return a failure as an instance of its declared class and of its own; any other error as it is."""
+    if type(error) is not TransitionFailed and type(error) is not QueryFailed:
+        return error
+    kind = next((each for each in types.classes().values() if each.__name__ == error.kind), None)
+    if kind is None or not issubclass(kind, Exception) or issubclass(kind, _NOT_RAISED):
+        return error
+    fields = {}
+    for name, plain in error.fields.items() if type(error.fields) is dict else ():
+        with suppress(InvalidTransition):
+            fields[name] = types.decode(plain)
+    args = fields.pop("args", [error.message])
+    own = {"kind": error.kind, "message": error.message, "place": error.place}
+    return _instance(kind, type(error), str(error).removeprefix(f"{error.kind}: "), tuple(args), {**own, **fields})
+
+
+def _instance(kind: type, base: type, text: str, args: tuple[Any, ...], fields: dict[str, Any]) -> BaseException:
+    both = _both(kind, base)
+    built_in: Any = next(each for each in both.__mro__ if each.__module__ == "builtins")
+    error: BaseException = built_in.__new__(both)
+    for name, value in {**fields, "args": args, "_raftplug_made": (kind, base, text, args, fields)}.items():
+        with suppress(AttributeError):  # A property.
+            object.__setattr__(error, name, value)
+    return error
+
+
+@cache
+def _both(kind: type, base: type) -> type:
+    members = {
+        "__module__": kind.__module__,
+        "__qualname__": kind.__qualname__,
+        "__str__": lambda self: self._raftplug_made[2],
+        "__reduce__": lambda self: (_instance, self._raftplug_made),
+        "__setattr__": object.__setattr__,  # Python sets `__traceback__`, also of a frozen dataclass.
+    }
+    return type(kind)(kind.__name__, (kind, base), members)

@@ -1,0 +1,230 @@
+"""`Shape`: reads and writes the fields of a declared class, without running its constructor or its validators."""
+
+from __future__ import annotations
+
+import builtins
+import dataclasses
+import enum
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import FunctionType, MemberDescriptorType
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+EXTRA: Final = "~extra"
+"""Holds a model's extra fields; in a message also the attributes of a dataclass that are no fields."""
+_PRIVATE: Final = "~private"
+_UNSET: Final = "~unset"  # The fields that were not set, and the extra ones that were.
+_PYTHON_CLASS: Final = 1 << 9  # Py_TPFLAGS_HEAPTYPE
+_CONSTANT: Final = frozenset(
+    {"bool", "int", "float", "str", "bytes", "list", "tuple", "dict", "set", "frozenset", "Decimal", "timedelta"}
+    | {"Counter", "OrderedDict", "defaultdict", "deque"}
+)
+_set: Final = object.__setattr__
+_shapes: Final[dict[type, Shape]] = {}
+
+
+def is_model(kind: type) -> bool:
+    """Whether it is a pydantic model; pydantic is never imported."""
+    return hasattr(kind, "model_fields") and hasattr(kind, "__pydantic_validator__")
+
+
+def is_value_class(kind: type) -> bool:
+    """Whether it is a dataclass, a pydantic model, a named tuple or an Enum."""
+    is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_fields")
+    return dataclasses.is_dataclass(kind) or is_model(kind) or is_named_tuple or issubclass(kind, enum.Enum)
+
+
+def is_plain_class(kind: type) -> bool:
+    """Whether its instances are nothing but their attributes."""
+    bases = kind.__mro__[:-1]
+    return (
+        bool(bases)
+        and all(each.__flags__ & _PYTHON_CLASS for each in bases)
+        and not any("__new__" in vars(each) for each in bases)
+    )
+
+
+def annotated(owner: Any) -> Iterator[type]:
+    """The classes that the annotations of a class or a function name, as far as they can be resolved."""
+    pending: list[Any] = []
+    if isinstance(owner, type) and is_model(owner):
+        pending += [each.annotation for each in owner.model_fields.values()]  # type: ignore[attr-defined]
+    else:
+        try:
+            pending += get_type_hints(owner).values()
+        except Exception:  # A name that only a type checker imports must not hide the others.
+            with suppress(Exception):
+                pending += get_type_hints(owner, localns=_lenient(owner)).values()
+    while pending:
+        each = pending.pop()
+        pending += each if type(each) is list else get_args(each)
+        each = get_origin(each) or each
+        if isinstance(each, type):
+            yield each
+
+
+def _lenient(owner: Any) -> dict[str, Any]:
+    """The names in the annotations of `owner`; one that its module lacks stands for `Any`."""
+    known = {**vars(builtins), **vars(sys.modules[owner.__module__])}
+    texts = [each for each in owner.__annotations__.values() if isinstance(each, str)]
+    return {name: known.get(name, Any) for text in texts for name in re.findall(r"\w+", text)}
+
+
+class Shape:
+    """The fields of a dataclass, or of a plain class.
+
+    Attributes:
+        kind: the class.
+        names: of its declared fields.
+        is_frozen: whether instances are immutable values.
+        factories: the `default_factory` of each field that has one.
+    """
+
+    def __init__(self, kind: Any) -> None:
+        self.kind = kind
+        self.is_frozen = False
+        self.factories: dict[str, Callable[[], Any]] = {}
+        self._defaults: dict[str, Any] = {}
+        members = [each for base in kind.__mro__ for each in vars(base).values()]
+        self._slots = [each.__name__ for each in members if type(each) is MemberDescriptorType]
+        described = [vars(base).get("__dict__") for base in kind.__mro__]
+        self._attributes = next((each.__get__ for each in described if each is not None), None)
+        self.names = self._declare()
+
+    def _declare(self) -> tuple[str, ...]:
+        if not dataclasses.is_dataclass(self.kind):
+            return ()
+        self.is_frozen = self.kind.__dataclass_params__.frozen  # type: ignore[union-attr]
+        fields = dataclasses.fields(self.kind)
+        for each in fields:
+            if each.default_factory is not dataclasses.MISSING:
+                self.factories[each.name] = each.default_factory
+            elif each.default is not dataclasses.MISSING:
+                self._defaults[each.name] = each.default
+        return tuple(each.name for each in fields)
+
+    def read(self, instance: Any) -> dict[str, Any]:
+        """A new dict of the instance's fields."""
+        fields: dict[str, Any] = self._attributes(instance).copy() if self._attributes else {}
+        for name in self._slots:
+            with suppress(AttributeError):
+                fields[name] = object.__getattribute__(instance, name)
+        return fields
+
+    def write(self, instance: Any, fields: dict[str, Any]) -> None:
+        """Replace all fields of an instance."""
+        if self._slots:
+            fields = dict(fields)
+            for name in self._slots:
+                if name in fields:
+                    _set(instance, name, fields.pop(name))
+                elif hasattr(instance, name):
+                    object.__delattr__(instance, name)
+        if self._attributes:
+            attributes = self._attributes(instance)
+            if attributes:
+                attributes.clear()
+            for name, value in fields.items():  # One by one, so that the instances of a class share their keys.
+                attributes[name] = value
+
+    def build(self, fields: dict[str, Any]) -> Any:
+        """A new instance with these fields."""
+        instance = object.__new__(self.kind)
+        self.write(instance, fields)
+        return instance
+
+    def defaults(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """The default of each declared field that `fields` lacks, if it is the same on every replica."""
+        found = {}
+        for name in self.names:
+            if name in fields:
+                continue
+            if name in self._defaults:
+                found[name] = self._defaults[name]
+            elif name in self.factories and _is_constant(self.factories[name]):
+                found[name] = self.factories[name]()
+        return found
+
+    def to_message(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Set the attributes apart that are no declared fields, so that a receiver can check the others."""
+        others = {name: fields.pop(name) for name in [*fields] if name not in self.names}
+        return {**fields, EXTRA: others} if others else fields
+
+    def from_message(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """The inverse of `to_message`."""
+        fields.update(fields.pop(EXTRA, ()))
+        return fields
+
+
+class _NamedTuple(Shape):
+    def _declare(self) -> tuple[str, ...]:
+        self.is_frozen = True
+        self._defaults = self.kind._field_defaults
+        return tuple(self.kind._fields)
+
+    def read(self, instance: Any) -> dict[str, Any]:
+        return dict(zip(self.names, instance, strict=True))
+
+    def build(self, fields: dict[str, Any]) -> Any:
+        return tuple.__new__(self.kind, [fields[name] for name in self.names])
+
+
+class _Model(Shape):
+    def _declare(self) -> tuple[str, ...]:
+        self.is_frozen = bool(self.kind.model_config.get("frozen"))
+        for name, field in self.kind.model_fields.items():
+            if field.default_factory is not None:
+                self.factories[name] = field.default_factory
+            elif not field.is_required():
+                self._defaults[name] = field
+        return tuple(self.kind.model_fields)
+
+    def read(self, instance: Any) -> dict[str, Any]:
+        fields = dict(instance.__dict__)
+        if unset := tuple(sorted(fields.keys() ^ instance.__pydantic_fields_set__)):
+            fields[_UNSET] = unset
+        for key, held in ((EXTRA, instance.__pydantic_extra__), (_PRIVATE, instance.__pydantic_private__)):
+            if held is not None:
+                fields[key] = held
+        return fields
+
+    def write(self, instance: Any, fields: dict[str, Any]) -> None:
+        fields = dict(fields)
+        unset, extra = fields.pop(_UNSET, ()), fields.pop(EXTRA, None)
+        if extra is None and self.kind.model_config.get("extra") == "allow":
+            extra = {}
+        _set(instance, "__pydantic_extra__", extra)
+        _set(instance, "__pydantic_private__", fields.pop(_PRIVATE, None))
+        _set(instance, "__pydantic_fields_set__", fields.keys() ^ unset)
+        _set(instance, "__dict__", fields)
+
+    def defaults(self, fields: dict[str, Any]) -> dict[str, Any]:
+        found = super().defaults(fields)
+        found.update({name: found[name].get_default() for name in found if name in self._defaults})  # Copies.
+        return {**found, _UNSET: (*fields.get(_UNSET, ()), *found)} if found else found
+
+    def to_message(self, fields: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for name, value in fields.items() if name in self.names or name[0] == "~"}
+
+    def from_message(self, fields: dict[str, Any]) -> dict[str, Any]:
+        return fields
+
+
+def _is_constant(factory: Any) -> bool:
+    """Whether a default factory can reach neither a clock nor a random source."""
+    if type(factory) is FunctionType:
+        return set(factory.__code__.co_names) <= _CONSTANT and not factory.__closure__
+    if not isinstance(factory, type):
+        return False
+    if is_value_class(factory) and not issubclass(factory, enum.Enum):
+        return all(map(_is_constant, shape_of(factory).factories.values()))
+    return factory.__name__ in _CONSTANT
+
+
+def shape_of(kind: type) -> Shape:
+    """The shape of a declared class that is no Enum."""
+    if kind not in _shapes:
+        _shapes[kind] = (_Model if is_model(kind) else _NamedTuple if issubclass(kind, tuple) else Shape)(kind)
+    return _shapes[kind]

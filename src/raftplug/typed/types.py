@@ -1,0 +1,294 @@
+"""`Types`: the classes that a state machine declares, and the conversion of values to plain data and back.
+
+Plain data stay as they are.  Any other value is a dict with one key, its tag, such as {"~decimal": "1.50"}.
+"""
+
+from __future__ import annotations
+
+import enum
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
+from typing import Any, Final
+
+from raftplug import codec
+from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.foreign import described, short, short_name, type_name
+from raftplug.typed.machine import declare
+from raftplug.typed.scalars import READERS, SCALARS
+from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order
+from raftplug.typed.shapes import annotated, is_plain_class, is_value_class, shape_of
+
+ATOMS: Final = frozenset({type(None), bool, float, str, bytes})
+"""With the integers of 64 bits, the plain data that hold no others."""
+STANDS_FOR: Final[dict[type, type]] = {SortedSet: set, SortedFrozenSet: frozenset}
+"""raftplug's own subclasses, and the class that each stands for."""
+FACTORIES: Final[dict[str, type]] = {
+    kind.__name__: kind
+    for kind in (bool, int, float, str, bytes, list, tuple, dict, set, Decimal, Counter, OrderedDict, deque)
+}
+"""The `default_factory` of a defaultdict is one of these, or a declared class."""
+
+Known = Mapping[str, Iterable[str]]
+"""By the name of a declared class, the names of its fields or members."""
+
+_SEQUENCES: Final[dict[type, str]] = {tuple: "~tuple", set: "~set", frozenset: "~frozenset"}
+_MAPPINGS: Final[dict[type, str]] = {dict: "~dict", Counter: "~counter", OrderedDict: "~ordereddict"}
+_TAGS: Final = frozenset(
+    {*READERS, *_SEQUENCES.values(), *_MAPPINGS.values(), "~deque", "~defaultdict", "~enum", "~object"}
+)
+_KEYS: Final = frozenset({str})
+_LEAST, _END = -(1 << 63), 1 << 64
+
+
+class Undeclared(InvalidTransition):
+    """A message names a class, a field or a member that the receiver does not have."""
+
+
+class Types:
+    """Declares that a state machine takes, returns and stores Python's usual values, and which classes are among them.
+
+    ::
+
+        class Bank(raftplug.StateMachine):
+            types = raftplug.Types(Transfer, Currency, InsufficientFunds)
+
+    Tuples, sets, the containers of `collections`, Decimal, UUID, dates and times need no declaration.  Only declared
+    classes are ever instantiated, and their constructors and validators are not run.
+
+    Args:
+        classes: dataclasses, pydantic models, named tuples, Enums, exceptions, and plain classes whose state is their
+            attributes.  Their subclasses, and the classes that their fields are annotated with, are declared as well.
+        named: classes by the name under which they are stored; by default that is `__name__`.
+
+    Raises:
+        InvalidArgument: a class is of another kind, or two have the same name.
+    """
+
+    def __init__(self, *classes: type, **named: type) -> None:
+        self._given = classes, named
+        self._classes: dict[str, Any] = {}
+        self._names: dict[type, str] = {}
+        self._is_complete = False
+        for name, kind in [*named.items(), *((None, each) for each in classes)]:
+            if not isinstance(kind, type) or not (
+                is_value_class(kind) or is_plain_class(kind) or issubclass(kind, Exception)
+            ):
+                raise InvalidArgument(
+                    f"cannot declare {short(kind)}: expected a dataclass, a pydantic model, a named tuple, an Enum, "
+                    "an exception class, or a class without a built-in base"
+                )
+            self._add(kind, name)
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        declare(owner, self)
+
+    def given(self) -> list[type]:
+        """The classes that were given."""
+        return [*self._given[0], *self._given[1].values()]
+
+    def extended(self, classes: Iterable[type]) -> Types:
+        """Return these types and `classes`."""
+        return Types(*self._given[0], *classes, **self._given[1])
+
+    def _add(self, kind: type, name: str | None = None) -> None:
+        if kind in self._names and name is None:
+            return
+        name = name or kind.__name__
+        if self._classes.setdefault(name, kind) is not kind:
+            other = self._classes[name]
+            raise InvalidArgument(
+                f"two declared classes are named {name}, in {other.__module__} and {kind.__module__}: give one another "
+                f"name, as in raftplug.Types(Other{name}={kind.__module__}.{name})"
+            )
+        self._names.setdefault(kind, name)
+
+    def classes(self) -> dict[str, Any]:
+        """The declared classes by name.  The first call resolves their annotations, so it follows the import."""
+        if not self._is_complete:
+            reached = list(self._names)
+            for kind in reached:
+                found = [each for each in annotated(kind) if is_value_class(each) and each.__module__ != "enum"]
+                for each in (*found, *self._subclasses(kind)):
+                    self._add(each)
+                    reached += [] if each in reached else [each]
+            self._is_complete = True
+        return self._classes
+
+    def _subclasses(self, base: type) -> list[type]:
+        """Those in the package of `base`, since processes differ in what else they import; of each name the newest."""
+        package = base.__module__.partition(".")[0]
+        found: list[type] = [] if package in sys.stdlib_module_names else type.__subclasses__(base)
+        near = {each.__name__: each for each in found if each.__module__.partition(".")[0] == package}
+        return [each for name, each in near.items() if name not in self._classes and each not in STANDS_FOR]
+
+    def name_of(self, kind: type) -> str | None:
+        """The name of a declared class; None for any other."""
+        if not self._is_complete:
+            self.classes()
+        return self._names.get(kind)
+
+    def known(self) -> dict[str, list[str]]:
+        """The `Known` of these types."""
+        return {
+            name: list(kind.__members__ if issubclass(kind, enum.Enum) else shape_of(kind).names)
+            for name, kind in self.classes().items()
+            if not issubclass(kind, BaseException)
+        }
+
+    def unsupported(self, value: object) -> InvalidTransition:
+        """The error for a value that has no plain form."""
+        kind = type(value)
+        if is_value_class(kind) or (is_plain_class(kind) and kind.__module__ != "logging"):
+            advice = f"declare it, with `types = raftplug.Types({short_name(kind)})` in the machine's class"
+        elif isinstance(value, Iterable):
+            advice = "convert it to a built-in container, such as a list"
+        else:
+            advice = "use plain data, a built-in container, Decimal, UUID, a date or time, or a declared class"
+        return InvalidTransition(f"{type_name(value)} cannot be stored or sent: {advice}")
+
+    def encode(self, value: Any, depth: int = codec.DEPTH) -> Any:
+        """Return a value as plain data, a copy.
+
+        Raises:
+            InvalidTransition: a part of it has no plain form.
+        """
+        kind = type(value)
+        if kind in ATOMS or (kind is int and _LEAST <= value < _END):
+            return value
+        if depth <= 0:
+            raise InvalidTransition("the value contains itself, or is nested too deep")
+        kind, encode, depth = STANDS_FOR.get(kind, kind), self.encode, depth - 1
+        if kind is list:
+            return [encode(each, depth) for each in value]
+        if kind is dict and _is_plain_dict(value):
+            return {key: encode(each, depth) for key, each in value.items()}
+        if kind in SCALARS:
+            tag, write, _ = SCALARS[kind]
+            return {tag: write(value)}
+        if kind in _SEQUENCES:
+            return {_SEQUENCES[kind]: [encode(each, depth - 1) for each in in_order(value)]}
+        if kind in _MAPPINGS:
+            return {_MAPPINGS[kind]: self._pairs(value, depth - 2)}
+        if kind is defaultdict:
+            return {"~defaultdict": [self.factory_name(value.default_factory), self._pairs(value, depth - 3)]}
+        if kind is deque:
+            return {"~deque": [value.maxlen, [encode(each, depth - 2) for each in value]]}
+        name = self.name_of(kind)
+        if name is None or issubclass(kind, BaseException):
+            raise self.unsupported(value)
+        if issubclass(kind, enum.Enum):
+            return {"~enum": [name, member_name(value)]}
+        shape = shape_of(kind)
+        fields = shape.to_message(shape.read(value))
+        return {"~object": [name, {key: encode(each, depth - 2) for key, each in fields.items()}]}
+
+    def _pairs(self, mapping: Mapping[Any, Any], depth: int) -> list[Any]:
+        return [[self.encode(key, depth), self.encode(each, depth)] for key, each in mapping.items()]
+
+    def factory_name(self, factory: Any) -> str | None:
+        """The name of a `default_factory`; None if it has none."""
+        if not isinstance(factory, type):
+            return None
+        return factory.__name__ if FACTORIES.get(factory.__name__) is factory else self.name_of(factory)
+
+    def factory(self, name: str | None) -> Any:
+        """The inverse of `factory_name`."""
+        return None if name is None else FACTORIES.get(name) or self.declared(name)
+
+    def declared(self, name: str) -> Any:
+        """The declared class of that name.
+
+        Raises:
+            Undeclared: there is none.
+        """
+        kind = self.classes().get(name)
+        if kind is None or issubclass(kind, BaseException):
+            raise Undeclared(f"no class {short(name)} is declared: add it to `types = raftplug.Types(…)`")
+        return kind
+
+    def decode(self, plain: Any, known: Known | None = None) -> Any:
+        """Return the value that plain data stand for, a copy.
+
+        Args:
+            plain: what `encode` returned.
+            known: for a machine's input: no other class, field or member is accepted, and no required field may be
+                missing.  Sets then iterate in the same order on every replica.
+
+        Raises:
+            InvalidTransition: the data are invalid.
+        """
+        kind = type(plain)
+        if kind is list:
+            return [self.decode(each, known) if type(each) in (list, dict) else each for each in plain]
+        if kind is not dict:
+            return plain
+        if len(plain) != 1 or (tag := next(iter(plain))) not in _TAGS:
+            return {
+                key: self.decode(each, known) if type(each) in (list, dict) else each for key, each in plain.items()
+            }
+        try:
+            return self._decode_tagged(tag, plain[tag], known)
+        except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError) as error:
+            raise InvalidTransition(f"invalid value {short(plain)}: {described(error)}") from None
+
+    def _decode_tagged(self, tag: str, body: Any, known: Known | None) -> Any:
+        if tag in READERS:
+            return READERS[tag](body)
+        if type(body) is not list:
+            raise TypeError("expected a list")
+        if tag == "~enum":
+            name, member = body
+            _check(name, [member] if type(member) is str else [], known)
+            return member_of(self.declared(name), member)
+        if tag == "~object":
+            return self._decode_object(body[0], body[1], known)
+        items = self.decode(body, known)
+        if tag == "~deque":
+            return deque(items[1], items[0])
+        if tag == "~defaultdict":
+            return defaultdict(self.factory(items[0]), items[1])
+        return (_LOCAL if known is None else _REPLICATED)[tag](items)
+
+    def _decode_object(self, name: str, plain: dict[str, Any], known: Known | None) -> Any:
+        _check(name, [key for key in plain if key[0] != "~"], known)
+        shape = shape_of(self.declared(name))
+        fields = shape.from_message({key: self.decode(each, known) for key, each in plain.items()})
+        fields.update(shape.defaults(fields))
+        if known is not None and (missing := [key for key in known[name] if key in shape.names and key not in fields]):
+            raise InvalidTransition(f"{name} lacks its field {missing[0]}")
+        return shape.build(fields)
+
+
+_LOCAL: Final[dict[str, Callable[[Any], Any]]] = {
+    **{tag: kind for kind, tag in (_SEQUENCES | _MAPPINGS).items()},
+    "~counter": lambda pairs: Counter(dict(pairs)),
+}
+_REPLICATED: Final = {**_LOCAL, "~set": SortedSet, "~frozenset": SortedFrozenSet}
+
+
+def _is_plain_dict(value: dict[Any, Any]) -> bool:
+    if _KEYS.issuperset(map(type, value)):
+        return len(value) != 1 or next(iter(value)) not in _TAGS
+    return all(type(key) is str or (type(key) is int and _LEAST <= key < _END) for key in value)
+
+
+def _check(name: str, parts: list[str], known: Known | None) -> None:
+    if known is None:
+        return
+    if name not in known:
+        raise Undeclared(f"the state machine has no class {short(name)}")
+    for each in parts:
+        if each not in known[name]:
+            raise Undeclared(f"the state machine's class {name} has no {short(each)}")
+
+
+def member_name(member: enum.Enum) -> str | int:
+    """The plain form of a member of an Enum: its name, since `auto()` numbers move with edits; a flag's value."""
+    return member.value if isinstance(member, enum.Flag) else member.name
+
+
+def member_of(kind: Any, name: str | int) -> Any:
+    """The inverse of `member_name`."""
+    return kind(name) if issubclass(kind, enum.Flag) else kind[name]

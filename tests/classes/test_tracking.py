@@ -1,0 +1,299 @@
+"""A tracked state behaves as an untracked one, and calls on it are atomic."""
+
+import bisect
+import copy
+import dataclasses
+import gc
+import json
+import threading
+from collections import Counter, OrderedDict, defaultdict, deque
+from datetime import UTC, date, datetime, timedelta, tzinfo
+from decimal import Decimal
+from random import Random
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import raftplug
+from raftplug import errors, heapq
+from raftplug.adapters import driven
+from raftplug.classes import collector
+from support import plain_classes
+from support.plain_classes import CLASSES, Item, Model, Slotted, graph, restored, snapshot_of
+
+NAMES = {
+    **vars(plain_classes),
+    **{each.__name__: each for each in (Counter, OrderedDict, UUID, date, datetime, timedelta, ZoneInfo)},
+    **{each.__name__.rpartition(".")[2]: each for each in (bisect, copy, dataclasses, heapq, json)},
+    "UTC": UTC,
+}
+KEYS = ["0", "1", "2", "50", "99", "'a'", "'b'", "(1, 'a')", "Color.RED", "Point(1)", "Decimal('1.5')", "1 << 70"]
+INDEXES = ["0", "1", "-1", "2", "-3", "9"]
+VALUES = [
+    *KEYS,
+    *("None", "2.5", "b'x'", "[]", "[1, [2]]", "{}", "{'a': [1]}", "{1, 2}", "frozenset('ab')", "([], 1)"),
+    *("Item('tea')", "Slotted()", "Point(1, [])", "Pair([], {})", "Model()", "Plain([])", "Right.READ | Right.WRITE"),
+    *("deque([1], 2)", "Counter('aab')", "defaultdict(list)", "OrderedDict(a=1)", "UUID(int=7)", "timedelta(1, 2, 3)"),
+    *("date(2030, 1, 2)", "datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo('Europe/Berlin'))"),
+    *("s.items", "s.table", "s.item", "s.model", "s.value", "local", "local"),
+]
+MAPPING = [
+    *("@[KEY] = VALUE", "del @[KEY]", "r = @.pop(KEY)", "r = @.pop(KEY, 5)", "r = @.popitem()", "@.clear()"),
+    *("r = @.setdefault(KEY, VALUE)", "@.update({KEY: VALUE}, z=1)", "@ |= {KEY: VALUE}", "r = @.get(KEY)"),
+    *("@[KEY] = @.pop(KEY)", "r = list(@)", "s.value = @.copy()", "s.value = @ | {KEY: 1}", "s.value = copy.copy(@)"),
+]
+SEQUENCE = [
+    *("@.append(VALUE)", "@.extend([VALUE, VALUE])", "@.insert(INDEX, VALUE)", "@[INDEX] = VALUE", "del @[INDEX]"),
+    *("r = @.pop()", "@.remove(KEY)", "@.reverse()", "@.clear()", "@ += [VALUE]", "@ *= 2", "r = @[INDEX]"),
+    *("s.value = @.copy()", "r = len(@)", "@[INDEX].append(VALUE)", "@.extend(@)"),
+]
+RECORD = ["@.parts = [VALUE]", "@.parts.append(VALUE)", "@.parts += [VALUE]", "s.value = copy.copy(@)", "r = @.parts"]
+STATEMENTS = [
+    *(each.replace("@", name) for each in MAPPING for name in ("s.table", "s.large", "s.ordered", "s.groups")),
+    *(each.replace("@", name) for each in SEQUENCE for name in ("s.items", "s.recent", "s.queue")),
+    *(each.replace("@", name) for each in RECORD for name in ("s.item", "s.slotted", "s.plain")),
+    *("s.items[INDEX:INDEX] = [VALUE]", "del s.items[INDEX:]", "del s.items[::2]", "s.items[::-1] = s.items"),
+    *("r = s.items.pop(INDEX)", "s.items.sort(key=lambda each: each.__class__.__name__)", "s.items = s.items[1:]"),
+    *("s.recent.appendleft(VALUE)", "s.recent.extendleft([1, 2])", "r = s.queue.popleft()", "s.queue.rotate(INDEX)"),
+    *("s.recent.rotate(INDEX)", "s.ordered.move_to_end(KEY)", "s.ordered.move_to_end(KEY, last=False)"),
+    *("r = s.ordered.popitem(last=False)", "s.groups[KEY].append(VALUE)", "s.nested[KEY][KEY] += 1"),
+    *("s.counts[KEY] += 1", "s.counts.update([KEY, KEY])", "s.counts.subtract([KEY])", "del s.counts[KEY]"),
+    *("s.counts += Counter([KEY])", "s.counts -= Counter([KEY])", "s.counts |= Counter('bb')", "s.counts.clear()"),
+    *("s.counts &= Counter('aab')", "r = s.counts.most_common(2)", "s.value = s.counts + s.counts"),
+    *("s.tags.add(KEY)", "s.tags.discard(KEY)", "s.tags.remove(KEY)", "s.tags |= {KEY}", "s.tags -= {KEY}"),
+    *("s.tags &= {KEY, 1, 'a'}", "s.tags ^= {KEY, 1}", "s.tags.update([KEY], 'xy')", "s.tags.clear()", "s.tags |= [1]"),
+    *("s.value = s.tags | {KEY}", "r = KEY in s.tags", "s.value = s.tags.copy()", "r = s.tags <= {1, 'a', 2}"),
+    *("heapq.heappush(s.heap, INDEX)", "r = heapq.heappop(s.heap)", "bisect.insort(s.sorted, INDEX)"),
+    *("s.model.count = INDEX", "s.model.count = 'x'", "s.model.other = VALUE", "s.model._note = 'a'"),
+    *(
+        "s.model.parts.append(VALUE)",
+        "s.value = s.model.model_copy()",
+        "r = s.model == Model()",
+        "s.slotted.count += 1",
+    ),
+    *("s.value = dataclasses.replace(s.item, name='x')", "r = s.item == Item('a')", "s.item.extra = VALUE"),
+    *("s.value = VALUE", "s.other = VALUE", "del s.other", "local = []", "local.append(VALUE)", "local = s.items"),
+    *("s.value = copy.deepcopy(s.table)", "r = json.dumps(s.sorted)", "r = isinstance(s.table, dict)"),
+]
+
+
+def initialize(s):
+    s.table, s.large, s.ordered = {"a": 1, 1: [], 2: 3}, dict.fromkeys(range(100)), OrderedDict(a=1, b=2)
+    s.groups, s.nested, s.counts = defaultdict(list), defaultdict(lambda: defaultdict(int)), Counter("aab")
+    s.items, s.recent, s.queue, s.heap, s.sorted = [1, [], "a"], deque([1, 2], 3), deque([[], 1, 2]), [], []
+    s.tags, s.value = {1, "a"}, None
+    s.item, s.slotted, s.model, s.plain = Item("a"), Slotted(), Model(), plain_classes.Plain([])
+
+
+def execute(s, code):
+    names = {**NAMES, "s": s, "local": [], "r": None}
+    exec(code, names)  # noqa: S102
+    return repr(graph(names["r"]))
+
+
+class Tracked(raftplug.Replicated):
+    types = raftplug.Types(*CLASSES)
+    __init__ = initialize
+
+    @raftplug.replicated
+    @raftplug.unchecked
+    def run(self, code):
+        return execute(self, code)
+
+
+class Untracked:
+    __init__ = initialize
+    run = execute
+
+
+def state(subject):
+    return graph(dict(vars(subject)))
+
+
+def statement(random):
+    text = random.choice(STATEMENTS)
+    for word, choices in (("VALUE", VALUES), ("KEY", KEYS), ("INDEX", INDEXES)):
+        while word in text:
+            text = text.replace(word, random.choice(choices), 1)
+    return text
+
+
+def outcome(subject, code):
+    try:
+        return subject.run(code)
+    except Exception as error:
+        return type(error)
+
+
+@settings(max_examples=60)
+@given(st.integers(0, 1 << 32))
+def test_random_statements_equal_an_untracked_copy_in_result_rollback_and_snapshot(seed):
+    random, accepted = Random(seed), []
+    tracked, other, plain = Tracked(), Tracked(), Untracked()
+    pending = []
+    for _ in range(25):
+        code = "\n".join(statement(random) for _ in range(random.randint(1, 4)))
+        code += "\nraise ZeroDivisionError" * (random.random() < 0.3)
+        expected = outcome(plain, code)
+        if isinstance(expected, str):
+            accepted.append(code)
+        else:
+            plain = Untracked()
+            for each in accepted:
+                plain.run(each)
+        assert outcome(tracked, code) == outcome(other, code) == expected, code
+        assert state(tracked) == state(other) == state(plain), code
+        assert list(tracked.tags) == list(other.tags)
+        assert driven(tracked).digest() == driven(other).digest()
+        if random.random() < 0.3:
+            other = restored(Tracked, snapshot_of(other))
+            pending.append((driven(tracked).stream_snapshot(1, 1), snapshot_of(tracked)))
+    for parts, expected in pending:  # Later calls have changed no snapshot.
+        assert b"".join(parts) == expected
+
+
+@pytest.mark.parametrize("template", STATEMENTS)
+def test_no_statement_changes_the_state_outside_a_call(template, subject=Tracked()):  # noqa: B008
+    before = snapshot_of(subject)
+    code = template.replace("VALUE", "7").replace("KEY", "'a'").replace("INDEX", "0")
+    plain = Untracked()
+    unchanged = state(plain)
+    outcome(plain, code)
+    if state(plain) != unchanged:
+        with pytest.raises(errors.ReadOnlyState):
+            execute(subject, code)
+    assert snapshot_of(subject) == before
+
+
+def test_another_thread_cannot_change_the_state_during_a_call():
+    subject, raised = Tracked(), []
+
+    def intrude():
+        with pytest.raises(errors.ReadOnlyState) as error:
+            subject.items.append(1)
+        raised.append(error)
+
+    NAMES["thread"] = threading.Thread(target=intrude)
+    subject.run("thread.start(); thread.join()")
+    assert len(raised) == 1 and len(subject.items) == 3
+
+
+class Zone(tzinfo):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("object()", "object cannot be stored"),
+        ("[{'a': lambda: 1}]", "function cannot be stored"),
+        ("s.table.keys()", "convert it to a built-in container"),
+        ("dataclasses.make_dataclass('Other', [])()", r"declare it, with `types = raftplug.Types\(Other\)`"),
+        ("'\\ud800'", "lone surrogate"),
+        ("{Plain([]): 1}", "Plain is mutable"),
+        ("defaultdict(lambda: 1)", "a defaultdict of"),
+        ("datetime(2030, 1, 1, tzinfo=Zone())", "use zoneinfo.ZoneInfo"),
+        ("[t := (), *[t := (t,) for _ in range(200)]][-1]", "nested too deep"),
+    ],
+)
+def test_a_value_that_cannot_be_stored_fails_its_call_and_changes_nothing(value, text):
+    NAMES["Zone"], subject = Zone, Tracked()
+    before = snapshot_of(subject)
+    with pytest.raises(errors.InvalidTransition, match=text):
+        subject.run(f"s.items.insert(0, []); del s.large[5]; s.table['x'] = {value}")
+    assert snapshot_of(subject) == before
+
+
+def test_a_long_chain_and_a_reference_to_the_object_survive_a_snapshot():
+    subject = Tracked()
+    subject.run("for _ in range(5000): s.value = [s.value]\ns.item.parts = s")
+    copied = restored(Tracked, snapshot_of(subject))
+    depth, link = 0, copied.value
+    while link is not None:
+        depth, link = depth + 1, link[0]
+    assert depth == 5000 and copied.item.parts is copied
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_same"),
+    [
+        ("s.value = 1; s.table['a'] = 2", "s.table['a'] = 5; s.table['a'] = 2; s.value = 1", True),
+        ("s.items += [1]", "s.items.append(1)", True),
+        ("s.value = 1", "s.value = 2", False),
+        ("s.value = 1", "s.value = True", False),
+        ("s.table['x'] = s.table['y'] = 1", "s.table['y'] = s.table['x'] = 1", False),
+        ("s.item.parts.append(1)", "s.slotted.parts.append(1)", False),
+        ("s.value = [{'a': Item('x')}]", "s.value = [{'a': Item('y')}]", False),
+        ("s.value = s.item", "s.value = s.slotted", False),
+    ],
+)
+def test_digests_are_equal_if_calls_have_the_same_effects(one, other, is_same):
+    subjects = Tracked(), Tracked()
+    subjects[0].run(one)
+    subjects[1].run(other)
+    assert (driven(subjects[0]).digest() == driven(subjects[1]).digest()) is is_same
+
+
+def test_sets_from_arguments_and_operators_iterate_in_sorted_order():
+    class Tags(raftplug.Replicated):
+        known = {"pear", "fig", "apple", "kiwi"}  # noqa: RUF012
+
+        @raftplug.replicated
+        def tag(self, tags, frozen):
+            return list(tags), list(frozen), list(self.known & tags), list(self.known)
+
+    tags = {"pear", "apple", "lime", "kiwi"}
+    assert Tags().tag(tags, frozenset(tags)) == (*[sorted(tags)] * 2, ["apple", "kiwi", "pear"], sorted(Tags.known))
+
+
+def test_the_heap_functions_return_items_in_order():
+    random, heap, mirror = Random(1), [5, 1, 3], [1, 3, 5]
+    heapq.heapify(heap)
+    for _ in range(500):
+        item = random.randrange(50)
+        match random.randrange(4) if heap else 0:
+            case 0 | 1:
+                heapq.heappush(heap, item)
+                bisect.insort(mirror, item)
+            case 2:
+                assert heapq.heappop(heap) == mirror.pop(0)
+            case 3:
+                bisect.insort(mirror, item)
+                assert heapq.heappushpop(heap, item) == mirror.pop(0)
+    assert sorted(heap) == mirror
+
+
+def test_survivors_of_a_slow_collection_are_frozen_until_the_heap_outgrows_the_state(monkeypatch):
+    calls, watcher, machine = [], collector._Collector(), Tracked()
+    monkeypatch.setattr(collector, "_SLOW_S", -1)
+    monkeypatch.setattr(gc, "callbacks", [])
+    for name in ("freeze", "unfreeze"):
+        monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
+
+    def collect():
+        for callback in gc.callbacks:
+            callback("start", {"generation": 2})
+            callback("stop", {"generation": 2})
+
+    watcher.note(machine, 10, False)
+    collect()
+    assert calls == []
+    watcher.note(machine, 10 * collector.LARGE, False)
+    collect()
+    watcher.note(machine, 10 * collector.LARGE, True)
+    assert calls == ["freeze"]
+    watcher.note(machine, 2 * collector.LARGE, True)
+    assert calls == ["freeze", "unfreeze"]
+
+
+def test_records_pass_for_their_class():
+    subject = Tracked()
+    assert repr(subject.item) == repr(Item("a")) and repr(subject.recent) == "deque([1, 2], maxlen=3)"
+    assert dataclasses.asdict(subject.item) == {"name": "a", "price": Decimal(0), "parts": []}
+    assert subject.model.model_dump() == {"count": 0, "parts": []}
+    assert type(copy.deepcopy(subject.slotted).parts) is list
+    with pytest.raises(TypeError):
+        vars(subject.item)["name"] = "b"
