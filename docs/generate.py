@@ -27,7 +27,7 @@ from raftplug.problems import CODES
 
 DOCS = Path(__file__).resolve().parent
 SOURCES = [DOCS.parent / "src", *sorted(DOCS.parent.glob("plugins/*/src"))]
-OTHER_API = ("client.pipeline", "leases", "facade", "problems", "reading", "urls", "testing")
+OTHER_API = ("client.pipeline", "leases", "facade", "outcomes", "problems", "reading", "urls", "testing")
 """Further public modules of raftplug."""
 
 
@@ -133,7 +133,7 @@ def listing(modules: dict[str, dict[str, str]]) -> Iterator[str]:
         yield paragraph(f"Import from `{public}`: {', '.join(f'`{name}`' for name in homes)}.")
     for public, homes in modules.items():
         for name, home in homes.items():
-            if name != "hookimpl":
+            if name not in ("hookimpl", "Consistency"):
                 yield from described(public, home, name)
 
 

@@ -21,7 +21,7 @@ RaftplugError
 │   │   └── Diverged            this replica's state differs from the others': it answers no requests
 │   ├── Overloaded              certainly not executed; a queue is full
 │   ├── OutcomeUnknown          may or may not have been executed
-│   │   └── Unconfirmed         a change of members or leader, or a snapshot, may still happen; also an Unavailable
+│   │   └── Unconfirmed         a call with several steps may have taken effect, or still may; also an Unavailable
 │   ├── Removed                 this node is no member any more, and stops
 │   ├── TransportError          the transport cannot be used as it is configured
 │   └── MalformedMessage        received bytes that are no valid message
@@ -189,7 +189,7 @@ class OutcomeUnknown(ClusterError):
 
 
 class Unconfirmed(OutcomeUnknown, Unavailable):
-    """An administrative change was not confirmed in time, and may have happened or still happen.
+    """A call with several steps, such as a change of members, may have taken effect in part, or still may.
 
     It is also an `Unavailable`, which earlier releases raised in its place.  To tell the two apart, catch
     `OutcomeUnknown` first.

@@ -155,17 +155,16 @@ def test_random_statements_equal_an_untracked_copy_in_result_rollback_and_snapsh
         assert b"".join(parts) == expected
 
 
-@pytest.mark.parametrize("template", STATEMENTS)
-def test_no_statement_changes_the_state_outside_a_call(template, subject=Tracked()):  # noqa: B008
+def test_no_statement_changes_the_state_outside_a_call():
+    subject, unchanged = Tracked(), state(Untracked())
     before = snapshot_of(subject)
-    code = template.replace("VALUE", "7").replace("KEY", "'a'").replace("INDEX", "0")
-    plain = Untracked()
-    unchanged = state(plain)
-    outcome(plain, code)
-    if state(plain) != unchanged:
-        with pytest.raises(errors.ReadOnlyState):
-            execute(subject, code)
-    assert snapshot_of(subject) == before
+    for template in STATEMENTS:
+        code, plain = template.replace("VALUE", "7").replace("KEY", "'a'").replace("INDEX", "0"), Untracked()
+        outcome(plain, code)
+        if state(plain) != unchanged:
+            with pytest.raises(errors.ReadOnlyState):
+                execute(subject, code)
+        assert snapshot_of(subject) == before, code
 
 
 def test_another_thread_cannot_change_the_state_during_a_call():

@@ -101,7 +101,7 @@ def _is_method(kind: type, name: str) -> bool:
     member = inspect.getattr_static(kind, name, None)
     if getattr(member, "__module__", None) == bare.__name__:
         return False  # A base class with bare marks was given it.
-    return inspect.isfunction(member) or isinstance(member, staticmethod | classmethod)
+    return inspect.isfunction(member.__func__ if isinstance(member, staticmethod | classmethod) else member)
 
 
 def signature_in(kind: type, name: str) -> inspect.Signature:

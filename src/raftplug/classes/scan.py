@@ -178,10 +178,8 @@ class Scan:
             parts = [each for each in (value.values() if isinstance(value, dict) else value) if callable(each)]
         elif not isinstance(value, ModuleType):
             self._declare(type(value))
-            parts = [
-                getattr(value, name, None) for name in ("__func__", "__wrapped__") if hasattr(type(value), "__get__")
-            ]
-            parts += [value.__func__] if inspect.ismethod(value) else []
+            is_bound = inspect.ismethod(value) or isinstance(value, staticmethod | classmethod)
+            parts = [value.__func__ if is_bound else inspect.getattr_static(value, "__wrapped__", None)]
         for part in parts:
             if part is not None:
                 self.use(part, place, what)
@@ -292,7 +290,7 @@ class _Code:
             self._outside[start] = self._text, value
         if isinstance(value, ModuleType):
             advice = hazards.of_module(value.__name__)
-            if advice and not is_prefix and not following.opname.startswith(("STORE_", "LOAD_CONST")):
+            if advice and not is_prefix and not following.opname.startswith("STORE_"):
                 self._report(f"the module {value.__name__}", advice)
         elif value is random.Random and following.opname == "CALL" and not following.arg:
             self._report("random.Random without a seed", hazards.RANDOM)

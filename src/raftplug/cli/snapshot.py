@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from raftplug.cli import options, output
-from raftplug.errors import Unavailable
+from raftplug.errors import Unavailable, Unconfirmed
 from raftplug.ids import Id
 
 
@@ -51,4 +51,4 @@ def command(id: Id | None, target: options.Target, timeout: float, as_json: bool
         rows = [(each["id"], each["index"], each["term"], each["bytes"], each["digest"][:16]) for each in made]
         output.table(("id", "index", "term", "bytes", "digest"), rows)
     if failed:
-        raise Unavailable("; ".join(failed))
+        raise Unconfirmed("; ".join(failed))

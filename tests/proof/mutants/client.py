@@ -14,7 +14,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "_BareProxy._propose",
         "self._client.upgrade_protocol(timeout)",
         "pass",
-        tests=("tests/replica/test_replicated_class.py::test_a_group_with_an_old_member_is_sent_only_lists",),
+        tests=("tests/classes/test_bare.py::test_a_group_with_an_old_member_is_sent_only_lists",),
     ),
     Mutant(
         "a default replaces a keyword argument",
@@ -22,7 +22,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "request_of",
         "rest.pop(each.name, each.default)",
         "(rest.pop(each.name, None), each.default)[1]",
-        tests=("tests/replica/test_replicated_class.py::test_a_group_with_an_old_member_is_sent_only_lists",),
+        tests=("tests/classes/test_bare.py::test_a_group_with_an_old_member_is_sent_only_lists",),
     ),
     Mutant(
         "a moved write keeps its sequence",

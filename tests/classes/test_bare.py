@@ -15,6 +15,7 @@ from raftplug.testing import ThreeNodes
 from raftplug.testing.kits import Check
 from raftplug.testing.kits.machine import checks
 from support.pages import PLUGIN_GUIDE
+from support.plain_classes import Member
 
 
 class Stock:
@@ -174,3 +175,80 @@ def test_the_class_of_the_documentation_works() -> None:
     with ThreeNodes(names["Stock"]) as three:
         stock = raftplug.proxy(names["Stock"], three.client)
         assert stock.add("apples", 3) == stock.count("apples") == 3
+
+
+def counter(version):
+    class Counter:
+        def __init__(self):
+            self.count, self.spare = 0, 1
+            if version == 2:
+                self.history = []
+
+        @raftplug.replicated
+        def add(self):
+            vars(self).pop("spare", None)
+            self.count += 1
+            if version == 2:
+                self.history.append(self.count)
+
+    return Counter
+
+
+def test_an_attribute_that_a_later_constructor_adds_survives_a_snapshot():
+    old = Member(counter(1))
+    old.call("add")
+    new = Member(counter(2), old)
+    new.call("add")
+    assert vars(new.subject) == {"count": 2, "history": [2]}
+
+
+def shelf(most, through_class):
+    class Shelf:
+        items, limits = {}, {"a": most}
+
+        if through_class:
+
+            @raftplug.replicated
+            def add(self, name):
+                Shelf.items[name] = Shelf.items.get(name, 0) + 1
+
+        else:
+
+            @raftplug.replicated
+            def add(self, name):
+                self.items[name] = self.items.get(name, 0) + 1
+
+        def query(self, name):
+            return self.items.get(name, 0)
+
+        def limit(self):
+            return self.limits["a"]
+
+    return Shelf
+
+
+@pytest.mark.parametrize("through_class", [False, True])
+def test_containers_of_the_class_are_in_snapshots_and_constants_stay_editable(through_class):
+    old = Member(shelf(1, through_class))
+    old.call("add", "a")
+    new = Member(shelf(2, through_class), old)
+    new.call("add", "a")
+    assert (new.read("query", "a"), new.read("limit")) == (2, 2)
+
+
+def test_a_method_named_query_gets_its_calls_and_the_requests_that_are_no_calls():
+    kind = shelf(1, False)
+    one, other = Member(kind), Member(kind)
+    one.call("add", "a")
+    assert (one.read("query", "a"), one.ask(codec.encode("a"))[1], other.read("query", "a")) == (1, 1, 0)
+
+
+def test_an_assignment_through_a_proxy_is_refused():
+    with pytest.raises(AttributeError, match="cannot assign to 'limit'"):
+        raftplug.proxy(Stock, None).limit = 50
+
+
+def test_a_class_gets_one_warning_that_names_the_base_class(caplog):
+    kind = counter(1)
+    Member(kind), Member(kind)
+    assert caplog.text.count("derive it from raftplug.Replicated") == 1

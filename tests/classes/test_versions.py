@@ -1,0 +1,254 @@
+"""A later version of a class takes the state over without a difference between replicas."""
+
+import logging
+from dataclasses import dataclass, field
+from decimal import Decimal
+
+import pytest
+
+import raftplug
+from raftplug import errors, logged
+from raftplug.testing import advance
+from support.plain_classes import Member
+
+
+def shop(number, declared=None):
+    """The class in its first or second form; `declared` is its `version`."""
+    if number == 1:
+
+        @dataclass
+        class Order:
+            total: Decimal
+
+    else:
+
+        @dataclass
+        class Order:
+            total: Decimal
+            notes: list = field(default_factory=list)
+            placed: object = None
+
+    class Shop(raftplug.Replicated):
+        version = declared or number
+
+        def __init__(self):
+            self.orders = {}
+            if number == 2:
+                self.history, self.revenue = [], Decimal(0)
+
+        @raftplug.replicated
+        def place(self, total):
+            id = len(self.orders)
+            order = Order(total)
+            if number == 2:
+                self.history.append(order)
+                self.revenue += total
+                order.placed = logged.now()
+            self.orders[id] = order
+            if number == 2 and id:
+                self.orders[id - 1].notes.append("followed")
+            return id
+
+        @raftplug.replicated
+        def keep(self, order: Order):
+            self.orders[len(self.orders)] = order
+
+        if number == 2:
+
+            @raftplug.replicated
+            def refund(self, id):
+                self.revenue -= self.orders.pop(id).total
+
+            def migrate(self, old_version):
+                self.history.append(f"from {old_version}")
+                self.revenue = sum(order.total for order in self.orders.values())
+
+    Shop.Order = Order
+    return Shop
+
+
+def started(kind, version=2):
+    member = Member(kind)
+    member.pass_time(0, version)
+    return member
+
+
+def test_replicas_of_two_versions_agree_until_the_upgrade_and_after_it():
+    old, new = shop(1), shop(2)
+    first = started(old)
+    first.call("place", Decimal(1))
+    early = Member(new, first)
+    assert [each.call("place", Decimal(2)) for each in (first, early)] == [1, 1]
+    back = Member(old, early)  # A member that lags gets the snapshot of an upgraded one.
+    assert vars(back.subject).keys() == {"orders"} and vars(back.subject.orders[1]) == {"total": 2}
+    assert first.machine.digest() == early.machine.digest() == back.machine.digest()
+
+    late = Member(new, first)
+    for each in (early, late):
+        each.pass_time(1, version=3)
+        assert each.subject.history == ["from 1"] and each.subject.revenue == 3
+        each.call("place", Decimal(4))
+        each.call("refund", 0)
+    assert b"".join(early.snapshot()) == b"".join(late.snapshot())
+    assert early.subject.history[1] is early.subject.orders[2] and early.subject.revenue == 6
+
+
+def test_a_call_that_only_the_later_version_knows_fails_on_all_replicas_until_the_upgrade():
+    old, new = shop(1), shop(2)
+    first = started(old)
+    first.call("place", Decimal(1))
+    second = Member(new, first)
+    request = second.plain(["keep", new.Order(Decimal(1), ["gift"])])
+    first.plain = second.plain = list
+    assert [first.call("refund", 0), second.call("refund", 0)] == ["ValueError", "UpgradePending"]
+    assert [first.call(*request), second.call(*request)] == ["Undeclared", "UpgradePending"]
+    second.pass_time(1, version=3)
+    assert second.call(*request) is None and second.subject.orders[1].notes == ["gift"]
+
+
+def test_a_new_group_of_a_later_version_is_not_migrated():
+    member = started(shop(2))
+    assert member.call("place", Decimal(1)) == 0
+    member.pass_time(1, version=3)
+    assert len(member.subject.history) == 1 and member.call("refund", 0) is None
+
+
+def test_attributes_and_fields_added_without_a_new_version_exist_and_are_reported(caplog):
+    first = started(shop(1))
+    first.call("place", Decimal(1))
+    second = Member(shop(2, declared=1), first)
+    assert second.call("place", Decimal(2)) == 1
+    assert second.subject.orders[0].notes == ["followed"] and len(second.subject.history) == 1
+    assert "Shop has the new attribute history and the same version" in caplog.text
+
+
+def test_an_earlier_class_refuses_the_state_of_a_later_one():
+    with pytest.raises(errors.MachineFailed, match="the state has version 2, and Shop has version 1"):
+        Member(shop(1), started(shop(2)))
+
+
+def test_an_edited_initial_value_does_not_change_a_stored_state():
+    def account(balance):
+        class Account(raftplug.Replicated):
+            def __init__(self):
+                self.balance, self.pin = balance, 1
+
+            @raftplug.replicated
+            def forget(self):
+                del self.pin
+
+        return Account
+
+    first = started(account(100))
+    first.call("forget")
+    assert vars(Member(account(200), first).subject) == {"balance": 100}
+
+
+def bank(base):
+    class Bank(base):
+        def __init__(self):
+            self.balances = {"a": 100, "b": 0}
+            if base is not object:
+                self.fee = Decimal(1)
+
+        @raftplug.replicated
+        def transfer(self, source, target, amount):
+            self.balances[source] -= amount
+            self.balances[target] += amount
+
+        def total(self):
+            return sum(self.balances.values())
+
+    return Bank
+
+
+def test_a_class_that_gains_the_base_class_keeps_its_old_entries_and_agrees_with_old_members():
+    old, replayed = Member(bank(object)), Member(bank(raftplug.Replicated))
+    for each in (old, replayed):
+        assert each.call("transfer", "a", "x", 10) == "KeyError"
+        each.pass_time(0, version=1)  # One member lacks the base class.
+        assert each.call("transfer", "a", "x", 10) == "KeyError"
+        assert each.read("total") == 80
+    assert Member(bank(object), replayed).read("total") == 80
+    loaded = Member(bank(raftplug.Replicated), old)
+    for each in (replayed, loaded):
+        each.pass_time(1, version=2)
+        assert each.call("transfer", "a", "x", 10) == "KeyError"
+        assert each.read("total") == 80 and each.subject.fee == 1
+    assert replayed.machine.digest() == loaded.machine.digest() != b""
+
+
+class Reminders(raftplug.Replicated):
+    def __init__(self):
+        self.rung, self.hours = [], 0
+        logged.call_later(3600, self._hourly)
+
+    @raftplug.replicated
+    def remind(self, seconds, what, fails=False):
+        timer = logged.call_later(seconds, self._ring, what, loudly=True)
+        if fails:
+            raise ValueError
+        return timer
+
+    @raftplug.replicated
+    def cancel(self, timer, fails=False):
+        was_pending = logged.cancel(timer)
+        if fails:
+            raise ValueError
+        return was_pending
+
+    @raftplug.replicated
+    def stamp(self):
+        return logged.now(), logged.uuid4(), logged.uuid4(), logged.random().random(), logged.serial()
+
+    def _ring(self, what, *, loudly):
+        self.rung.append(what)
+        assert what != "broken"
+
+    def _hourly(self):
+        self.hours += 1
+        logged.call_later(3600, self._hourly)
+
+
+def test_timers_fire_once_in_order_and_follow_rollbacks_and_snapshots(caplog):
+    first = started(Reminders)
+    timers = [first.call("remind", seconds, what) for seconds, what in ((30, "c"), (10, "a"), (20, "broken"), (5, "x"))]
+    first.call("remind", 1, "never", True)
+    assert [first.call("cancel", timers[1], True), first.call("cancel", timers[3])] == ["ValueError", True]
+    for each in (first, Member(Reminders, first)):
+        each.pass_time(9)
+        assert each.subject.rung == [] and each.due() == 10_000_001
+        each.pass_time(60)
+        each.pass_time(61)
+        assert each.subject.rung == ["a", "c"] and each.call("cancel", timers[0]) is False
+    assert [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR] == [
+        "the timer Reminders._ring failed, and changed nothing"
+    ] * 2
+
+
+def test_time_ids_and_random_numbers_are_those_of_the_log():
+    one, other = started(Reminders), started(Reminders)
+    first = one.call("stamp")
+    assert first == other.call("stamp") != one.call("stamp")
+    now, id, next_id, *_ = one.machine.types.decode(first)
+    assert now.timestamp() == 10**9 and id != next_id and id.version == 4
+
+
+def test_time_passes_in_a_unit_test_only_by_advance():
+    reminders = Reminders()
+    began = reminders.stamp()[0]
+    reminders.remind(30, "tea")
+    advance(reminders, 29)
+    assert reminders.rung == []
+    advance(reminders, 3 * 3600)
+    assert reminders.rung == ["tea"] and reminders.hours == 3
+    assert (reminders.stamp()[0] - began).total_seconds() == 29 + 3 * 3600
+
+
+def test_the_constructor_has_no_time():
+    class Stamped(raftplug.Replicated):
+        def __init__(self):
+            self.created = logged.now()
+
+    with pytest.raises(errors.InvalidArgument, match="has no value in __init__"):
+        Stamped()
