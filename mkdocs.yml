@@ -44,6 +44,7 @@ plugins:
 nav:
   - Overview: index.md
   - Tutorial: tutorial.md
+  - Replicated classes: replicated.md
   - Deployment: deployment.md
   - Operations: operations.md
   - Membership: membership.md

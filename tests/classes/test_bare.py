@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from random import Random
 from typing import Any
@@ -14,7 +13,6 @@ from raftplug import codec, errors
 from raftplug.testing import ThreeNodes
 from raftplug.testing.kits import Check
 from raftplug.testing.kits.machine import checks
-from support.pages import PLUGIN_GUIDE
 from support.plain_classes import Member
 
 
@@ -165,16 +163,6 @@ def test_what_cannot_be_replicated_is_refused_when_it_is_written() -> None:
         raftplug.replicated(7)  # type: ignore[type-var]
     with pytest.raises(errors.InvalidArgument, match="has no replicated method"):
         raftplug.proxy(dict, None)  # type: ignore[arg-type]
-
-
-def test_the_class_of_the_documentation_works() -> None:
-    section = PLUGIN_GUIDE.split("### A plain class\n")[1]
-    code = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
-    names: dict[str, Any] = {}
-    exec(code, names)  # noqa: S102
-    with ThreeNodes(names["Stock"]) as three:
-        stock = raftplug.proxy(names["Stock"], three.client)
-        assert stock.add("apples", 3) == stock.count("apples") == 3
 
 
 def counter(version):

@@ -3,9 +3,11 @@
 import re
 import subprocess
 import sys
+import textwrap
 
 import pytest
 
+import raftplug
 from support import servers
 from support.dev import dev
 from support.pages import DOCS, ROOT
@@ -51,21 +53,37 @@ def test_the_quick_start_of_the_readme_runs(tmp_path):
 @pytest.mark.slow
 def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
     text = (DOCS / "tutorial.md").read_text()
-    files = {tmp_path / block.split()[1]: block for block in blocks(text, "python|toml")}
+    files = {tmp_path / block.split()[1]: block for block in blocks(text, "python|toml") if block.startswith("#")}
     for file, content in files.items():
         file.parent.mkdir(exist_ok=True)
         file.write_text(content)
     install = "-m pip install --no-index --no-deps --no-build-isolation --target site ./raftplug-bank"
     python(*install.split(), cwd=tmp_path)  # Not into the environment of the other tests.
     env = {"PYTHONPATH": str(tmp_path / "site")}
-    script = "".join(blocks(text, "sh")[1:]).replace(". .venv/bin/activate\n", "")
+    before, after = text.split("## 6. Edit")
+    script = "".join(blocks(before, "sh")[1:]).replace(". .venv/bin/activate\n", "")
     with dev(tmp_path / "bank-data", env=env) as cluster:
         for file, content in files.items():
             file.write_text(cluster.localized(content))
         leader = cluster.nodes[cluster.groups["bank"]["leader"]]
-        assert "2 passed" in paste(cluster, script.replace("LEADER_PID", str(leader["pid"])), tmp_path)
+        paste(cluster, script.replace("LEADER_PID", str(leader["pid"])), tmp_path)
+        with raftplug.Client(cluster.redis, group="bank") as client:
+            assert client.read(["balance", "alice"], 60, at=cluster.groups["bank"]["leader"]) == 205  # It is back.
+    plugin = tmp_path / "site" / "raftplug_bank.py"
+    edited = re.sub(
+        r"(?s)class Bank.*?return self.balances\[account\]\n", blocks(after, "python")[0], plugin.read_text()
+    )
+    plugin.write_text(edited)
     with dev(tmp_path / "bank-data", env=env) as cluster:
-        assert cluster.shell("""raftplug read --group bank '{"account": "alice"}'""") == "35\n"
+        assert "2 passed" in paste(cluster, "".join(blocks(after, "sh")), tmp_path)
+
+
+def test_the_page_on_replicated_classes_runs():
+    define, call, wait, _, test = blocks((DOCS / "replicated.md").read_text(), "python")
+    wait = textwrap.indent(wait.replace("timeout=30", "timeout=0") + "    break", "    ")
+    cluster = "from raftplug.testing import ThreeNodes\nthree = ThreeNodes(Stock).__enter__()\nclient = three.client\n"
+    end = "import asyncio\nasyncio.run(main())\nthree.__exit__()\ntest_a_hold_expires()"
+    assert python("-c", f"{define}{cluster}{call}{test}async def main():\n{wait}\n{end}") == "3\n0\n"
 
 
 def embedding_example(word, server):

@@ -51,6 +51,32 @@ RUN
 ```
 """
 
+_CLASS: Final = '''\
+import raftplug
+
+
+class CLASS(raftplug.Replicated):
+    """Counts by name.  Call it through raftplug.proxy(CLASS, client), or: raftplug propose '["add", "a", 1]'."""
+
+    def __init__(self):
+        self.counts = {}
+
+    @raftplug.replicated
+    def add(self, name: str, number: int = 1) -> int:
+        self.counts[name] = self.counts.get(name, 0) + number
+        if self.counts[name] < 0:
+            raise ValueError("a count cannot be negative")  # The change is undone.
+        return self.counts[name]
+
+    def count(self, name: str) -> int:
+        return self.counts.get(name, 0)
+
+
+@raftplug.hookimpl
+def raftplug_state_machines():
+    return {"PART": CLASS}
+'''
+
 _MACHINE: Final = '''\
 class CLASS(StateMachine):
     """Adds numbers.  Transitions: {"add": 1}.  A query gives the sum."""
@@ -236,7 +262,7 @@ _IMPORTS: Final = "from raftplug import Snapshot, StateMachine, hookimpl\n\n\n"
 # For each kind: the module, its test, further arguments of the check, and how a node uses the plugin.
 _KINDS: Final = {
     "machine": (
-        _IMPORTS + _MACHINE,
+        _CLASS,
         _TEST.replace("NAMES", "CLASS").replace("KIT", "machine").replace("ARGUMENTS", "CLASS"),
         "",
         _NODE,

@@ -31,7 +31,7 @@ def command(ctx: click.Context, as_json: bool) -> None:
     \b
     Example:
       raftplug plugins
-      raftplug plugins new raftplug-counter --kind machine
+      raftplug plugins new raftplug-counter
       raftplug plugins check raftplug-counter
     """
     if ctx.invoked_subcommand is not None:
@@ -150,7 +150,13 @@ def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[lis
 
 @command.command("new")
 @click.argument("name")
-@click.option("--kind", type=click.Choice(new_plugin.KINDS), required=True, help="Kind of plugin to create.")
+@click.option(
+    "--kind",
+    type=click.Choice(new_plugin.KINDS),
+    default="machine",
+    show_default=True,
+    help="Kind of plugin to create.",
+)
 def new(name: str, kind: str) -> None:
     """Create a plugin package from a template.
 
@@ -158,7 +164,7 @@ def new(name: str, kind: str) -> None:
 
     \b
     Example:
-      raftplug plugins new raftplug-counter --kind machine
+      raftplug plugins new raftplug-counter
       pip install -e './raftplug-counter[test]' && pytest raftplug-counter
     """
     directory = Path(name)

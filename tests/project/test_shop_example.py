@@ -1,0 +1,108 @@
+"""The shop in examples/ keeps every acknowledged order through a killed leader and an upgrade under load."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+
+import pytest
+
+import raftplug
+from raftplug.transport.embedded_server import EmbeddedServer
+from support.pages import ROOT
+from support.ports import free_ports
+from support.processes import PEERS, Running
+from support.waiting import wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
+
+SHOP = ROOT / "examples" / "shop"
+STOCK = 10**6
+
+
+def install(version, directory):
+    """Install a release with pip, apart from the environment of the other tests; returns its PYTHONPATH."""
+    source, site = shutil.copytree(SHOP / version, directory / version), directory / f"site-{version}"
+    pip = [sys.executable, "-m", "pip", "install", "-q", "--no-index", "--no-deps", "--no-build-isolation"]
+    subprocess.run([*pip, "--target", site, source], check=True)
+    return os.pathsep.join([str(site), *filter(None, [os.environ.get("PYTHONPATH")])])
+
+
+def test_every_acknowledged_order_is_there_once(tmp_path, core):
+    paths = {version: install(version, tmp_path) for version in ("v1", "v2")}
+    (port,), nodes, bought, done = free_ports(1), {}, [], threading.Event()
+
+    def ask(method, path):
+        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method=method)
+        with urllib.request.urlopen(request, timeout=60) as answer:
+            return json.load(answer)
+
+    def start(id, version):
+        words = f"node --id {id} --peers {','.join(PEERS)} --bootstrap --group shop --machine shop --core {core.name}"
+        place = ("--redis", server.url, "--data-dir", str(tmp_path / id))
+        nodes[id] = Running(tmp_path / "logs", *words.split(), *place, PYTHONPATH=paths[version])
+        stack.callback(nodes[id].end)
+
+    def customer():
+        while not done.is_set():
+            ask("POST", "/reservations?product=tea&seconds=0.05")  # Abandoned.
+            bought.append(ask("PUT", "/orders/" + ask("POST", "/reservations?product=tea&count=2"))["id"])
+
+    def serve_more():
+        count = len(bought)
+        wait_until(lambda: [each.result() for each in customers if each.done()] or len(bought) > count + 20, "orders")
+
+    def is_whole():
+        rows = client.status()["replicas"]
+        return len(rows) == 3 and all(row["applied"] and (row["lag"] or 0) < 100 for row in rows)
+
+    def supply():
+        with contextlib.suppress(ConnectionError, urllib.error.URLError):
+            return ask("POST", f"/products/tea?price=3.50&count={STOCK}")
+
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(EmbeddedServer(real=True))
+        client = stack.enter_context(raftplug.Client(server.url, group="shop"))
+        for id in PEERS:
+            start(id, "v1")
+        command = [sys.executable, "-m", "uvicorn", "app:app", "--app-dir", SHOP, "--log-level", "warning"]
+        environment = {**os.environ, "RAFTPLUG_REDIS": server.url, "PYTHONPATH": paths["v1"]}
+        stack.callback(stack.enter_context(subprocess.Popen([*command, "--port", str(port)], env=environment)).kill)
+        client.members(timeout=60)
+        assert wait_until(supply, "the web API") == {"price": "3.50", "stock": STOCK}
+        pool = stack.enter_context(ThreadPoolExecutor())
+        stack.callback(done.set)
+        customers = [pool.submit(customer) for _ in range(4)]
+        serve_more()
+
+        leader = wait_until(lambda: client.status()["leader"], "a leader")
+        assert nodes[leader].end() == -signal.SIGKILL
+        serve_more()
+        start(leader, "v2")  # It replays the calls of version 1.
+        for id in sorted(set(PEERS) - {leader}):
+            wait_until(is_whole, "three members")
+            serve_more()
+            assert nodes[id].end(signal.SIGTERM) == 0
+            start(id, "v2")
+        wait_until(lambda: client.info()["machine_version"] == 2, "the upgrade")
+        serve_more()
+        done.set()
+        assert [each.result() for each in customers] == [None] * 4
+
+        wait_until(lambda: ask("GET", "/products/tea")["stock"] == STOCK - 2 * len(bought), "the expiry of the rest")
+        orders = [each for start in range(0, len(bought) + 1, 1000) for each in ask("GET", f"/orders?start={start}")]
+        assert sorted(each["id"] for each in orders) == sorted(set(bought)) == sorted(bought)
+        last = ["list_orders", len(bought) - 1]
+        for id in PEERS:
+            assert client.read(["total_revenue"], 60, at=id) == {"~decimal": str(Decimal("7.00") * len(bought))}
+            assert client.read(last, 60, at=id)[0]["~object"][1]["number"] == len(bought)
+        client.transfer_leadership(timeout=60)  # The replicas are compared after an election.
+        assert all(each.process.poll() is None for each in nodes.values())
+        assert not any("diverged" in each.read_text() for each in (tmp_path / "logs").iterdir())
