@@ -27,7 +27,18 @@ from raftplug.problems import CODES
 
 DOCS = Path(__file__).resolve().parent
 SOURCES = [DOCS.parent / "src", *sorted(DOCS.parent.glob("plugins/*/src"))]
-OTHER_API = ("client.pipeline", "leases", "facade", "outcomes", "problems", "reading", "urls", "testing")
+OTHER_API = (
+    "client.pipeline",
+    "leases",
+    "facade",
+    "logged",
+    "heapq",
+    "outcomes",
+    "problems",
+    "reading",
+    "urls",
+    "testing",
+)
 """Further public modules of raftplug."""
 
 

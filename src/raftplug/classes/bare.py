@@ -105,7 +105,7 @@ def _names_its_class(machine: type) -> bool:
     """Whether a method may reach a container through the class, and not through the object."""
     codes: list[Any] = []
     for base in machine.__mro__:
-        for member in vars(base).values():
+        for member in (each for name, each in vars(base).items() if name != HOOK):
             if isinstance(member, classmethod) and base is not object:
                 return True
             codes.append(getattr(inspect.unwrap(member), "__code__", None) if callable(member) else None)
