@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 import tempfile
+import textwrap
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -303,6 +304,25 @@ def many_groups(smoke: bool) -> Section:
     return Section(table(head, [[number(value) for value in row]]))
 
 
+def replicated(smoke: bool) -> Section:
+    items = 2_000 if smoke else 1_000_000
+    found = script("replicated.py", items=items, runs=1 if smoke else 9)
+    labels = {"update": "an update", "failed": "a failed call", "record": "a new nested record"}
+    rows = []
+    for load, label in labels.items():
+        bare, few, many = (found[f"{load}.{each}"] for each in ("bare.few", "tracked.few", "tracked.many"))
+        rows.append([label, cell(bare, 2), cell(few, 2), cell(ratios(few, bare), 2), cell(ratios(many, few), 2)])
+    head = ["call", "bare class, µs", "`Replicated`, µs", "ratio", f"{items:,} records / 1,000"]
+    size = found["bytes.tracked"]
+    text = (
+        f"A record takes {number(size)} bytes, {times([size / found['bytes.bare']])}"
+        f" as many as in the bare class. With {items:,} records on three node processes, a snapshot takes "
+        f"{number(found['snapshot_s'], 2)} s and a full garbage collection {number(found['collection_ms'], 2)} ms. "
+        f"Meanwhile the slowest write takes {number(found['write_ms'], 2)} ms; elections: {found['elections']}."
+    )
+    return Section(f"{table(head, rows)}\n\n{textwrap.fill(text, 120)}")
+
+
 def growth(smoke: bool) -> Section:
     found = script("growth.py", longest=1000 if smoke else 10**5, groups=1 if smoke else 100, runs=1 if smoke else 3)
     return Section("![CPU time per entry](growth.svg)", "", [Record(**each) for each in found["records"]])
@@ -319,6 +339,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "peers": libraries,
     "rolling": rolling,
     "redundancy": redundancy,
+    "replicated": replicated,
     "locks": locking,
     "queue": work_queue,
     "sqlite": sql,

@@ -47,7 +47,7 @@ def shop(number, declared=None):
             self.orders[id] = order
             if number == 2 and id:
                 self.orders[id - 1].notes.append("followed")
-            return id
+            return order
 
         @raftplug.replicated
         def keep(self, order: Order):
@@ -78,7 +78,7 @@ def test_replicas_of_two_versions_agree_until_the_upgrade_and_after_it():
     first = started(old)
     first.call("place", Decimal(1))
     early = Member(new, first)
-    assert [each.call("place", Decimal(2)) for each in (first, early)] == [1, 1]
+    assert first.call("place", Decimal(2)) == early.call("place", Decimal(2))
     back = Member(old, early)  # A member that lags gets the snapshot of an upgraded one.
     assert vars(back.subject).keys() == {"orders"} and vars(back.subject.orders[1]) == {"total": 2}
     assert first.machine.digest() == early.machine.digest() == back.machine.digest()
@@ -108,7 +108,7 @@ def test_a_call_that_only_the_later_version_knows_fails_on_all_replicas_until_th
 
 def test_a_new_group_of_a_later_version_is_not_migrated():
     member = started(shop(2))
-    assert member.call("place", Decimal(1)) == 0
+    member.call("place", Decimal(1))
     member.pass_time(1, version=3)
     assert len(member.subject.history) == 1 and member.call("refund", 0) is None
 
@@ -117,7 +117,7 @@ def test_attributes_and_fields_added_without_a_new_version_exist_and_are_reporte
     first = started(shop(1))
     first.call("place", Decimal(1))
     second = Member(shop(2, declared=1), first)
-    assert second.call("place", Decimal(2)) == 1
+    second.call("place", Decimal(2))
     assert second.subject.orders[0].notes == ["followed"] and len(second.subject.history) == 1
     assert "Shop has the new attribute history and the same version" in caplog.text
 

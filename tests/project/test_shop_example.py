@@ -60,6 +60,7 @@ def test_every_acknowledged_order_is_there_once(tmp_path, core):
         wait_until(lambda: [each.result() for each in customers if each.done()] or len(bought) > count + 20, "orders")
 
     def is_whole():
+        assert [each.stderr() for each in nodes.values() if each.process.poll() is not None] == []
         rows = client.status()["nodes"]
         return len(rows) == 3 and all(row.get("applied") and (row["lag"] or 0) < 100 for row in rows)
 

@@ -118,7 +118,8 @@ class Member(Replica):
         return value[0] if code == FAILED else value
 
     def plain(self, request):
-        return self.machine.types.encode(list(request)) if hasattr(self.machine, "types") else list(request)
+        is_tracked = self.applier.abilities.tracks
+        return self.machine.state.definition.types.encode(list(request)) if is_tracked else list(request)
 
     def read(self, *request):
         return self.ask(codec.encode(list(request)))[1]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime, time
 from typing import Any, Final
 from zlib import crc32
@@ -29,9 +29,6 @@ from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
 MASK: Final = (1 << 32) - 1
 _AS_THEY_ARE: Final = frozenset({*ATOMS, *SCALARS} - {datetime, time})
 
-Hidden = Mapping[type, frozenset[str]]
-"""By class, the fields that a version of it added which is not in effect yet."""
-
 
 def roll_back(log: list[Entry]) -> None:
     """Undo the changes of a call."""
@@ -45,7 +42,7 @@ def roll_back(log: list[Entry]) -> None:
         target.settle()
 
 
-def immutable_form(value: Any, types: Types, hidden: Hidden) -> dict[str, Any]:
+def immutable_form(value: Any, types: Types) -> dict[str, Any]:
     """The tag and the parts of an immutable value that msgpack cannot pack, for its hook `default`."""
     kind = type(value)
     if kind in SCALARS:
@@ -57,19 +54,8 @@ def immutable_form(value: Any, types: Types, hidden: Hidden) -> dict[str, Any]:
         return {"~frozenset": list(in_order(value))}
     if isinstance(value, enum.Enum):
         return {"~enum": [types.name_of(kind), member_name(value)]}
-    fields = visible(shape_of(kind).read(value), kind, hidden)
+    fields = types.visible(shape_of(kind).read(value), kind)
     return {"~object": [types.name_of(kind), list(fields), list(fields.values())]}
-
-
-def visible(fields: dict[str, Any], kind: type, hidden: Hidden) -> dict[str, Any]:
-    """The fields of a record without the hidden ones."""
-    names = hidden.get(kind) if hidden else None
-    if not names:
-        return fields
-    fields = {name: value for name, value in fields.items() if name not in names}
-    if unset := tuple(each for each in fields.pop("~unset", ()) if each not in names):
-        fields["~unset"] = unset
-    return fields
 
 
 class Commit:
@@ -80,18 +66,17 @@ class Commit:
         factory_name: returns the name under which snapshots store a `default_factory`; None if it has none.
 
     Attributes:
-        hidden: see `Hidden`.
+        types: they say which fields are hidden.
         attributes: the `__dict__` of the machine's object.
         hidden_attributes: those of its keys that are hidden.
         count: of the objects that it has tracked.
     """
 
     def __init__(self, types: Types, factory_name: Callable[[Any], str | None]) -> None:
-        self.hidden: Hidden = {}
         self.attributes: Any = None
         self.hidden_attributes: frozenset[str] = frozenset()
         self.count = 0
-        self._types = types
+        self.types = types
         self._factory_name = factory_name
         self._pack = msgpack.Packer(default=self._form, strict_types=True).pack
         self._copies: dict[int, tuple[Any, Any]] = {}  # By the id of a new value: the value, and its tracked copy.
@@ -105,7 +90,7 @@ class Commit:
             InvalidTransition: a value cannot be stored; the caller rolls back.
         """
         try:
-            if self.hidden or self.hidden_attributes:  # An object that both kinds of places hold is not hidden.
+            if self.types.hidden or self.hidden_attributes:  # An object that both kinds of places hold is not hidden.
                 self._take([entry for entry in log if not self._is_hidden(entry)], True)
                 self._take([entry for entry in log if self._is_hidden(entry)], False)
             else:
@@ -130,7 +115,7 @@ class Commit:
             return True
         if target is self.attributes:
             return place in self.hidden_attributes
-        return isinstance(target, Record) and place in self.hidden.get(target.__class__, ())
+        return isinstance(target, Record) and place in self.types.hidden.get(target.__class__, ())
 
     def _take(self, log: list[Entry], counts: bool) -> None:
         pack, sums, inserted = self._pack, self._sums, 0
@@ -189,7 +174,7 @@ class Commit:
         """Return `fields` itself if no value needs a tracked copy, else a new dict."""
         if _AS_THEY_ARE.issuperset(map(type, fields.values())):
             return fields
-        hidden, copies = self.hidden.get(kind, ()), {}
+        hidden, copies = self.types.hidden.get(kind, ()), {}
         for key, value in fields.items():
             if type(value) not in _AS_THEY_ARE and not isinstance(value, Tracked):
                 copies[key] = self._track(value, None if key in hidden else self._tag(tag, key), depth)
@@ -213,9 +198,7 @@ class Commit:
                 )
             made = TRACKED[kind].empty(tag, option)
             self._unfilled.append((made, value))
-        elif (
-            self._types.name_of(kind) and not isinstance(value, enum.Enum | Exception) and not shape_of(kind).is_frozen
-        ):
+        elif self.types.name_of(kind) and not isinstance(value, enum.Enum | Exception) and not shape_of(kind).is_frozen:
             made = new_record(kind, tag)
             self._unfilled.append((made, shape_of(kind).read(value)))
         else:
@@ -236,8 +219,8 @@ class Commit:
             if not keeps_zone(value):
                 raise InvalidTransition(f"a time in {type_name(value.tzinfo)} cannot be stored: use zoneinfo.ZoneInfo")
             return value
-        if self._types.name_of(kind) is None or issubclass(kind, Exception):
-            raise self._types.unsupported(value)
+        if self.types.name_of(kind) is None or issubclass(kind, Exception):
+            raise self.types.unsupported(value)
         if issubclass(kind, enum.Enum):
             return value
         shape = shape_of(kind)
@@ -253,12 +236,12 @@ class Commit:
         elif kind in (datetime, time) or isinstance(key, enum.Enum):
             self._immutable(key, kind, None, depth)
             return
-        elif self._types.name_of(kind) is not None and shape_of(kind).is_frozen:
+        elif self.types.name_of(kind) is not None and shape_of(kind).is_frozen:
             parts = shape_of(kind).read(key).values()
-        elif isinstance(key, Tracked | list | dict | set) or self._types.name_of(kind) is not None:
+        elif isinstance(key, Tracked | list | dict | set) or self.types.name_of(kind) is not None:
             raise InvalidTransition(f"{type_name(key)} is mutable, and cannot be a key or in a set: use its id")
         else:
-            raise self._types.unsupported(key)
+            raise self.types.unsupported(key)
         if depth <= 0:
             raise InvalidTransition("a key is nested too deep to be stored")
         for each in parts:
@@ -270,7 +253,7 @@ class Commit:
             if isinstance(made, Record):
                 kind = made.__class__
                 content = self._track_fields(content, tag, kind)
-                form: Any = dict(sorted(visible(content, kind, self.hidden).items()))
+                form: Any = dict(sorted(self.types.visible(content, kind).items()))
             elif isinstance(made, Spliced):
                 content = form = self._track_items(content if type(content) is list else list(content), tag)
             else:
@@ -291,4 +274,4 @@ class Commit:
     def _form(self, value: Any) -> Any:
         if isinstance(value, Tracked):
             return {0: value._tag_}
-        return immutable_form(value, self._types, self.hidden)
+        return immutable_form(value, self.types)

@@ -24,7 +24,7 @@ from raftplug.failures import stops
 from raftplug.foreign import log_raised, type_name
 from raftplug.state_machine import Snapshot, Wait
 from raftplug.typed.exceptions import attach_fields
-from raftplug.typed.types import Undeclared
+from raftplug.typed.types import Types, Undeclared
 
 _logger = logging.getLogger("raftplug.machine")
 _CHANGED: Final = "state"
@@ -49,10 +49,13 @@ class ReplicatedMachine(Adapter):
         """Make the initial state."""
         self.is_attached = False
         self.state = State(self.subject, initialize)
-        self.types = self.state.types
         self.version = self.state.definition.version + 1
         self._local: ApplyContext | None = None
         self._added: set[str] = set()  # The attributes that a state of version BARE lacks.
+
+    @property
+    def types(self) -> Types:
+        return self.state.types
 
     def attach(self) -> None:
         self.is_attached = True

@@ -18,7 +18,7 @@ from zlib import crc32
 import msgpack
 
 from raftplug import codec
-from raftplug.classes.commit import Hidden, immutable_form, visible
+from raftplug.classes.commit import immutable_form
 from raftplug.classes.containers import TRACKED, Container, TrackedDict, option_of, tracked_copy
 from raftplug.classes.current import Tracked
 from raftplug.classes.records import Record, new_record
@@ -43,8 +43,7 @@ class Capture:
     Args:
         subject: the machine's object.
         roots: dicts that hold the whole state; the capture keeps a copy.
-        types, hidden: as for `Commit`.
-        factory_name: likewise.
+        types, factory_name: as for `Commit`.
     """
 
     def __init__(
@@ -52,10 +51,9 @@ class Capture:
         subject: Tracked,
         roots: list[dict[Any, Any]],
         types: Types,
-        hidden: Hidden,
         factory_name: Callable[[Any], str | None],
     ) -> None:
-        self._types, self._hidden, self._factory_name = types, hidden, factory_name
+        self._types, self._factory_name = types, factory_name
         self._table: list[Any] = [subject, *roots]
         self._numbers = {id(each): number for number, each in enumerate(self._table)}
         self._written = 1
@@ -82,8 +80,8 @@ class Capture:
             if type(content) is list:
                 part += pack(len(content))
             else:
-                if self._hidden and isinstance(target, Record):
-                    content = visible(content, target.__class__, self._hidden)
+                if self._types.hidden and isinstance(target, Record):
+                    content = self._types.visible(content, target.__class__)
                 part += pack(2 * len(content))
                 content = chain.from_iterable(content.items())
             for value in content:
@@ -96,7 +94,7 @@ class Capture:
 
     def _form(self, value: Any) -> Any:
         if not isinstance(value, Tracked):
-            return immutable_form(value, self._types, self._hidden)
+            return immutable_form(value, self._types)
         number = self._numbers.setdefault(id(value), len(self._table))
         if number < len(self._table):
             return {_SEEN: number}

@@ -35,7 +35,7 @@ class State:
     """The state of one object.  One thread at a time changes it.
 
     A state has a version of its own, which only a log entry raises.  While the class has a later one, the attributes
-    and fields that it adds are *hidden*: they exist, but are neither compared nor stored, since replicas with the
+    and fields that it adds are *hidden*: they exist, but are not compared, stored or sent, since replicas with the
     earlier class lack them.
 
     Args:
@@ -105,7 +105,8 @@ class State:
 
     def _expose(self) -> None:
         self.interface: dict[str, Any] = {**self.definition.interface, "attributes": self._initial_names}
-        self._commit.hidden, self._commit.hidden_attributes = {}, frozenset()
+        self.types = self._commit.types = self.definition.types
+        self._commit.hidden_attributes = frozenset()
 
     def _assign(self, attributes: dict[str, Any], *, counts: bool) -> None:
         """Set attributes.  Unless that `counts`, the checksums stay: replicas do it at different indexes."""
@@ -148,7 +149,7 @@ class State:
         """The bytes of the present state; any thread may take them while calls go on."""
         commit = self._commit
         attributes = {name: each for name, each in vars(self.subject).items() if name not in commit.hidden_attributes}
-        capture = Capture(self.subject, [attributes, self.timers.table], self.types, commit.hidden, self._factory_name)
+        capture = Capture(self.subject, [attributes, self.timers.table], self.types, self._factory_name)
         self.captures = [*(each for each in self.captures if each() is not None), weakref.ref(capture)]
         header = {"version": self.version, "chain": self.chain, "interface": self.interface}
         return capture.parts(header, lambda count: collector.note(self, count, True))
@@ -184,12 +185,13 @@ class State:
         classes, known = self.types.classes(), self.definition.interface["classes"]
         added = {name: frozenset(known[name]) - set(old) for name, old in stored["classes"].items() if name in known}
         self.interface = stored
-        self._commit.hidden = {classes[name]: fields for name, fields in added.items() if fields}
+        hidden = {classes[name]: fields for name, fields in added.items() if fields}
+        self.types = self._commit.types = self.types.hiding(hidden)
         self._commit.hidden_attributes = frozenset(attributes)
 
     def reveal(self) -> None:
         """Give what is hidden its initial value, which is the same on every replica, and count it from now on."""
-        if self._commit.hidden:
+        if self.types.hidden:
             version = self.version
             self.load(self.capture(), self.definition.version)
             self.version = version

@@ -212,6 +212,14 @@ class _Model(Shape):
         return fields
 
 
+def without(fields: dict[str, Any], names: frozenset[str]) -> dict[str, Any]:
+    """What `Shape.read` would return if the class lacked these fields."""
+    fields = {name: value for name, value in fields.items() if name not in names}
+    if unset := tuple(each for each in fields.pop(_UNSET, ()) if each not in names):
+        fields[_UNSET] = unset
+    return fields
+
+
 def _is_constant(factory: Any) -> bool:
     """Whether a default factory can reach neither a clock nor a random source."""
     if type(factory) is FunctionType:

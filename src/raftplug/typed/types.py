@@ -9,6 +9,7 @@ import enum
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
+from copy import copy
 from decimal import Decimal
 from typing import Any, Final
 
@@ -18,7 +19,7 @@ from raftplug.foreign import described, short, short_name, type_name
 from raftplug.typed.machine import declare
 from raftplug.typed.scalars import READERS, SCALARS
 from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order
-from raftplug.typed.shapes import annotated, is_plain_class, is_value_class, shape_of
+from raftplug.typed.shapes import annotated, is_plain_class, is_value_class, shape_of, without
 
 ATOMS: Final = frozenset({type(None), bool, float, str, bytes})
 """With the integers of 64 bits, the plain data that hold no others."""
@@ -71,6 +72,7 @@ class Types:
         self._classes: dict[str, Any] = {}
         self._names: dict[type, str] = {}
         self._is_complete = False
+        self.hidden: Mapping[type, frozenset[str]] = {}
         for name, kind in [*named.items(), *((None, each) for each in classes)]:
             if not isinstance(kind, type) or not (
                 is_value_class(kind) or is_plain_class(kind) or issubclass(kind, Exception)
@@ -91,6 +93,16 @@ class Types:
     def extended(self, classes: Iterable[type]) -> Types:
         """Return these types and `classes`."""
         return Types(*self._given[0], *classes, **self._given[1])
+
+    def hiding(self, fields: Mapping[type, frozenset[str]]) -> Types:
+        """Return a copy that leaves these fields of each class out of what it encodes."""
+        types = copy(self)
+        types.hidden = fields
+        return types
+
+    def visible(self, fields: dict[str, Any], kind: type) -> dict[str, Any]:
+        """The fields of an instance without the hidden ones."""
+        return without(fields, self.hidden[kind]) if kind in self.hidden else fields
 
     def _add(self, kind: type, name: str | None = None) -> None:
         if kind in self._names and name is None:
@@ -181,7 +193,7 @@ class Types:
         if issubclass(kind, enum.Enum):
             return {"~enum": [name, member_name(value)]}
         shape = shape_of(kind)
-        fields = shape.to_message(shape.read(value))
+        fields = shape.to_message(self.visible(shape.read(value), kind))
         return {"~object": [name, {key: encode(each, depth - 2) for key, each in fields.items()}]}
 
     def _pairs(self, mapping: Mapping[Any, Any], depth: int) -> list[Any]:
