@@ -37,6 +37,7 @@ def test_a_clean_stop_leaves_a_snapshot_of_every_group(tmp_path: Path) -> None:
     for name in names[::7]:
         shown = json.loads(run("log", tmp_path, "--group", name, "--json").output)
         assert shown["snapshot"] == shown["last"] > 0
+        assert {"add": 1} in [entry["value"] for entry in shown["entries"]]
 
 
 def test_kill_leaves_no_snapshot() -> None:

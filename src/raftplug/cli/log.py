@@ -27,7 +27,7 @@ _COLUMNS: Final = ("index", "term", "kind", "value")
 def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     """Show the Raft log of a stopped node.
 
-    DIR is the node's data directory. Entries covered by a snapshot are not shown. The last entries may be uncommitted:
+    DIR is the node's data directory. Compacted entries are not shown. The last entries may be uncommitted:
     one node's log does not show which are. A note marks the entry at which the node stopped, and entries that are
     marked or skipped (see `raftplug skip`).
 
@@ -38,6 +38,7 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     from raftplug import core
     from raftplug.replica.replay import tie_to_log
     from raftplug.storage.disk import DirectoryStorage
+    from raftplug.storage.records import entries_in
 
     with contextlib.closing(DirectoryStorage(data_dir, None, begin=False)) as storage:
         stored = storage.load(group)
@@ -48,11 +49,9 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     log = stored.log(core)
     tie_to_log(record, log, 0)
     notes = _notes(record, log)
-    asked, first = first, max(first, log.base_index + 1)
+    asked, first = first, max(first, stored.first)
     rows = (  # One entry at a time: decoded and formatted, a log takes many times its size.
-        (index, term, *_shown(kind, payload))
-        for index in range(first, log.last_index + 1)
-        for kind, term, payload in log.entries(index, index + 1)
+        (index, term, *_shown(kind, payload)) for index, term, kind, payload in entries_in(stored) if index >= first
     )
     if as_json:
         ends = {"snapshot": log.base_index, "last": log.last_index}
@@ -68,7 +67,7 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
         line = f"{{:>{max(5, len(str(log.last_index)))}}}  {{:>{max(4, len(str(stored.term)))}}}  {{:13}}  {{}}"
         click.echo(line.format(*map(str.upper, _COLUMNS)))
         for index in record.skipped:
-            if asked <= index <= log.base_index:
+            if asked <= index < stored.first:
                 click.echo(line.format(index, "-", "transition", "(skipped; covered by the snapshot)"))
         for row in rows:
             remark = f"  ({notes[row[0]]})" if row[0] in notes else ""

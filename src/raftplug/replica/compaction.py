@@ -229,6 +229,13 @@ class Compaction:
             self._replay.record.trim(made.index)
         return made
 
+    def deletable(self, index: int) -> int:
+        """Up to where the stored log may be deleted with a snapshot at `index`.
+
+        That of a stop leaves the last entries on the disk, for `raftplug log`.
+        """
+        return index - self._entries_to_keep(index) if self._steps.is_urgent else index
+
     def _entries_to_keep(self, index: int) -> int:
         """How many entries up to a snapshot at `index` stay: replicas that fetch an older snapshot need them."""
         keep, held = self._settings.keep_entries, self._store.held_index(self._raft.now)

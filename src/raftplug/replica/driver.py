@@ -789,7 +789,7 @@ class Driver:
             block=ready.block,
             snapshot=install if install is not None else own,
             snapshot_resets_log=install is not None,
-            compact=own.index if own is not None else 0,
+            compact=self.compaction.deletable(own.index) if own is not None else 0,
             pieces=part.pieces,
             incoming=part.incoming,
             discard=part.discard,

@@ -123,6 +123,15 @@ def _entries(block: bytes, index: int) -> Iterator[tuple[int, int, int, int]]:
         index += 1
 
 
+def entries_in(stored: StoredGroup) -> Iterator[tuple[int, int, int, bytes]]:
+    """Yield index, term, kind and payload of each entry that `load` returned, also of those below the snapshot."""
+    index = stored.first
+    for block in stored.blocks:
+        for start, end, term, _ in _entries(block, index):
+            yield index, term, _HEADER.unpack_from(block, start)[2], block[start + ENTRY_HEADER_BYTES : end]
+            index += 1
+
+
 def _rows_below(rows: list[tuple[int, bytes]], index: int) -> Iterator[tuple[int, bytes]]:
     """Yield the rows of the log without the entries from `index` on; the entries before it must be valid."""
     for number, block in rows:
