@@ -28,9 +28,9 @@ _LONGEST_S: Final = 100 * 365 * 86_400
 
 
 def _state(name: str) -> Any:
-    if here.machine is None:
+    if here.state is None:
         raise ReadOnlyState(f"logged.{name} works only in a replicated method: mark it with @raftplug.replicated")
-    return here.machine
+    return here.state
 
 
 def _entry(name: str) -> ApplyContext:
@@ -44,12 +44,12 @@ def _entry(name: str) -> ApplyContext:
 
 def now() -> datetime:
     """Return the leader's wall clock at this call, in UTC.  It may go back after a change of the leader."""
-    return datetime.now(UTC) if here.machine is None else _EPOCH + timedelta(microseconds=_entry("now").wall_us)
+    return datetime.now(UTC) if here.state is None else _EPOCH + timedelta(microseconds=_entry("now").wall_us)
 
 
 def time() -> float:
     """Return `now` as seconds since 1970."""
-    return _time.time() if here.machine is None else _entry("time").wall_us / 1e6
+    return _time.time() if here.state is None else _entry("time").wall_us / 1e6
 
 
 def monotonic() -> float:
@@ -72,7 +72,7 @@ def random() -> Random:
 
     `random`, `getrandbits` and `randbytes` are equal on all versions of Python; the other methods may differ.
     """
-    state = here.machine
+    state = here.state
     if state is None:
         return Random()
     state.random = state.random or _entry("random").random()
@@ -82,7 +82,7 @@ def random() -> Random:
 
 def uuid4() -> uuid.UUID:
     """Return a new random UUID."""
-    return uuid.uuid4() if here.machine is None else uuid.UUID(int=random().getrandbits(128), version=4)
+    return uuid.uuid4() if here.state is None else uuid.UUID(int=random().getrandbits(128), version=4)
 
 
 def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> int:

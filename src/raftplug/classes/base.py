@@ -11,7 +11,7 @@ from typing import Any, ClassVar, TypeVar
 from raftplug.adapters import HOOK
 from raftplug.classes import definition
 from raftplug.classes.calls import MARK
-from raftplug.classes.current import Tracked, here
+from raftplug.classes.current import Tracked, here, may_change
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.scan import UNCHECKED
 from raftplug.errors import InvalidArgument, ReadOnlyState
@@ -56,7 +56,7 @@ class _Meta(ABCMeta):
         return definition.signature_in(cls, "__init__") if cls.__init__ is not object.__init__ else inspect.Signature()  # type: ignore[misc]
 
     def __setattr__(cls, name: str, value: Any) -> None:
-        if here.log is not None and not name.startswith("__"):
+        if may_change() and not name.startswith("__"):
             raise ReadOnlyState(f"{cls.__name__}.{name} belongs to the class, not to the state: assign to self.{name}")
         super().__setattr__(name, value)
 
@@ -73,7 +73,7 @@ def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[...,
 
     @wraps(method)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if here.machine is not None and here.machine.subject is self:
+        if here.state is not None and here.state.subject is self:
             return method(self, *args, **kwargs)
         machine = self._raftplug_machine
         if machine.is_attached:
@@ -122,7 +122,7 @@ class Replicated(Tracked, metaclass=_Meta):
     """Raise it with each change that gives a call other effects, or adds methods, attributes or fields."""
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if hasattr(type(getattr(type(self), name, None)), "__set__"):
+        if name not in self.__dict__ and hasattr(type(getattr(type(self), name, None)), "__set__"):
             object.__setattr__(self, name, value)
         else:
             self.__dict__[name] = value

@@ -34,7 +34,7 @@ def roll_back(log: list[Entry]) -> None:
     """Undo the changes of a call."""
     deleted: dict[int, tuple[Keyed, set[Any]]] = {}
     for target, place, old in reversed(log):
-        if isinstance(target, Keyed) and old is not GONE and target._get(place, GONE) is GONE:
+        if old is not GONE and isinstance(target, Keyed) and target._get(place, GONE) is GONE:
             deleted.setdefault(id(target), (target, set()))[1].add(place)
         target._undo_(place, old)
     for target, keys in deleted.values():
@@ -82,8 +82,9 @@ class Commit:
         self._copies: dict[int, tuple[Any, Any]] = {}  # By the id of a new value: the value, and its tracked copy.
         self._unfilled: list[tuple[Any, Any]] = []  # A tracked copy, and its ordinary content.
         self._sums: set[int] = set()
+        self._shrunk: list[Keyed] = []  # Containers from which keys were deleted.
 
-    def __call__(self, log: list[Entry]) -> int:
+    def finish(self, log: list[Entry]) -> int:
         """Track the new values in a call's changes, and return the checksum.
 
         Raises:
@@ -104,9 +105,8 @@ class Commit:
             self._sums.clear()
             if self._copies:
                 self._copies, self._unfilled = {}, []
-        for target, _, old in log:
-            if old is not GONE and isinstance(target, Keyed) and target._order is not None:
-                target.settle()
+        while self._shrunk:
+            self._shrunk.pop().settle()
         return checksum
 
     def _is_hidden(self, entry: Entry) -> bool:
@@ -125,6 +125,8 @@ class Commit:
                 if type(place) not in _AS_THEY_ARE:
                     self._check_key(place)
                 value = target._get(place, GONE)
+                if target._order is not None:
+                    self._shrunk.append(target)
                 if value is GONE:
                     change = [place]
                 elif type(value) in _AS_THEY_ARE:

@@ -8,7 +8,7 @@ from dataclasses import is_dataclass
 from operator import index
 from typing import Any, ClassVar, Final
 
-from raftplug.classes.current import GONE, Tracked, changing, here
+from raftplug.classes.current import GONE, Tracked, changing, may_change
 from raftplug.classes.records import new_record
 from raftplug.typed.sets import SortedSet, in_order
 from raftplug.typed.shapes import is_model, shape_of
@@ -168,7 +168,7 @@ class TrackedDefaultDict(_Mapping, defaultdict[Any, Any]):
         if self.default_factory is None:
             raise KeyError(key)
         value = self.default_factory()
-        if here.log is None:
+        if not may_change():
             return tracked_copy(value)  # A read gets the default, and stores nothing.
         self._store(key, value)
         return value

@@ -39,10 +39,8 @@ class Tracked:
 
 
 class _Here(threading.local):
-    log: list[Entry] | None = None
-    """The undo log of the call; None outside a call."""
-    machine: Any = None
-    """The adapter whose call, constructor or migration runs."""
+    state: Any = None
+    """The `State` whose call, constructor or migration runs."""
 
 
 here: Final = _Here()
@@ -54,12 +52,16 @@ def changing(target: Tracked) -> list[Entry]:
     Raises:
         ReadOnlyState: no call is under way in this thread.
     """
-    log = here.log
+    state = here.state
+    log: list[Entry] | None = state and state.log
     if log is None:
         raise ReadOnlyState("the state can change only in a replicated method: mark it with @raftplug.replicated")
-    captures = here.machine.captures
-    if captures:
-        for reference in captures:
-            if (capture := reference()) is not None:
-                capture.preserve(target)
+    for reference in state.captures:
+        if (capture := reference()) is not None:
+            capture.preserve(target)
     return log
+
+
+def may_change() -> bool:
+    """Whether a call is under way in this thread."""
+    return here.state is not None and here.state.log is not None

@@ -59,6 +59,7 @@ class Definition:
     Attributes:
         version: the class's.
         writes, reads: the methods that callers may call, by name, with their signatures without `self`.
+        functions: the replicated methods without their guards against direct calls.
         types: the classes that it declares, or that its code names.
         interface: plain data that a snapshot keeps: the parameters of each method, and the fields of each class.
 
@@ -74,6 +75,7 @@ class Definition:
                 "versions of the class; give another attribute another name, or assign it in __init__"
             )
         self.writes = {name: signature_in(kind, name) for name in marked(kind)}
+        self.functions = {name: getattr(kind, name)._raftplug_method for name in self.writes}
         public = [name for name in dir(kind) if not name.startswith("_") and name not in (*_HOOKS, *self.writes)]
         self.reads = {name: signature_in(kind, name) for name in public if _is_method(kind, name)}
         self.migrates = MIGRATE not in self.writes and _is_method(kind, MIGRATE)

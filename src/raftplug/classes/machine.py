@@ -24,12 +24,13 @@ from raftplug.failures import stops
 from raftplug.foreign import log_raised, type_name
 from raftplug.state_machine import Snapshot, Wait
 from raftplug.typed.exceptions import attach_fields
-from raftplug.typed.types import Types, Undeclared
+from raftplug.typed.types import ATOMS, Types, Undeclared
 
 _logger = logging.getLogger("raftplug.machine")
 _CHANGED: Final = "state"
 _FORMS: Final = (CALL, TYPED)
 _TIMERS_AT_ONCE: Final = 1_000
+_SCALARS: Final = frozenset({*ATOMS, int})
 _SMALL: Final = (type(None), bool, int, float)
 
 
@@ -70,7 +71,7 @@ class ReplicatedMachine(Adapter):
         try:
             result = state.atomically(self._execute, *self._call_in(transition, "writes"))
         except Exception as raised:
-            attach_fields(raised, self.types)
+            attach_fields(raised, state.types)
             raise
         if state.chain != chain:
             at.touch(_CHANGED)
@@ -79,13 +80,15 @@ class ReplicatedMachine(Adapter):
     def _call_in(self, request: Any, role: str) -> tuple[str, list[Any], dict[str, Any]]:
         """The call in a request, unless a replica whose class has the state's version would refuse it."""
         state = self.state
-        methods = getattr(state.definition, role)
+        methods = state.definition.writes if role == "writes" else state.definition.reads
         name, args, kwargs = call_in(request, methods, _FORMS)
         is_behind = state.version < state.definition.version
         if is_behind:
             parameters = state.interface[role].get(name)
             if parameters is None or not methods[name].bind_partial(*args, **kwargs).arguments.keys() <= {*parameters}:
                 raise self._pending(name)
+        if not kwargs and _SCALARS.issuperset(map(type, args)):
+            return name, args, kwargs
         decode, known = self.types.decode, state.interface["classes"]
         try:
             return name, decode(args, known), {key: decode(each, known) for key, each in kwargs.items()}
@@ -102,8 +105,9 @@ class ReplicatedMachine(Adapter):
 
     def _execute(self, name: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
         """Call a method, and return its result as plain data that can be delivered."""
-        method = getattr(type(self.subject), name)  # An attribute of the same name must not hide it.
-        result = getattr(method, "_raftplug_method", method)(self.subject, *args, **kwargs)
+        result = self.state.definition.functions[name](self.subject, *args, **kwargs)
+        if result is None or (type(result) is int and abs(result) >> 63 == 0):
+            return result
         try:
             plain = self.types.encode(result)
             size = 0 if type(plain) in _SMALL else len(codec.encode(plain))
@@ -130,7 +134,7 @@ class ReplicatedMachine(Adapter):
             name, args, kwargs = self._call_in(request, "reads")
             return self.types.encode(_bound(self.subject, name)(*args, **kwargs))
         except Exception as raised:
-            attach_fields(raised, self.types)
+            attach_fields(raised, state.types)
             raise
 
     def due(self) -> int | None:
@@ -208,16 +212,16 @@ class ReplicatedMachine(Adapter):
         self.state.untrack(initial)
 
     def _call_bare(self, request: Any, methods: Any) -> Any:
-        state, outer = self.state, here.machine
+        state, outer = self.state, here.state
         if methods is state.definition.writes:
             bare.require_plain(self.subject, self._added)
         if type(request) is dict and TYPED in request:
             raise self._pending("a method with such arguments")
-        state.at, here.machine = None, state
+        state.at, here.state = None, state
         try:
             return bare.call(self.subject, request, methods)
         finally:
-            here.machine = outer
+            here.state = outer
 
     # An object that no replica drives, as in a unit test.
 

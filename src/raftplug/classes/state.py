@@ -8,7 +8,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from typing import Any, Final, TypeVar
-from zlib import crc32
 
 from raftplug.apply_context import ApplyContext
 from raftplug.classes import collector
@@ -28,6 +27,7 @@ BARE: Final = 0
 
 _logger = logging.getLogger("raftplug")
 _ATTRIBUTES_TAG, _TIMERS_TAG = 2, 3
+_FACTOR, _PRIME = 1_000_003, (1 << 40) - 87
 _CONTAINERS: Final = (list, dict, set, deque)
 
 
@@ -47,6 +47,7 @@ class State:
         interface: that of the class at this version; see `Definition`.
         chain: the checksum of all changes so far.
         effects: the checksum of the changes since the owner last reset it.
+        log: the undo log of the present call; None outside a call.
         at: time and randomness of the present call; None in `__init__`.
         captures: weak references to the snapshots that are being written.
     """
@@ -57,6 +58,7 @@ class State:
         self.types = self.definition.types
         self.at: ApplyContext | None = None
         self.random: Any = None
+        self.log: list[Entry] | None = None
         self.captures: list[weakref.ref[Capture]] = []
         self.chain = self.effects = 0
         self._factories: dict[str, Any] = {}
@@ -70,17 +72,17 @@ class State:
 
     def initial(self) -> tuple[dict[str, Any], dict[Any, Any]]:
         """The attributes and timers that `__init__` makes, untracked."""
-        subject, kept = self.subject, (vars(self.subject), self.timers, self.at, here.log, here.machine)
+        subject, kept = self.subject, (vars(self.subject), self.timers, self.at, here.state)
         attributes = {name: deepcopy(value) for name, value in _class_containers(type(subject)).items()}
         object.__setattr__(subject, "__dict__", attributes)
         timers = self.timers = Timers({})
-        self.at, here.log, here.machine, self.is_initializing = None, None, self, True
+        self.at, here.state, self.is_initializing = None, self, True
         try:
             self._initialize()
         finally:
             self.is_initializing = False
             object.__setattr__(subject, "__dict__", kept[0])
-            self.timers, self.at, here.log, here.machine = kept[1:]
+            self.timers, self.at, here.state = kept[1:]
         self._factories = {name: each.default_factory for name, each in attributes.items() if type(each) is defaultdict}
         self._initial_names = list(attributes)
         return attributes, timers.table
@@ -124,21 +126,20 @@ class State:
 
     def atomically(self, work: Callable[..., T], *arguments: Any) -> T:
         """Call a function that may change the state.  If it raises, or stores an invalid value, nothing changes."""
-        outer = here.log, here.machine
+        if self.captures:
+            self.captures = [each for each in self.captures if each() is not None]
         log: list[Entry] = []
-        here.log, here.machine = log, self
+        outer, here.state, self.log = here.state, self, log
         try:
             result = work(*arguments)
-            here.log = None
-            checksum = self._commit(log) if log else 0
+            checksum = self._commit.finish(log) if log else 0
         except BaseException:
-            here.log = None
             roll_back(log)
             raise
         finally:
-            here.log, here.machine = outer
+            here.state, self.log = outer, None
         if checksum:
-            self.chain = crc32(checksum.to_bytes(4), self.chain)
+            self.chain = (self.chain * _FACTOR + checksum) % _PRIME
             self.effects = (self.effects + checksum) & MASK
             if self._commit.count - self._noted >= collector.LARGE:
                 self._noted = self._commit.count
@@ -150,7 +151,7 @@ class State:
         commit = self._commit
         attributes = {name: each for name, each in vars(self.subject).items() if name not in commit.hidden_attributes}
         capture = Capture(self.subject, [attributes, self.timers.table], self.types, self._factory_name)
-        self.captures = [*(each for each in self.captures if each() is not None), weakref.ref(capture)]
+        self.captures = [*self.captures, weakref.ref(capture)]
         header = {"version": self.version, "chain": self.chain, "interface": self.interface}
         return capture.parts(header, lambda count: collector.note(self, count, True))
 

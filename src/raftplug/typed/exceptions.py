@@ -26,8 +26,11 @@ def attach_fields(raised: BaseException, types: Types) -> None:
     if types.name_of(type(raised)) is None:
         return
     attributes = vars(raised)
+    is_text = len(raised.args) == 1 and type(raised.args[0]) is str and type(raised).__str__ is Exception.__str__
+    if is_text and not attributes and not hasattr(raised, "__slots__"):
+        return  # The message is all.
     fields = {name: value for name, value in attributes.items() if not name.startswith(("__", FIELDS))}
-    if len(raised.args) != 1 or type(raised.args[0]) is not str or type(raised).__str__ is not Exception.__str__:
+    if not is_text:
         fields["args"] = list(raised.args)
     fields.update({name: getattr(raised, name) for name in getattr(raised, "__slots__", ()) if hasattr(raised, name)})
     encoded, room = {}, _MOST_BYTES
