@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from raftplug.errors import LocalFailure, QueryFailed, TransitionFailed
 from raftplug.foreign import MOST, is_a, log_raised, text_of, type_name
+from raftplug.libraries import is_library
 
 E = TypeVar("E", TransitionFailed, QueryFailed)
 
@@ -111,7 +112,7 @@ def _bug(raised: BaseException) -> TracebackType | None:
         name = str(step.tb_frame.f_globals.get("__name__")).partition(".")[0]
         if name != "raftplug" and name not in sys.stdlib_module_names:
             package = package or name
-            if name == package or "site-packages" not in step.tb_frame.f_code.co_filename:
+            if name == package or not is_library(name):
                 own = step
         last, step = step, step.tb_next
     if own is None or is_a(raised, AssertionError):

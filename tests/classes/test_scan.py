@@ -139,6 +139,7 @@ HARMLESS = [
         "self.items[0:] = SEEN",
     ),
     *("count = 0\ndef add():\n    nonlocal count\n    count += 1\nadd()", "self.__dict__.update(a=1)"),
+    "copy.copy(self.items)[0:] = []",
     *("try:\n    pass\nexcept (OSError, socket.timeout):\n    pass", "import sys\nsys.stderr.write('')"),
 ]
 

@@ -18,6 +18,26 @@ from raftplug_kv import AsyncKV, Lease
 from raftplug_primitives import AsyncCounter, AsyncLock
 from raftplug_sqlite.client import Database
 
+class Stock(raftplug.Replicated):
+    @raftplug.replicated
+    def add(self, name: str, count: int = 1) -> int:
+        return count
+
+    def names(self, prefix: str) -> list[str]:
+        return []
+
+async def call(client: Client) -> None:
+    stock, later = raftplug.proxy(Stock, client), raftplug.async_proxy(Stock, client)
+    assert_type(stock.add("tea"), int)
+    stock.add(1)  # wrong
+    stock.ad("tea")  # wrong
+    assert_type(await later(Stock.add, "tea", count=2), int)
+    await later(Stock.add, "tea", "two")  # wrong
+    await later.add("tea")
+    assert_type(raftplug.wait(stock.names, "t"), list[str])
+    assert_type(next(raftplug.watch(stock.names, "t")), list[str])
+    raftplug.logged.call_later(1, stock.add, 1)  # wrong
+
 raftplug.Clint  # wrong
 raftplug_queue.Jbos  # wrong
 raftplug_sqlite.conect  # wrong

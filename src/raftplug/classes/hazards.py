@@ -34,7 +34,7 @@ _BY_MODULE: Final = {
 _BY_NAME: Final = {
     **{f"uuid.uuid{number}": _UUID for number in (1, 4, 6, 7, 8)},
     **dict.fromkeys(("posix.urandom", "posix.getrandom", "random.SystemRandom"), RANDOM),
-    **dict.fromkeys(("io.open", "_io.open", "codecs.open", "gzip.open", "pathlib.Path", "builtins.input"), ARGUMENT),
+    **dict.fromkeys(("io.open", "codecs.open", "gzip.open", "pathlib.Path", "builtins.input"), ARGUMENT),
     **dict.fromkeys(("pathlib._local.Path", "uuid.getnode", "builtins.eval", "builtins.exec"), ARGUMENT),
     "builtins.hash": "it differs between processes; use hashlib or zlib.crc32",
     "builtins.id": "it differs between processes; use raftplug.logged.serial() or a counter in the state",
@@ -81,7 +81,7 @@ def hazard(value: Any, in_constructor: bool = False) -> str | None:
     if isinstance(named, type) and issubclass(named, BaseException):
         return None
     module = str(getattr(named, "__module__", ""))
-    name = f"{module}.{getattr(named, '__qualname__', '')}"
+    name = f"{module.lstrip('_')}.{getattr(named, '__qualname__', '')}"
     if name in _HARMLESS:
         return None
     if isinstance(value, os.PathLike) and hasattr(value, "open"):

@@ -22,6 +22,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from raftplug.classes import hazards
+from raftplug.libraries import is_library
 from raftplug.typed.shapes import annotated, is_value_class, shape_of
 
 UNCHECKED: Final = "_raftplug_unchecked"
@@ -94,9 +95,7 @@ class Scan:
 
     def _is_own(self, thing: Any) -> bool:
         package = _package(thing)
-        file = str(getattr(sys.modules.get(package), "__file__", ""))
-        is_library = package == "raftplug" or package in sys.stdlib_module_names or "-packages" in file
-        return package in self._packages or not is_library
+        return package in self._packages or not is_library(package)
 
     def _add_owner(self, kind: type) -> None:
         for owner in kind.__mro__:
@@ -309,6 +308,8 @@ class _Code:
             text, value = self._outside[start]
             is_call = step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in hazards.MUTATORS
             is_shared = isinstance(value, _CONTAINERS)
+            if step.opname.startswith("CALL") and not is_shared:
+                del self._outside[start]  # What a function returns may be a part of the state.
             if (is_call and is_shared) or (step.opname in _STORES and (is_shared or _holds_attributes(value))):
                 self._report(f"a change of {text}, which is not tracked", hazards.IN_STATE)
 
