@@ -16,6 +16,7 @@ from typing import Any, Final, ParamSpec
 
 from raftplug.apply_context import ApplyContext
 from raftplug.classes.current import here
+from raftplug.classes.definition import signature_in
 from raftplug.errors import InvalidArgument, ReadOnlyState
 from raftplug.foreign import short
 
@@ -104,6 +105,7 @@ def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: 
     name = next((name for owner in owners for name, each in vars(owner).items() if each is function), None)
     if name is None:
         raise InvalidArgument(f"a timer calls a method of the object, such as self._expire, not {short(method)}")
+    signature_in(state.subject.__class__, name).bind(*args, **kwargs)
     began_us = 0 if state.is_initializing else _entry("call_later").time_us
     id: int = state.timers.add(began_us + max(1, round(max(0, limit) * 1e6)), name, args, kwargs)
     return id

@@ -111,7 +111,8 @@ CODES: Final = {
     ),
     "diverged": _Code(
         "A replica's state differs from that of the others.",
-        "Make the state machine deterministic (`raftplug plugins check`), then replace the diverged member.",
+        "Make the state machine deterministic (`raftplug plugins check`), or undo an edit that changed its behavior; "
+        "then replace the diverged member.",
     ),
     "unknown": _Code("A problem without a code, as nodes of release 892cfac report them.", "See the node's log."),
 }

@@ -385,6 +385,10 @@ class Abilities:
     tracks: bool = False
     """take_effects, of the adapter of a `Replicated` class: a 32-bit checksum of its changes since the last call."""
 
+    def shown_version(self, version: int) -> int:
+        """A group's version as people count it: a `Replicated` class announces its own plus one."""
+        return max(1, version - self.tracks)
+
 
 def abilities(machine: object) -> Abilities:
     """The abilities of `machine`, by its methods: it need not be a subclass of StateMachine.

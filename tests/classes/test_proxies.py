@@ -10,6 +10,7 @@ from decimal import Decimal
 from functools import wraps
 
 import pytest
+from fastapi import HTTPException
 
 import raftplug
 from raftplug import constants, errors, failures
@@ -63,6 +64,8 @@ class Store(raftplug.Replicated):
         self.items["closed"] = Item("closed")
         if how == 0:
             raise Closed("lunch")
+        if how == -1:
+            raise HTTPException(404, "no such door")
         if how == 1:
             raise ValueError("not now")
         return {2: object(), 3: b"x" * (how == 3) * constants.LARGEST_RESULT}[how]
@@ -118,6 +121,9 @@ def test_a_declared_exception_arrives_as_its_class_with_its_fields(store):
     with pytest.raises(Closed, match=r"^closed for lunch$") as raised:
         store.close(0)
     assert raised.value.reason == "lunch" and isinstance(raised.value, errors.TransitionFailed)
+    with pytest.raises(HTTPException) as raised:
+        store.close(-1)
+    assert (raised.value.status_code, raised.value.detail) == (404, "no such door")
     with pytest.raises(ValueError, match=r"^not now$"):
         store.close(1)
 

@@ -12,7 +12,7 @@ from raftplug import errors
 
 HEAD = """
 import bisect, copy, dataclasses, datetime, decimal, functools, hashlib, heapq, itertools, json, logging, math, os
-import pathlib, random, re, secrets, socket, time, uuid
+import pathlib, random, re, secrets, socket, time, typing, uuid
 import time as clock
 from dataclasses import dataclass, field
 from datetime import datetime as dt
@@ -30,6 +30,18 @@ GENERATOR = random.Random(1)
 HANDLERS = {"a": lambda: time.time()}
 STAMP = functools.partial(time.time)
 total = 0
+ROLES = {"a", "b"}
+TEMPLATE = {"tags": []}
+STARTED = datetime.datetime(2030, 1, 1, microsecond=5)
+
+class Row(typing.TypedDict):
+    a: int
+
+class Sized(typing.Protocol):
+    pass
+
+class User:
+    badges = []
 
 def stamp():
     return indirect()
@@ -64,6 +76,7 @@ class Ticket(pydantic.BaseModel):
 
 class Shop(raftplug.Replicated):
     LIMITS = {"a": 1}
+    types = raftplug.Types(User)
     source = staticmethod(time.time)
 
     def __init__(self):
@@ -88,7 +101,7 @@ REFUSED = {
         *("datetime.date.today()", "stamp()", "self._stamp()", "self.source()", "HANDLERS['a']()", "STAMP()"),
         *("t = time\nt.time()", "getattr(time, 'time')()", "import time as t\nt.time()", "order.age()", "Ticket()"),
         *("from time import monotonic\nmonotonic()", "[time.time() for _ in seen]", "time.strftime('%Y')"),
-        *("logged.call_later(1, self._stamp)", "self.report()"),
+        *("logged.call_later(1, self._stamp)", "self.report()", "self.items.append(STARTED)"),
     ],
     "logged.uuid4": ["uuid.uuid4().hex", "uuid.uuid1()", "Order()", "from uuid import uuid4\nuuid4()"],
     "logged.random": [
@@ -106,12 +119,15 @@ REFUSED = {
     "keep the value in an attribute": [
         *("global total\ntotal += 1", "SEEN.append(1)", "RATES['USD'] = 2", "del RATES['EUR']", "next(NUMBERS)"),
         *("seen.append(1)", "self.LIMITS['a'] += 1", "rates = RATES\nrates.update(a=1)", "Shop.count = 1"),
-        *("Shop.LIMITS['b'] = 1", "order.__dict__['id'] = 1"),
+        *("Shop.LIMITS['b'] = 1", "order.__dict__['id'] = 1", "self.items[0].badges.append(1)"),
     ],
     "differs between processes": [
         *("hash('a')", "id(order)", "self.items = list(set(self.items))", "for each in {order, 1}:\n    pass"),
+        *("list(ROLES)", "{each: 0 for each in ROLES}", "list(RATES.keys() - {1})", "','.join(set(self.items))"),
+        *("[*set(self.items)]", "set(self.items).pop()", "[each for each in set(self.items).difference(RATES)]"),
         "names = set(self.items)\nfor each in names:\n    pass",
     ],
+    "name a time zone": ["dt.fromtimestamp(1)", "logged.now().astimezone()"],
     "localcontext": ["decimal.getcontext().prec = 3"],
 }
 HARMLESS = [
@@ -140,6 +156,8 @@ HARMLESS = [
     ),
     *("count = 0\ndef add():\n    nonlocal count\n    count += 1\nadd()", "self.__dict__.update(a=1)"),
     "copy.copy(self.items)[0:] = []",
+    *("Row(a=1), Sized", "sorted(each for each in ROLES)", "{each for each in ROLES}", "any(each for each in ROLES)"),
+    *("self.items = set(ROLES) | ROLES", "list({1, 2} and [3])", "dt.fromtimestamp(1, datetime.UTC)", "'a' in ROLES"),
     *("try:\n    pass\nexcept (OSError, socket.timeout):\n    pass", "import sys\nsys.stderr.write('')"),
 ]
 
@@ -180,6 +198,14 @@ def test_a_cache_on_the_state_is_refused(cache):
             @cache
             def total(self):
                 return 0
+
+
+@pytest.mark.parametrize("body", ["dict(TEMPLATE)['tags'].append(1)", "self.items = seen\nself.items.append(1)"])
+def test_a_change_of_a_constant_through_an_alias_fails_the_call_and_is_undone(load, body):
+    shop = load(body)
+    with pytest.raises(errors.ReadOnlyState, match=r"the call changed (TEMPLATE|seen), which is outside the state"):
+        shop.change()
+    assert shop.items == [] and sys.modules["scanned_shop"].TEMPLATE == {"tags": []}
 
 
 def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):

@@ -1,7 +1,7 @@
 """A later version of a class takes the state over without a difference between replicas."""
 
 import logging
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 
 import pytest
@@ -58,6 +58,8 @@ def shop(number, declared=None):
             @raftplug.replicated
             def refund(self, id):
                 self.revenue -= self.orders.pop(id).total
+
+        if version == 2:
 
             def migrate(self, old_version):
                 self.history.append(f"from {old_version}")
@@ -119,7 +121,7 @@ def test_attributes_and_fields_added_without_a_new_version_exist_and_are_reporte
     second = Member(shop(2, declared=1), first)
     second.call("place", Decimal(2))
     assert second.subject.orders[0].notes == ["followed"] and len(second.subject.history) == 1
-    assert "Shop has the new attribute history and the same version" in caplog.text
+    assert "Shop.history was added or removed, and Shop has the same version" in caplog.text
 
 
 def test_an_earlier_class_refuses_the_state_of_a_later_one():
@@ -142,6 +144,47 @@ def test_an_edited_initial_value_does_not_change_a_stored_state():
     first = started(account(100))
     first.call("forget")
     assert vars(Member(account(200), first).subject) == {"balance": 100}
+
+
+def notebook(version=1, attribute="notes", fields=("text",), timer="_ring", slots=False, start=0):
+    fields = [(each, str) if each == "required" else (each, str, "") for each in fields]
+    note = make_dataclass("Note", fields, slots=slots, kw_only=True)
+
+    def initialize(self):
+        setattr(self, attribute, [])
+
+    def write(self):
+        self.count += 1
+        getattr(self, attribute).append(note(text="a"))
+        logged.call_later(60, getattr(self, timer), 1)
+
+    members = {"version": version, "types": raftplug.Types(note), "count": start, timer: lambda self, number: None}
+    return type(
+        "Notebook", (raftplug.Replicated,), {**members, "__init__": initialize, "write": raftplug.replicated(write)}
+    )
+
+
+@pytest.mark.parametrize(
+    ("edit", "text"),
+    [
+        ({"attribute": "comments"}, "the state has Notebook.notes, and the class has comments instead"),
+        ({"attribute": "comments", "version": 2}, "keep notes for this version"),
+        ({"fields": ["memo"], "slots": True, "version": 2}, "the state has Note.text, and the class has memo instead"),
+        ({"fields": []}, "the stored field Note.text is gone"),
+        ({"fields": ["text", "required"]}, "stored objects lack the new field Note.required"),
+        ({"timer": "_other"}, "pending timers call Notebook._ring"),
+    ],
+)
+def test_an_edit_that_would_lose_stored_data_is_refused(edit, text):
+    first = started(notebook())
+    first.call("write")
+    with pytest.raises(errors.MachineFailed, match=text):
+        Member(notebook(**edit), first)
+    assert Member(notebook(version=2, fields=[]), first).subject.count == 1
+
+
+def test_a_value_in_the_class_body_that_methods_assign_is_stored():
+    assert Member(notebook(start=7), started(notebook())).subject.count == 0
 
 
 def bank(base):
@@ -252,3 +295,11 @@ def test_the_constructor_has_no_time():
 
     with pytest.raises(errors.InvalidArgument, match="has no value in __init__"):
         Stamped()
+
+
+def test_replicas_are_compared_in_every_second_with_a_tick():
+    member = started(Reminders)
+    member.applier.digests.clear()
+    for seconds in (0, 1, 1, 1, 7):
+        member.pass_time(seconds)
+    assert [member.applier.applied - index for index, _ in member.applier.digests] == [3, 0]

@@ -13,6 +13,10 @@ commit.py      the end of a call: tracks new values, and computes the checksum
 snapshots.py   writes the objects of a state as a stream while calls go on, and reads them
 timers.py      calls at a later logged time
 scan.py        finds clocks, randomness, I/O and untracked changes in a class's bytecode
+bytecode.py    reads one code object for the scan; hazards.py lists what it refuses, set_order.py follows sets
+constants.py   notices changes of containers outside the state
+edits.py       refuses an edit of a class that would lose stored data
+state.py       attributes and timers of one object: atomic calls, snapshots, versions
 definition.py  what is known of a class: methods, types, version
 machine.py     the adapter that a replica drives
 base.py        `Replicated`

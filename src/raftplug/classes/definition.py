@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+from collections import deque
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final
 
 from raftplug.classes import bare
@@ -19,6 +21,7 @@ from raftplug.typed.types import Types
 
 MIGRATE: Final = "migrate"
 _HOOKS: Final = (MIGRATE, "example_transition", "example_query", "state_gauges", "state_sizes")
+_CONTAINERS: Final = (list, dict, set, deque)
 _MOST_FINDINGS: Final = 10
 _OWN: Final = "_raftplug_definition"
 
@@ -61,6 +64,8 @@ class Definition:
         writes, reads: the methods that callers may call, by name, with their signatures without `self`.
         functions: the replicated methods without their guards against direct calls.
         types: the classes that it declares, or that its code names.
+        constants: the name and the value of each container outside the state that the replicated methods use.
+        defaults: the values in the class body that are copied into the state.
         interface: plain data that a snapshot keeps: the parameters of each method, and the fields of each class.
 
     Raises:
@@ -79,10 +84,21 @@ class Definition:
         public = [name for name in dir(kind) if not name.startswith("_") and name not in (*_HOOKS, *self.writes)]
         self.reads = {name: signature_in(kind, name) for name in public if _is_method(kind, name)}
         self.migrates = MIGRATE not in self.writes and _is_method(kind, MIGRATE)
+        if self.migrates and self.version == 1:
+            raise InvalidArgument(f"{kind.__name__}.migrate would never be called: set version = 2 in the class")
         given: Types = getattr(kind, DECLARED, None) or Types()
         named = [*Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given()).classes]
         self.types = given.extended([*named, *filter(is_value_class, annotated(kind))])
-        _require_safe(kind, Scan(kind, [*self.writes, MIGRATE], self.types.classes().values()))
+        scan = Scan(kind, [*self.writes, MIGRATE], self.types.classes().values())
+        _require_safe(kind, scan)
+        self.constants = list(scan.containers.values())
+        members = {name: each for base in reversed(kind.__mro__) for name, each in vars(base).items()}
+        self.defaults = {
+            name: each
+            for name, each in members.items()
+            if not (name.startswith("__") or name.isupper() or callable(each) or hasattr(each, "__get__"))
+            and (isinstance(each, _CONTAINERS) or (name in scan.assigned and name != "version"))
+        }
         self.interface = {
             "writes": {name: list(each.parameters) for name, each in self.writes.items()},
             "reads": {name: list(each.parameters) for name, each in self.reads.items()},
@@ -106,7 +122,8 @@ def _is_method(kind: type, name: str) -> bool:
     return inspect.isfunction(member.__func__ if isinstance(member, staticmethod | classmethod) else member)
 
 
-def signature_in(kind: type, name: str) -> inspect.Signature:
+@cache
+def signature_in(kind: Any, name: str) -> inspect.Signature:
     """The signature of a method as its caller sees it."""
     method: Callable[..., Any] = getattr(kind, name)
     signature = signature_of(method)

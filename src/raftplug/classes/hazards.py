@@ -20,11 +20,12 @@ _TRACKING: Final = "it bypasses the tracking of changes; assign to the attribute
 _BY_MODULE: Final = {
     "time": CLOCK,
     "_heapq": "it bypasses the tracking of changes; use `from raftplug import heapq`",
+    "threading": "remove it: a node makes one call at a time",
     **dict.fromkeys(("secrets", "numpy.random", "faker"), RANDOM),
     **dict.fromkeys(
         (
             *("os", "posix", "genericpath", "shutil", "tempfile", "glob", "fileinput", "mmap", "getpass", "platform"),
-            *("socket", "_socket", "ssl", "select", "subprocess", "multiprocessing", "threading", "concurrent"),
+            *("socket", "_socket", "ssl", "select", "subprocess", "multiprocessing", "concurrent"),
             *("asyncio", "sqlite3", "_sqlite3", "dbm", "shelve", "smtplib", "urllib.request", "http.client"),
             *("requests", "httpx", "urllib3", "aiohttp", "redis", "sqlalchemy", "psycopg", "psycopg2", "boto3"),
         ),
@@ -66,6 +67,8 @@ def hazard(value: Any, in_constructor: bool = False) -> str | None:
         return RANDOM
     if isinstance(owner, type) and issubclass(owner, datetime.date) and value.__name__ in ("now", "utcnow", "today"):
         return CLOCK
+    if type(value) is datetime.datetime and value.microsecond and value.year < datetime.MAXYEAR:
+        return f"it looks like the time of the import; {CLOCK}"
     if value is os.environ:
         return ARGUMENT
     if isinstance(value, Iterator) and not hasattr(value, "write"):

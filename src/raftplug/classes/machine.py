@@ -208,7 +208,7 @@ class ReplicatedMachine(Adapter):
             self._added = {name for name, each in initial.items() if type(each) not in bare.PLAIN}
         else:
             initial = bare.restored(initial, stored)
-            self._added = initial.keys() - stored.keys()
+            self._added = initial.keys() - stored.keys() - self.state.definition.defaults.keys()
         self.state.untrack(initial)
 
     def _call_bare(self, request: Any, methods: Any) -> Any:

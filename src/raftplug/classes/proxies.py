@@ -67,6 +67,8 @@ def proxy(
     """
     if isinstance(machine, type) and issubclass(machine, Replicated):
         return cast("T", _Proxy(_Calls(machine, client, timeout, consistency, group), sync))
+    if isinstance(machine, Replicated):
+        raise InvalidArgument(f"proxy takes the class, not an instance: pass {type(machine).__name__}")
     if not getattr(machine, bare.NAMES, None):
         raise InvalidArgument(f"{short(machine)} has no replicated method: mark one with @raftplug.replicated")
     return cast("T", _BareProxy(machine, client, timeout, consistency))

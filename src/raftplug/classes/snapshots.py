@@ -205,7 +205,9 @@ class Loader:
             try:
                 return member_of(kind, body[1])
             except (KeyError, ValueError):
-                raise InvalidTransition(f"the state holds {body[0]}.{body[1]}, which the Enum lacks") from None
+                raise InvalidTransition(
+                    f"the state holds {body[0]}.{body[1]}: keep that name in the Enum, or as an alias"
+                ) from None
         return self._frozen(kind, dict(zip(body[1], body[2], strict=True)))
 
     def _frozen(self, kind: type, fields: dict[str, Any]) -> Any:

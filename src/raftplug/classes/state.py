@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from typing import Any, Final, TypeVar
 
 from raftplug.apply_context import ApplyContext
-from raftplug.classes import collector
+from raftplug.classes import collector, edits
 from raftplug.classes.commit import MASK, Commit, roll_back
+from raftplug.classes.constants import Constants
 from raftplug.classes.containers import TrackedDict
 from raftplug.classes.current import Entry, here
 from raftplug.classes.definition import definition_of
@@ -25,10 +25,8 @@ T = TypeVar("T")
 BARE: Final = 0
 """The version of a state that the class made before it had the base class: it is not tracked."""
 
-_logger = logging.getLogger("raftplug")
 _ATTRIBUTES_TAG, _TIMERS_TAG = 2, 3
 _FACTOR, _PRIME = 1_000_003, (1 << 40) - 87
-_CONTAINERS: Final = (list, dict, set, deque)
 
 
 class State:
@@ -64,6 +62,7 @@ class State:
         self._factories: dict[str, Any] = {}
         self._commit = Commit(self.types, self._factory_name)
         self._noted = 0
+        self._constants = Constants(self.definition.constants)
         self.timers = Timers(TrackedDict.empty(_TIMERS_TAG))
         self.version = self.definition.version
         attributes, timers = self.initial()
@@ -73,7 +72,7 @@ class State:
     def initial(self) -> tuple[dict[str, Any], dict[Any, Any]]:
         """The attributes and timers that `__init__` makes, untracked."""
         subject, kept = self.subject, (vars(self.subject), self.timers, self.at, here.state)
-        attributes = {name: deepcopy(value) for name, value in _class_containers(type(subject)).items()}
+        attributes = {name: deepcopy(value) for name, value in self.definition.defaults.items()}
         object.__setattr__(subject, "__dict__", attributes)
         timers = self.timers = Timers({})
         self.at, here.state, self.is_initializing = None, self, True
@@ -131,7 +130,7 @@ class State:
         log: list[Entry] = []
         outer, here.state, self.log = here.state, self, log
         try:
-            result = work(*arguments)
+            result = self._watching_constants(work, arguments) if self._constants.values else work(*arguments)
             checksum = self._commit.finish(log) if log else 0
         except BaseException:
             roll_back(log)
@@ -145,6 +144,13 @@ class State:
                 self._noted = self._commit.count
                 collector.note(self, self._noted, False)
         return result
+
+    def _watching_constants(self, work: Callable[..., T], arguments: tuple[Any, ...]) -> T:
+        self._constants.begin()
+        try:
+            return work(*arguments)
+        finally:
+            self._constants.end()
 
     def capture(self) -> Iterator[bytes]:
         """The bytes of the present state; any thread may take them while calls go on."""
@@ -163,23 +169,21 @@ class State:
         if version > self.definition.version:
             raise InvalidArgument(f"the state has version {version}, and {name} has version {self.definition.version}")
         initial, _ = self.initial()
+        if version == header["version"]:
+            is_newer = version < self.definition.version
+            edits.check_interface(type(self.subject), self.definition, list(initial), header["interface"], is_newer)
         roots = [TrackedDict.empty(_ATTRIBUTES_TAG), TrackedDict.empty(_TIMERS_TAG)]
         loader.has_newer_class = version < self.definition.version
         self._commit.count = self._noted = loader.load(
             self.subject, roots, lambda count: collector.note(self, count, False)
         )
         self._install(*roots)
+        edits.check_timers(type(self.subject), self.timers.pending())
         self.version, self.chain, stored = version, header["chain"], header["interface"]
         new = {key: each for key, each in initial.items() if key not in stored["attributes"] and key not in roots[0]}
         self._expose()
         if loader.has_newer_class:
             self._hide(stored, new)
-        elif new and version == header["version"]:
-            _logger.warning(
-                "%s has the new attribute %s and the same version: replicas differ if some ran the earlier class for "
-                "longer; raise %s.version to upgrade one node at a time",
-                *(name, next(iter(new)), name),
-            )
         self._assign(new, counts=False)
 
     def _hide(self, stored: dict[str, Any], attributes: dict[str, Any]) -> None:
@@ -217,10 +221,3 @@ class State:
 
 def _identity(factory: Any) -> Any:
     return getattr(factory, "__code__", None) or repr(factory)
-
-
-def _class_containers(kind: type) -> dict[str, Any]:
-    """The containers in the bodies of a class and its bases that are no constants."""
-    members = {name: each for base in reversed(kind.__mro__) for name, each in vars(base).items()}
-    own = {name: each for name, each in members.items() if not name.startswith("__") and not name.isupper()}
-    return {name: each for name, each in own.items() if isinstance(each, _CONTAINERS)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from collections.abc import Iterator
 from typing import Any, Final
 
 _LAST: Final = 0  # The key of the last id that was given.
@@ -35,6 +36,10 @@ class Timers:
     def cancel(self, id: Any) -> bool:
         """Remove a timer, within a call; returns whether it was pending."""
         return id != _LAST and self.table.pop(id, None) is not None
+
+    def pending(self) -> Iterator[tuple[Any, ...]]:
+        """The timers, in no particular order."""
+        return (timer for id, timer in self.table.items() if id != _LAST)
 
     def first(self) -> tuple[int, int] | None:
         """The time and the id of the next timer; outside a call."""

@@ -385,7 +385,7 @@ class Applier:
         """Logged time passes: the machine expires what is due, before it applies what follows."""
         self._execute_run()  # With the time before.
         context, able = self._context, self.abilities
-        version, epoch = context.version, context.epoch
+        version, epoch, second = context.version, context.epoch, context.time_us // 10**6
         self._note_tick(payload)
         if context.version > version and "upgraded" in able.hears_of:
             self._call("upgraded", index)
@@ -393,7 +393,8 @@ class Applier:
             self._call("restored", index)
         if able.has_deadlines and self._next_deadline() <= context.time_us:
             self._call("tick", index)
-        if context.version > version and self._tracks and self._digest_entries:
+        # While there are writes, such replicas are compared every second: a majority is still right when one is edited.
+        if self._tracks and self._digest_entries and (context.version, context.time_us // 10**6) != (version, second):
             self._take_digest(index)
 
     def _call(self, method: str, index: int) -> None:
@@ -426,9 +427,10 @@ class Applier:
 
     def _set_tick(self, tick: Tick) -> None:
         if tick.version > self.abilities.version:
+            shown, name = self.abilities.shown_version, type_name(self.machine)
             raise MachineFailed(
-                f"group {self._group}: it applies at version {tick.version}, and {type_name(self.machine)} here has "
-                f"version {self.abilities.version}: install the plugin's new version, and start this node again"
+                f"group {self._group}: it applies at version {shown(tick.version)}, and {name} here has "
+                f"version {shown(self.abilities.version)}: install the plugin's new version, and start this node again"
             )
         self._context.set_tick(tick)
 
@@ -739,7 +741,7 @@ class Applier:
             _logger.error("group %s: %s", self._group, self.problem)
             return
         # Of what a machine has on its disk, not every replica knows the results: see `_take_again`.
-        # The results of a tracked machine may hold the place of an error, which an edit moves.
+        # A tracked machine's digest covers its changes, and an edit may reword its errors.
         with_results = not (self.abilities.on_disk or self._tracks)
         state = msgpack.packb([digest, self.sessions.snapshot(with_results=with_results)])
         self.digests.append((index, blake2b(state, digest_size=_DIGEST_BYTES).digest()))

@@ -813,6 +813,7 @@ class Driver:
         if raft.leader != self.leader:
             self.leader, self._has_news = raft.leader, True
             self.requester.set_leader(self.leader)
+            self.versions.offer(self.leader)
             self._event("raftplug_leader_changed", leader=self.leader, term=raft.term)
 
     def _notice_repair(self) -> None:

@@ -36,7 +36,10 @@ if TYPE_CHECKING:
     from raftplug.replica.waits import Waits
     from raftplug.settings import Settings
 
-REMEDY: Final = "stop this node, remove its data directory, and let it join again, once its state machine is mended"
+REMEDY: Final = (
+    "stop this node, remove its data directory, and let it join again, once its state machine is mended; if several "
+    "replicas have diverged, this one may be right: keep a copy of the directory"
+)
 """For a replica that has diverged."""
 
 
@@ -238,7 +241,7 @@ def status(driver: _Driver) -> dict[str, Any]:
         "quiet": bool(raft.quiesced),  # Its name in release 5ebeb5a.
         "protocol": driver.applier.sessions.protocol.version,
         "epoch": driver.applier.sessions.protocol.epoch,
-        "machine_version": driver.applier.sessions.tick.version,
+        "machine_version": driver.applier.abilities.shown_version(driver.applier.sessions.tick.version),
         "voters": list(raft.configuration.voters),
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),

@@ -63,7 +63,14 @@ class Versions:
         if self.deadline() == NEVER or self._term != self._raft.term:
             return []
         older = [member for member in self._others() if 0 < self._known.get(member, 0) < self._own]
-        return [f"{each} has state machine version {self._known[each]}, this node {self._own}" for each in older]
+        shown = self._applier.abilities.shown_version
+        own = shown(self._own)
+        return [f"{each} has state machine version {shown(self._known[each])}, this node {own}" for each in older]
+
+    def offer(self, leader: Id | None) -> None:
+        """Tell a new leader this member's version, if that is above the group's: it may have asked too early."""
+        if leader is not None and leader != self._raft.id and self._own > self._applier.sessions.tick.version:
+            self.receive(leader, b"")
 
     @cython.ccall
     def turn(self) -> None:

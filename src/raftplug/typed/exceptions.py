@@ -56,7 +56,11 @@ def as_declared(error: BaseException, types: Types) -> BaseException:
             fields[name] = types.decode(plain)
     args = fields.pop("args", [error.message])
     own = {"kind": error.kind, "message": error.message, "place": error.place}
-    return _instance(kind, type(error), str(error).removeprefix(f"{error.kind}: "), tuple(args), {**own, **fields})
+    text = str(error).removeprefix(f"{error.kind}: ")
+    try:
+        return _instance(kind, type(error), text, tuple(args), {**own, **fields})
+    except TypeError:  # A class that cannot be subclassed.
+        return error
 
 
 def _instance(kind: type, base: type, text: str, args: tuple[Any, ...], fields: dict[str, Any]) -> BaseException:

@@ -108,6 +108,7 @@ class Shape:
     def read(self, instance: Any) -> dict[str, Any]:
         """A new dict of the instance's fields."""
         fields: dict[str, Any] = self._attributes(instance).copy() if self._attributes else {}
+        fields.pop("__orig_class__", None)  # `Box[int]()` sets it.
         for name in self._slots:
             with suppress(AttributeError):
                 fields[name] = object.__getattribute__(instance, name)

@@ -16,6 +16,7 @@ from typing import Any, Final
 from raftplug import codec
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.foreign import described, short, short_name, type_name
+from raftplug.libraries import is_library
 from raftplug.typed.machine import declare
 from raftplug.typed.scalars import READERS, SCALARS
 from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order
@@ -91,8 +92,12 @@ class Types:
         return [*self._given[0], *self._given[1].values()]
 
     def extended(self, classes: Iterable[type]) -> Types:
-        """Return these types and `classes`."""
-        return Types(*self._given[0], *classes, **self._given[1])
+        """Return these types and `classes`; of exceptions with the same name the first."""
+        types = Types(*self._given[0], **self._given[1])
+        for kind in classes:
+            if not (issubclass(kind, Exception) and kind.__name__ in types._classes):
+                types._add(kind)
+        return types
 
     def hiding(self, fields: Mapping[type, frozenset[str]]) -> Types:
         """Return a copy that leaves these fields of each class out of what it encodes."""
@@ -152,12 +157,12 @@ class Types:
     def unsupported(self, value: object) -> InvalidTransition:
         """The error for a value that has no plain form."""
         kind = type(value)
-        if is_value_class(kind) or (is_plain_class(kind) and kind.__module__ != "logging"):
+        if is_value_class(kind) or (is_plain_class(kind) and not is_library(kind.__module__.partition(".")[0])):
             advice = f"declare it, with `types = raftplug.Types({short_name(kind)})` in the machine's class"
         elif isinstance(value, Iterable):
             advice = "convert it to a built-in container, such as a list"
         else:
-            advice = "use plain data, a built-in container, Decimal, UUID, a date or time, or a declared class"
+            advice = "convert it to a str, or to another value that the manual lists"
         return InvalidTransition(f"{type_name(value)} cannot be stored or sent: {advice}")
 
     def encode(self, value: Any, depth: int = codec.DEPTH) -> Any:
@@ -217,7 +222,7 @@ class Types:
         """
         kind = self.classes().get(name)
         if kind is None or issubclass(kind, BaseException):
-            raise Undeclared(f"no class {short(name)} is declared: add it to `types = raftplug.Types(…)`")
+            raise Undeclared(f"no class {short(name)} is declared: set `types = raftplug.Types({name}=ItsClass)`")
         return kind
 
     def decode(self, plain: Any, known: Known | None = None) -> Any:
