@@ -32,7 +32,7 @@ OTHER_API = (
     "leases",
     "facade",
     "logged",
-    "heapq",
+    "heaps",
     "outcomes",
     "problems",
     "reading",

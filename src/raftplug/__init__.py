@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raftplug import errors as errors
 
 if TYPE_CHECKING:
-    from raftplug import heapq as heapq
+    from raftplug import heaps as heaps
     from raftplug import logged as logged
     from raftplug.apply_context import ApplyContext as ApplyContext
     from raftplug.classes.base import Replicated as Replicated
@@ -80,7 +80,7 @@ def _public(name: str) -> Any:
         from raftplug.version import VERSION
 
         return VERSION
-    if name in ("heapq", "logged"):
+    if name in ("heaps", "logged"):
         return import_module(f"raftplug.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'raftplug' has no attribute {name!r}")

@@ -140,7 +140,7 @@ HARMLESS = [
     ),
     *("random.Random(7).random()", "logged.random().choice([1])", "logged.now()", "logged.uuid4()", "time.sleep(0)"),
     *("hashlib.sha256(b'a').hexdigest()", "json.dumps([1])", "re.match('a', 'a')", "os.path.join('a', 'b')"),
-    *("bisect.insort(self.items, 1)", "heapq.nsmallest(1, self.items)", "raftplug.heapq.heappush(self.items, 1)"),
+    *("bisect.insort(self.items, 1)", "heapq.nsmallest(1, self.items)", "raftplug.heaps.heappush(self.items, 1)"),
     *(
         "self.items.append(RATES['EUR'])",
         "RATES.get('a')",

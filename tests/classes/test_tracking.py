@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import raftplug
-from raftplug import errors, heapq
+from raftplug import errors, heaps
 from raftplug.adapters import driven
 from raftplug.classes import collector
 from support import plain_classes
@@ -27,7 +27,7 @@ from support.plain_classes import CLASSES, Item, Model, Slotted, graph, restored
 NAMES = {
     **vars(plain_classes),
     **{each.__name__: each for each in (Counter, OrderedDict, UUID, date, datetime, timedelta, ZoneInfo)},
-    **{each.__name__.rpartition(".")[2]: each for each in (bisect, copy, dataclasses, heapq, json)},
+    **{each.__name__.rpartition(".")[2]: each for each in (bisect, copy, dataclasses, heaps, json)},
     "UTC": UTC,
 }
 KEYS = ["0", "1", "2", "50", "99", "'a'", "'b'", "(1, 'a')", "Color.RED", "Point(1)", "Decimal('1.5')", "1 << 70"]
@@ -66,7 +66,7 @@ STATEMENTS = [
     *("s.tags.add(KEY)", "s.tags.discard(KEY)", "s.tags.remove(KEY)", "s.tags |= {KEY}", "s.tags -= {KEY}"),
     *("s.tags &= {KEY, 1, 'a'}", "s.tags ^= {KEY, 1}", "s.tags.update([KEY], 'xy')", "s.tags.clear()", "s.tags |= [1]"),
     *("s.value = s.tags | {KEY}", "r = KEY in s.tags", "s.value = s.tags.copy()", "r = s.tags <= {1, 'a', 2}"),
-    *("heapq.heappush(s.heap, INDEX)", "r = heapq.heappop(s.heap)", "bisect.insort(s.sorted, INDEX)"),
+    *("heaps.heappush(s.heap, INDEX)", "r = heaps.heappop(s.heap)", "bisect.insort(s.sorted, INDEX)"),
     *("s.model.count = INDEX", "s.model.count = 'x'", "s.model.other = VALUE", "s.model._note = 'a'"),
     *(
         "s.model.parts.append(VALUE)",
@@ -250,18 +250,18 @@ def test_sets_from_arguments_and_operators_iterate_in_sorted_order():
 
 def test_the_heap_functions_return_items_in_order():
     random, heap, mirror = Random(1), [5, 1, 3], [1, 3, 5]
-    heapq.heapify(heap)
+    heaps.heapify(heap)
     for _ in range(500):
         item = random.randrange(50)
         match random.randrange(4) if heap else 0:
             case 0 | 1:
-                heapq.heappush(heap, item)
+                heaps.heappush(heap, item)
                 bisect.insort(mirror, item)
             case 2:
-                assert heapq.heappop(heap) == mirror.pop(0)
+                assert heaps.heappop(heap) == mirror.pop(0)
             case 3:
                 bisect.insort(mirror, item)
-                assert heapq.heappushpop(heap, item) == mirror.pop(0)
+                assert heaps.heappushpop(heap, item) == mirror.pop(0)
     assert sorted(heap) == mirror
 
 

@@ -19,7 +19,7 @@ _TRACKING: Final = "it bypasses the tracking of changes; assign to the attribute
 
 _BY_MODULE: Final = {
     "time": CLOCK,
-    "_heapq": "it bypasses the tracking of changes; use `from raftplug import heapq`",
+    "_heapq": "it bypasses the tracking of changes; use the function of the same name in raftplug.heaps",
     "threading": "remove it: a node makes one call at a time",
     **dict.fromkeys(("secrets", "numpy.random", "faker"), RANDOM),
     **dict.fromkeys(
