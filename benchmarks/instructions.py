@@ -36,6 +36,7 @@ import click
 from figures import write
 
 from raftplug import codec, core
+from raftplug._util.threads import run_here
 from raftplug.bench.member import Counter, transition_of
 from raftplug.client.loop import ClientLoop
 from raftplug.constants import LEADER, LINEARIZABLE
@@ -46,9 +47,8 @@ from raftplug.plugins import default
 from raftplug.settings import Settings
 from raftplug.storage import disk
 from raftplug.storage.disk import DirectoryStorage
-from raftplug.threads import run_here
-from raftplug.transport import redis_streams
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.redis import streams as redis_streams
 
 IDS = ("n1", "n2", "n3")
 ROLES = ("leader", "followers", "client")

@@ -22,13 +22,13 @@ MOVED: Final = {
     "cluster": {
         "ids": "Id is_client",
         "transport.cluster": "Cluster",
-        "transport.directory_record": "read_record",
+        "wire.directory_record": "read_record",
         "transport.memory": "MemoryCluster MemoryHub open_memory",
     },
     "embedded": {"transport.embedded_server": "EmbeddedServer server_version"},
     "events": {"node.events": "KINDS LOST Event Events Subscription call_for_each"},
     "node": {"node.loop": "NodeLoop", "node.node": "Node"},
-    "redis_streams": {"transport.redis_streams": "RedisStreams", "transport.stream_ids": "START Cursor"},
+    "redis_streams": {"transport.redis.streams": "RedisStreams", "transport.redis.stream_ids": "START Cursor"},
     "replica": {"replica.little_raft": "Replica"},
     "storage": {
         "storage.directory": "os_errors sync",
@@ -101,7 +101,7 @@ def accept_repair(storage: Any) -> None:
     """Let a subclass of `Storage` whose `load` takes only the group ignore `repair`: it refuses a damaged log."""
     from inspect import isfunction  # Imported here: `--help` does not need it.
 
-    from raftplug.signatures import signature_of
+    from raftplug._util.signatures import signature_of
 
     load = vars(storage).get("load")
     if isfunction(load) and load.__code__.co_argcount == 2 and len(signature_of(load).parameters) == 2:

@@ -8,17 +8,9 @@ from raftplug.client.loop import ClientView as ClientView
 from raftplug.codec import decode as decode
 from raftplug.codec import encode as encode
 from raftplug.codec import pack as pack
-from raftplug.core.blocks import block_parity as block_parity
-from raftplug.core.blocks import block_sums as block_sums
-from raftplug.core.blocks import encode_changes as encode_changes
-from raftplug.core.blocks import encode_record as encode_record
 from raftplug.core.configuration import Configuration as Configuration
 from raftplug.core.durations import CommitLatency as CommitLatency
 from raftplug.core.durations import Durations as Durations
-from raftplug.core.frames import join_frame as join_frame
-from raftplug.core.frames import pack_command as pack_command
-from raftplug.core.frames import split_frame as split_frame
-from raftplug.core.frames import take_sent as take_sent
 from raftplug.core.future import Future as Future
 from raftplug.core.log import Log as Log
 from raftplug.core.log import Message as Message
@@ -26,11 +18,6 @@ from raftplug.core.log import Progress as Progress
 from raftplug.core.log import Ready as Ready
 from raftplug.core.log import end_of_block as end_of_block
 from raftplug.core.notices import Notices as Notices
-from raftplug.core.outbox import Outbox as Outbox
-from raftplug.core.outbox import Sender as Sender
-from raftplug.core.outbox import address as address
-from raftplug.core.outbox import addressed as addressed
-from raftplug.core.outbox import ids_bytes as ids_bytes
 from raftplug.core.pipeline import Calls as Calls
 from raftplug.core.pipeline import Waker as Waker
 from raftplug.core.pipeline import answer as answer
@@ -49,9 +36,6 @@ from raftplug.core.sessions import decode_open as decode_open
 from raftplug.core.sessions import decode_transition as decode_transition
 from raftplug.core.sessions import encode_open as encode_open
 from raftplug.core.sessions import encode_transition as encode_transition
-from raftplug.core.signing import has_mac as has_mac
-from raftplug.core.signing import is_signed as is_signed
-from raftplug.core.signing import mac_of as mac_of
 from raftplug.node.admission import Admission as Admission
 from raftplug.node.admission import Process as Process
 from raftplug.node.deadlines import Agenda as Agenda
@@ -70,19 +54,35 @@ from raftplug.replica.proposals import Proposals as Proposals
 from raftplug.replica.quiescence import Quiescence as Quiescence
 from raftplug.replica.reads import Read as Read
 from raftplug.replica.reads import Reads as Reads
-from raftplug.replica.remote_caller import RemoteCaller as RemoteCaller
-from raftplug.replica.remote_caller import decode_reply as decode_reply
 from raftplug.replica.requests import Requests as Requests
 from raftplug.replica.stuck import Stuck as Stuck
 from raftplug.replica.stuck import heard as heard
 from raftplug.replica.ticks import Ticks as Ticks
 from raftplug.replica.transition_states import TransitionStates as TransitionStates
 from raftplug.replica.versions import Versions as Versions
+from raftplug.storage.blocks import block_parity as block_parity
+from raftplug.storage.blocks import block_sums as block_sums
+from raftplug.storage.blocks import encode_changes as encode_changes
+from raftplug.storage.blocks import encode_record as encode_record
 from raftplug.storage.interface import Write
 from raftplug.storage.outcomes import GroupOutcomes as GroupOutcomes
 from raftplug.storage.outcomes import Outcomes as Outcomes
 from raftplug.storage.outcomes import StoppedAt as StoppedAt
-from raftplug.transport.redis_fast_path import RedisFastPath as RedisFastPath
+from raftplug.transport.redis.fast_path import RedisFastPath as RedisFastPath
+from raftplug.wire.framing import join_frame as join_frame
+from raftplug.wire.framing import pack_command as pack_command
+from raftplug.wire.framing import split_frame as split_frame
+from raftplug.wire.framing import take_sent as take_sent
+from raftplug.wire.outbox import Outbox as Outbox
+from raftplug.wire.outbox import Sender as Sender
+from raftplug.wire.outbox import address as address
+from raftplug.wire.outbox import addressed as addressed
+from raftplug.wire.outbox import ids_bytes as ids_bytes
+from raftplug.wire.remote_caller import RemoteCaller as RemoteCaller
+from raftplug.wire.remote_caller import decode_reply as decode_reply
+from raftplug.wire.signing import has_mac as has_mac
+from raftplug.wire.signing import is_signed as is_signed
+from raftplug.wire.signing import mac_of as mac_of
 
 SOURCE_HASH: str
 

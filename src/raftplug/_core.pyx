@@ -1197,9 +1197,9 @@ cdef void guard_attributes() except *:
     guard(Calls, "closed", set_any)
 
 
-include "core/frames.pxi"
-include "transport/channel.pxi"
-include "core/journal.pxi"
+include "wire/framing.pxi"
+include "transport/redis/channel.pxi"
+include "storage/commit_record.pxi"
 include "storage/tail.pxi"
 include "core/plain.pxi"
 include "core/configuration.py"
@@ -1209,10 +1209,10 @@ include "core/sessions.py"
 include "core/requester.py"
 include "core/pipeline.py"
 include "core/notices.py"
-include "core/signing.py"
-include "core/outbox.py"
+include "wire/signing.py"
+include "wire/outbox.py"
 include "core/durations.py"
-include "transport/redis_fast_path.py"
+include "transport/redis/fast_path.py"
 include "node/admission.py"
 
 # The hot classes of a replica, the turn, and a client's loop: `replica/compiled.py` chooses them.
@@ -1226,7 +1226,7 @@ include "replica/job.py"
 include "replica/leadership.py"
 include "replica/versions.py"
 include "replica/ticks.py"
-include "replica/remote_caller.py"
+include "wire/remote_caller.py"
 include "replica/proposals.py"
 include "replica/reads.py"
 include "replica/execution.py"
@@ -1279,12 +1279,12 @@ def import_for_client():
     from raftplug.client.status import info_in
     from raftplug.client.status_request import StatusRequest
     from raftplug.client.waiting import Waiting
-    from raftplug.node.leader_news import Subscriber
-    from raftplug.node.releases import Releases
-    from raftplug.replica.lanes import Lanes
+    from raftplug.wire.leader_news import Subscriber
+    from raftplug.wire.releases import Releases
+    from raftplug.wire.lanes import Lanes
     from raftplug.transport.cluster import trust
-    from raftplug.transport.frames import decode_frame
-    from raftplug.transport.renewal import boot_to_use
+    from raftplug.wire.frames import decode_frame
+    from raftplug.wire.renewal import boot_to_use
 
 
 guard_attributes()

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from struct import Struct
 from typing import NamedTuple
 
+from raftplug._util.foreign import short
 from raftplug.constants import LIMIT
 from raftplug.errors import InvalidArgument, MalformedMessage
-from raftplug.foreign import short
 
 _TICK = Struct("<QQ8s")
 _VERSION = Struct("<I")

@@ -15,9 +15,9 @@ import math
 import operator
 from typing import Any, Final
 
+from raftplug._util.foreign import short
 from raftplug.constants import LEASE, LINEARIZABLE, STALE, Consistency
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 
 Seconds = float | None
 """The type of a time argument.  (Compiled code would convert a `float | None` before the check.)"""

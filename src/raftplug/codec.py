@@ -12,8 +12,8 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
+from raftplug._util.foreign import described, short, text_of, type_name
 from raftplug.errors import InvalidTransition, MalformedMessage
-from raftplug.foreign import described, short, text_of, type_name
 
 DEPTH: Final = 100
 """The deepest nesting of lists and dicts in a transition, query or result; a list that contains itself is refused."""

@@ -154,7 +154,7 @@ class ItemKind(IntEnum):
     MACHINE_VERSION = 45
     """A leader asks for the version of a member's state machine, or a member tells it."""
     FRAGMENT = 46
-    """A part of a large item, or a request for a receipt: see `raftplug.replica.lanes`."""
+    """A part of a large item, or a request for a receipt: see `raftplug.wire.lanes`."""
     RECEIPT = 47
     HOLD = 48
     """A replica holds at an entry that is marked to be skipped, or has executed it: see `raftplug.replica.skips`."""

@@ -32,8 +32,8 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, get_args
 
-from raftplug import threads
-from raftplug.signatures import signature_of
+from raftplug._util import threads
+from raftplug._util.signatures import signature_of
 
 if TYPE_CHECKING:
     from raftplug.core import Future

@@ -14,9 +14,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
+from raftplug._util.foreign import MOST, is_a, log_raised, text_of, type_name
+from raftplug._util.libraries import is_library
 from raftplug.errors import LocalFailure, QueryFailed, TransitionFailed
-from raftplug.foreign import MOST, is_a, log_raised, text_of, type_name
-from raftplug.libraries import is_library
 
 E = TypeVar("E", TransitionFailed, QueryFailed)
 

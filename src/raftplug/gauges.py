@@ -9,8 +9,8 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from raftplug._util.foreign import described, short
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import described, short
 
 MAX_GAUGES: Final = 1_000
 """Of one group."""

@@ -13,9 +13,9 @@ from typing import Final
 import msgpack
 
 from raftplug._compat import deprecated
+from raftplug._util.foreign import described, short
 from raftplug.constants import LIMIT
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import described, short
 
 Name = str
 """For annotations in compiled source, where `str` would refuse a subclass such as a `StrEnum`."""

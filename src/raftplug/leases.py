@@ -20,10 +20,10 @@ import heapq
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from raftplug._util.foreign import short
 from raftplug.apply_context import ApplyContext
 from raftplug.arguments import finite
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 
 Key = int | str | bytes
 """An id of a lease, or a key that is attached to one."""

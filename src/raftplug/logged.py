@@ -14,11 +14,11 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 from typing import Any, Final, ParamSpec
 
+from raftplug._util.foreign import short
 from raftplug.apply_context import ApplyContext
 from raftplug.classes.current import here
 from raftplug.classes.definition import signature_in
 from raftplug.errors import InvalidArgument, ReadOnlyState
-from raftplug.foreign import short
 
 __all__ = ["call_later", "cancel", "monotonic", "now", "random", "serial", "time", "uuid4", "version"]
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftplug._util.foreign import described, is_interrupt
+from raftplug._util.signatures import signature_of
 from raftplug.adapters import HOOK
 from raftplug.errors import InvalidArgument, RaftplugError
-from raftplug.foreign import described, is_interrupt
-from raftplug.signatures import signature_of
 from raftplug.state_machine import abilities
 
 _OFFERED: Final = ("node_id", "group", "directory", "options")

@@ -24,9 +24,9 @@ from urllib.parse import unquote
 import pluggy
 
 from raftplug import hooks, machine_factory, urls
+from raftplug._util.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
+from raftplug._util.forks import follow
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
-from raftplug.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
-from raftplug.forks import follow
 from raftplug.settings import Settings
 from raftplug.transport.cluster import room_in_messages
 from raftplug.transport.redundant import Redundant
@@ -61,7 +61,7 @@ class _BuiltIn:
 
 
 def _open_redis(url: str, **options: Any) -> Any:
-    from raftplug.transport.redis_streams import RedisStreams  # Imported here: redis-py takes 100 ms.
+    from raftplug.transport.redis.streams import RedisStreams  # Imported here: redis-py takes 100 ms.
 
     return RedisStreams(url, **options)
 

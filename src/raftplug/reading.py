@@ -17,8 +17,8 @@ from functools import partial
 from itertools import chain
 from typing import IO, Final
 
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 
 _BOM: Final = "\ufeff"
 _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)

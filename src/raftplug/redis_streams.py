@@ -2,5 +2,5 @@
 
 from raftplug._compat import deprecated, moved
 
-deprecated(__name__, "raftplug.transport.redis_streams")
+deprecated(__name__, "raftplug.transport.redis.streams")
 __getattr__ = moved(__name__)

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from functools import update_wrapper
 from typing import Any, TypeVar, cast
 
+from raftplug._util.foreign import short
 from raftplug.classes import bare
 from raftplug.classes.base import Replicated
 from raftplug.classes.calls import MARK
 from raftplug.classes.proxies import proxy as proxy
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 
 F = TypeVar("F", bound=Callable[..., Any])
 

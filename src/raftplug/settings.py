@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from raftplug import reading
 from raftplug._compat import deprecated, renamed
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 
 _TABLE: Final = "raftplug"
 _VARIABLE: Final = "RAFTPLUG_"

@@ -18,10 +18,10 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import Any, ClassVar
 
 from raftplug._compat import deprecated
+from raftplug._util.foreign import described, short, short_name, type_name
 from raftplug.adapters import Adapter, driven
 from raftplug.apply_context import ApplyContext, Topic, check_topic
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import described, short, short_name, type_name
 from raftplug.protocol import NO_MACHINE_VERSION
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftplug import threads
+from raftplug._util import threads
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, QueryFailed
 from raftplug.facade import Steps, coroutine, sync

@@ -14,7 +14,7 @@ import raftplug.cli
 import raftplug.client.client
 import raftplug.node.node
 import raftplug.replica.little_raft
-import raftplug.transport.redis_streams
+import raftplug.transport.redis.streams
 from raftplug.errors import NotLeader, QueryFailed, RaftplugError, TransitionFailed
 
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftplug import codec, foreign, hookimpl
+from raftplug import codec, hookimpl
+from raftplug._util import foreign
 from raftplug.errors import InvalidArgument, InvalidTransition, TransitionFailed, TransportError
 from raftplug.node.events import Event, Subscription, call_for_each
 from raftplug.plugins import Plugins

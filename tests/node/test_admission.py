@@ -8,9 +8,9 @@ from raftplug.constants import REPLY, REQUEST
 from raftplug.errors import Overloaded
 from raftplug.node import incarnations
 from raftplug.settings import Settings
-from raftplug.transport.cluster_key import cluster_keys
-from raftplug.transport.frames import Sender, addressed, decode_frame
 from raftplug.transport.memory import MemoryCluster
+from raftplug.wire.cluster_key import cluster_keys
+from raftplug.wire.frames import Sender, addressed, decode_frame
 from support.world import IDS, World
 
 KEYS = cluster_keys([random.Random(seed).randbytes(32).hex() for seed in (1, 2)])

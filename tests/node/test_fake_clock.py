@@ -9,14 +9,14 @@ import msgpack
 import pytest
 
 from raftplug import codec
+from raftplug._util.threads import run_here
 from raftplug.constants import LEADER, LEASE, LINEARIZABLE, REQUEST, STALE, UNKNOWN
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Overloaded, StorageFailed, Unavailable
 from raftplug.operations import ChangeMembers
 from raftplug.settings import Settings
 from raftplug.state_machine import Snapshot
-from raftplug.threads import run_here
-from raftplug.transport.frames import address
+from raftplug.wire.frames import address
 from support.world import GROUP, IDS, Counter, World
 
 

@@ -22,7 +22,8 @@ from typing import Any
 import pytest
 
 import raftplug
-from raftplug import errors, forks
+from raftplug import errors
+from raftplug._util import forks
 from raftplug.node.events import Subscription
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers

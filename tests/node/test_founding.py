@@ -15,7 +15,7 @@ from raftplug.node.recovery import commit, sole_voter
 from raftplug.operations import ChangeMembers, TransferLeadership
 from raftplug.settings import Settings
 from raftplug.storage.interface import Write
-from raftplug.transport.frames import Sender, decode_frame
+from raftplug.wire.frames import Sender, decode_frame
 from support import world as worlds
 from support.world import GROUP, IDS
 

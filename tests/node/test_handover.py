@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from raftplug import codec, core
+from raftplug._util.threads import run_here
 from raftplug.client.client import ClientLoop
 from raftplug.constants import REPLY
 from raftplug.core import Future
@@ -26,9 +27,8 @@ from raftplug.state_machine import StateMachine
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows
-from raftplug.threads import run_here
-from raftplug.transport.frames import decode_frame
 from raftplug.transport.memory import MemoryCluster, MemoryHub
+from raftplug.wire.frames import decode_frame
 
 GROUPS = ("g0", "g1")
 FIRST, SECOND, ONLY = range(3)
@@ -307,11 +307,11 @@ def test_in_every_order_of_two_threads_each_job_is_done_and_each_message_sent_on
 ) -> None:
     caplog.set_level(logging.CRITICAL, "raftplug")
     monkeypatch.setattr(loop_thread, "UnfinishedTurn", Turn)
-    monkeypatch.setattr("raftplug.threads.RETRY_S", math.inf)
+    monkeypatch.setattr("raftplug._util.threads.RETRY_S", math.inf)
     schedule, seen = None, set[str]()
     while schedule is None or schedule.next_choices():
         schedule = Schedule(schedule.next_choices() if schedule is not None else (), seen)
-        monkeypatch.setattr("raftplug.threads.start", schedule.start)
+        monkeypatch.setattr("raftplug._util.threads.start", schedule.start)
         monkeypatch.setattr(Turn, "schedule", schedule, raising=False)
         node = Lone(schedule)
         node.run()

@@ -9,7 +9,7 @@ import pytest
 from raftplug.constants import DISPLACED
 from raftplug.errors import WrongDirectory
 from raftplug.storage.records import MemoryStorage
-from raftplug.transport.frames import decode_frame
+from raftplug.wire.frames import decode_frame
 from support import groups as many_groups
 from support.processes import PEERS
 

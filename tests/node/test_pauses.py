@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftplug._util.threads import run_here
 from raftplug.constants import LEASE
 from raftplug.settings import Settings
-from raftplug.threads import run_here
 from support.world import IDS, World
 
 

@@ -15,9 +15,9 @@ import pytest
 
 import raftplug
 from raftplug import errors, hookimpl
+from raftplug._util.threads import Worker
 from raftplug.node.loop_thread import LoopThread
 from raftplug.plugins import Plugins
-from raftplug.threads import Worker
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
 from support.processes import story
@@ -102,7 +102,7 @@ def test_a_loop_that_is_held_up_goes_on_although_no_thread_can_be_started(caplog
 
 
 def test_a_loop_without_a_watch_gets_one_as_soon_as_a_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftplug.threads.RETRY_S", 0.01)
+    monkeypatch.setattr("raftplug._util.threads.RETRY_S", 0.01)
     loop, release, began = Loop(), threading.Event(), [threading.Event(), threading.Event()]
     loop.each_turn = loop.thread.begin_turn
     loop.thread.start()
@@ -133,7 +133,7 @@ def test_a_loop_that_cannot_start_leaves_no_thread(most: int) -> None:
 
 
 def test_a_worker_without_a_thread_keeps_its_jobs_in_order_until_it_has_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftplug.threads.RETRY_S", 0.01)
+    monkeypatch.setattr("raftplug._util.threads.RETRY_S", 0.01)
     worker, seen = Worker("test"), []
     with no_threads():
         for number in range(5):

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftplug._util.threads import run_here
 from raftplug.constants import APPEND, FOLLOWER, PUT_OFF_ENTRIES, PUT_OFF_US
 from raftplug.core import Future
 from raftplug.errors import DiskFull, Unavailable, WrongDirectory
@@ -17,8 +18,7 @@ from raftplug.replica.stuck import TIMEOUTS
 from raftplug.settings import Settings
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
-from raftplug.threads import run_here
-from raftplug.transport.frames import Sender, decode_frame
+from raftplug.wire.frames import Sender, decode_frame
 from support.world import GROUP, IDS, World
 
 

@@ -19,6 +19,7 @@ from unittest.mock import patch
 import msgpack
 
 from raftplug import codec, constants, core
+from raftplug._util.threads import run_here
 from raftplug.client.backup import Writer
 from raftplug.client.loop import ClientLoop
 from raftplug.constants import LEADER, LIMIT, REPLY, REQUEST
@@ -49,11 +50,10 @@ from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows, Transactional
 from raftplug.testing.simulation.files import Image, ReadFiles, RecordedFiles
-from raftplug.threads import run_here
-from raftplug.transport.cluster_key import Key
-from raftplug.transport.directory_record import sign_record
-from raftplug.transport.frames import Frame, Item, Sender, decode_frame
 from raftplug.transport.memory import MemoryCluster, MemoryHub
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.directory_record import sign_record
+from raftplug.wire.frames import Frame, Item, Sender, decode_frame
 
 GOLDEN = Path(__file__).parent / "golden" / "bytes.txt"
 HEAD = "# name: bytes in hexadecimal digits.  `python tests/project/test_golden.py` writes this file.\n"

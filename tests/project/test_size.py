@@ -22,6 +22,7 @@ SOURCE = Path(__file__).parents[2] / "src" / "raftplug"
 # the vocabulary, which all of these may use, and which uses none of them.
 PACKAGES = (
     "core",
+    "wire",
     "transport",
     "storage",
     "replica",

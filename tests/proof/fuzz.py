@@ -19,8 +19,8 @@ from typing import Any
 from raftplug import core as cores
 from raftplug.constants import LIMIT
 from raftplug.errors import InvariantViolated, MalformedBlock, MalformedMessage, RaftplugError
-from raftplug.transport import frames
-from raftplug.transport.cluster_key import Key
+from raftplug.wire import frames
+from raftplug.wire.cluster_key import Key
 
 KEY = Key(1, b"sixteen bytes or")
 EDGES = (0, 1, 2, 3, 127, 255, (1 << 31) - 1, (1 << 32) - 1, LIMIT - 2, LIMIT - 1, LIMIT, (1 << 64) - 1)

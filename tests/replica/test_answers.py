@@ -24,7 +24,7 @@ from raftplug.constants import (
 from raftplug.errors import Diverged, MalformedMessage, NotLeader, OutcomeUnknown, Unavailable
 from raftplug.replica.state_digests import encode_digests
 from raftplug.settings import Settings
-from raftplug.transport.frames import address
+from raftplug.wire.frames import address
 from support.machines import DigestedCounter, Slow, SlowWorld, work
 from support.world import GROUP, IDS, World
 

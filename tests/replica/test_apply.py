@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftplug import codec
+from raftplug._util.threads import run_here
 from raftplug.constants import (
     ALREADY,
     CONFIGURATION,
@@ -30,7 +31,6 @@ from raftplug.replica.applier import Applier
 from raftplug.replica.state_digests import KEPT, Digests
 from raftplug.settings import Settings
 from raftplug.testing.simulation import Batching
-from raftplug.threads import run_here
 from support.machines import (
     FOREVER,
     Adder,

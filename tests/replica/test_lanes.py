@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 from raftplug.constants import REQUEST
-from raftplug.replica.lanes import Lanes
-from raftplug.replica.window import LEAST_BYTES
+from raftplug.wire.lanes import Lanes
+from raftplug.wire.window import LEAST_BYTES
 
 
 def test_small_items_fill_the_first_window():

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from raftplug import codec
+from raftplug._util.threads import run_here
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, QueryFailed, TransitionFailed, Unavailable
 from raftplug.settings import Settings
 from raftplug.state_machine import Snapshot, StateMachine, Wait, abilities
-from raftplug.threads import run_here
 from support.world import World
 
 SECOND = 1_000_000

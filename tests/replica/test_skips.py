@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from raftplug._util.foreign import described
 from raftplug.constants import STALE
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, TransitionFailed
-from raftplug.foreign import described
 from raftplug.replica.skips import mark
 from raftplug.settings import Settings
 from raftplug.state_machine import StateMachine

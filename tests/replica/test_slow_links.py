@@ -10,11 +10,11 @@ from raftplug import codec
 from raftplug.constants import FRAGMENT, OK, RECEIPT, REPLY
 from raftplug.core import Future
 from raftplug.errors import MalformedMessage
-from raftplug.replica import lanes
 from raftplug.replica.snapshots import SnapshotDownload
 from raftplug.settings import Settings
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.testing.simulation.network import Bandwidth
+from raftplug.wire import lanes
 from support.world import IDS, Counter, World
 
 MB = 1_000_000

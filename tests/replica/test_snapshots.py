@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftplug import codec
+from raftplug._util.threads import run_here
 from raftplug.client.download import Download
 from raftplug.client.loop import ClientLoop
 from raftplug.constants import OK, PIECE, PIECE_REQUEST, SESSION_OPEN, SESSION_TRANSITION, SNAPSHOT, UNKNOWN
@@ -22,7 +23,6 @@ from raftplug.replica.applier import Applier
 from raftplug.replica.snapshots import PLAIN, STREAM, Reader, SnapshotBuilder, SnapshotDownload
 from raftplug.settings import Settings
 from raftplug.storage.interface import StoredGroup, StoredSnapshot
-from raftplug.threads import run_here
 from support.world import GROUP, IDS, Counter, World
 
 PIECE_BYTES = 50

@@ -15,8 +15,8 @@ from raftplug.constants import FAILED, OK, REFUSED_NOT_LEADER, REPLY, REQUEST
 from raftplug.core import Sessions
 from raftplug.ids import group_number
 from raftplug.transport.cluster import Cluster
-from raftplug.transport.frames import Sender, addressed, decode_frame
 from raftplug.transport.memory import MemoryCluster, MemoryHub
+from raftplug.wire.frames import Sender, addressed, decode_frame
 
 UUID = bytes(range(16))
 GROUP = "things"

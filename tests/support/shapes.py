@@ -15,8 +15,8 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from raftplug.transport import redis_streams
 from raftplug.transport.embedded_server import EmbeddedServer, _free_port
+from raftplug.transport.redis import streams as redis_streams
 from support.waiting import wait_until
 
 BINARY = shutil.which("redis-server") or "valkey-server"

@@ -22,7 +22,7 @@ from raftplug import core as chosen_core
 from raftplug.constants import APPEND, APPEND_RESPONSE, PRE_VOTE_RESPONSE, VOTE, VOTE_RESPONSE
 from raftplug.errors import MalformedMessage, RaftplugError
 from raftplug.transport.embedded_server import EmbeddedServer
-from raftplug.transport.frames import decode_frame
+from raftplug.wire.frames import decode_frame
 from support.processes import PEERS, Cluster, cluster, server  # noqa: F401
 from support.waiting import wait_until
 

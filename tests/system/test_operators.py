@@ -28,7 +28,7 @@ from raftplug.cli import output
 from raftplug.client.status import has_quorum
 from raftplug.errors import InvalidArgument, TransportError, Unavailable
 from raftplug.transport.embedded_server import EmbeddedServer
-from raftplug.transport.redis_streams import RedisStreams
+from raftplug.transport.redis.streams import RedisStreams
 from support import servers
 from support.ports import REFUSED, REFUSED_URL
 from support.processes import LOG_LINE, Running, installed

@@ -6,7 +6,7 @@ from raftplug import Client, Node
 from raftplug.ids import NO_CLUSTER, names_digest
 from raftplug.plugins import default
 from raftplug.transport.cluster import _WithDefaults, trust
-from raftplug.transport.cluster_key import cluster_keys
+from raftplug.wire.cluster_key import cluster_keys
 from support.servers import Sum
 from support.waiting import wait_until
 

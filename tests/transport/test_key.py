@@ -16,12 +16,12 @@ import raftplug
 from raftplug import errors
 from raftplug.constants import PRE_CANDIDATE
 from raftplug.plugins import Plugins
-from raftplug.transport import frames
-from raftplug.transport.cluster_key import VARIABLE, Key, cluster_keys, read_key_file, require_key
-from raftplug.transport.directory_record import is_authentic, sign_record
 from raftplug.transport.embedded_server import EmbeddedServer
-from raftplug.transport.frames import Sender, decode_frame
 from raftplug.transport.memory import MemoryCluster, MemoryHub
+from raftplug.wire import frames
+from raftplug.wire.cluster_key import VARIABLE, Key, cluster_keys, read_key_file, require_key
+from raftplug.wire.directory_record import is_authentic, sign_record
+from raftplug.wire.frames import Sender, decode_frame
 from support import servers
 from support.ports import REFUSED_URL
 from support.processes import invoke, refused, succeeded

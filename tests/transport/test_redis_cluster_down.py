@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from raftplug.transport.redis_link import Reply
-from raftplug.transport.redis_streams import RedisStreams
+from raftplug.transport.redis.link import Reply
+from raftplug.transport.redis.streams import RedisStreams
 from support import shapes
 from support.waiting import wait_until
 

@@ -13,8 +13,8 @@ import redis.asyncio
 from raftplug import Client
 from raftplug.errors import InvalidArgument, TransportError
 from raftplug.transport.cluster import transport_url
-from raftplug.transport.redis_connection import route
-from raftplug.transport.redis_streams import RedisStreams
+from raftplug.transport.redis.connection import route
+from raftplug.transport.redis.streams import RedisStreams
 from support import servers, shapes
 from support.failovers import fail_over_under_load, node_on
 from support.ports import REFUSED

@@ -15,7 +15,7 @@ from raftplug.problems import Problem
 from raftplug.testing.kits import FAILED, run, transport
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.embedded_server import EmbeddedServer
-from raftplug.transport.redis_streams import RedisStreams
+from raftplug.transport.redis.streams import RedisStreams
 from raftplug.transport.redundant import Redundant
 from support.failovers import IDS, counting, node_on
 from support.ports import REFUSED, REFUSED_URL

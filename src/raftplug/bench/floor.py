@@ -23,7 +23,7 @@ from time import perf_counter
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from raftplug.syncs import sync_data
+from raftplug._util.syncs import sync_data
 
 DISKS: Final = ("sqlite", "fdatasync")
 """One SQLite transaction with synchronous=FULL, or a bare write and fdatasync."""

@@ -12,9 +12,9 @@ from functools import cache
 from types import CodeType
 from typing import Any, Final
 
+from raftplug._util.foreign import type_name
 from raftplug.adapters import HOOK, Adapter
 from raftplug.classes.calls import call_in
-from raftplug.foreign import type_name
 from raftplug.state_machine import Snapshot
 
 PLAIN: Final = (type(None), bool, int, float, str, bytes, list, dict)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import inspect
 from typing import Any, Final
 
-from raftplug.foreign import short
+from raftplug._util.foreign import short
 
 CALL: Final = "raftplug.call"
 TYPED: Final = "raftplug.typed"

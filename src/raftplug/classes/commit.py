@@ -16,11 +16,11 @@ from zlib import crc32
 import msgpack
 
 from raftplug import codec
+from raftplug._util.foreign import short, type_name
 from raftplug.classes.containers import TRACKED, Keyed, Spliced, option_of
 from raftplug.classes.current import GONE, Entry, Tracked
 from raftplug.classes.records import Record, new_record
 from raftplug.errors import InvalidTransition
-from raftplug.foreign import short, type_name
 from raftplug.typed.scalars import SCALARS, keeps_zone
 from raftplug.typed.sets import SortedFrozenSet, in_order
 from raftplug.typed.shapes import shape_of

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
+from raftplug._util.foreign import short
+from raftplug._util.signatures import signature_of
 from raftplug.classes import bare
 from raftplug.classes.calls import MARK
 from raftplug.classes.scan import Scan
 from raftplug.errors import InvalidArgument, UnsafeCode
-from raftplug.foreign import short
 from raftplug.protocol import NO_MACHINE_VERSION
-from raftplug.signatures import signature_of
 from raftplug.typed.machine import DECLARED
 from raftplug.typed.shapes import annotated, is_value_class
 from raftplug.typed.types import Types

@@ -11,6 +11,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._util.foreign import log_raised, type_name
 from raftplug.adapters import Adapter
 from raftplug.apply_context import ApplyContext, Tick
 from raftplug.classes import bare
@@ -21,7 +22,6 @@ from raftplug.classes.state import BARE, State
 from raftplug.constants import LARGEST_RESULT
 from raftplug.errors import InvalidTransition, TooLarge, UpgradePending
 from raftplug.failures import stops
-from raftplug.foreign import log_raised, type_name
 from raftplug.state_machine import Snapshot, Wait
 from raftplug.typed.exceptions import attach_fields
 from raftplug.typed.types import ATOMS, Types, Undeclared

@@ -11,6 +11,8 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from raftplug import codec
+from raftplug._util.foreign import short
+from raftplug._util.signatures import signature_of
 from raftplug.arguments import check_consistency, seconds
 from raftplug.classes import bare
 from raftplug.classes.base import Replicated
@@ -27,8 +29,6 @@ from raftplug.errors import (
     UpgradePending,
 )
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.foreign import short
-from raftplug.signatures import signature_of
 from raftplug.typed.client import TypedClient
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from collections.abc import Iterable
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
+from raftplug._util.libraries import is_library
 from raftplug.classes import hazards
 from raftplug.classes.bytecode import CONSTRUCTORS, CONTAINERS, Code
 from raftplug.errors import RaftplugError
-from raftplug.libraries import is_library
 from raftplug.typed.shapes import annotated, is_value_class, shape_of
 
 UNCHECKED: Final = "_raftplug_unchecked"

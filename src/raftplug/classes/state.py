@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from copy import deepcopy
 from typing import Any, Final, TypeVar
 
+from raftplug._util.foreign import type_name
 from raftplug.apply_context import ApplyContext
 from raftplug.classes import collector, edits
 from raftplug.classes.commit import MASK, Commit, roll_back
@@ -18,7 +19,6 @@ from raftplug.classes.definition import definition_of
 from raftplug.classes.snapshots import Capture, Loader
 from raftplug.classes.timers import Timers
 from raftplug.errors import InvalidArgument, InvalidTransition
-from raftplug.foreign import type_name
 
 T = TypeVar("T")
 

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftplug._util.foreign import described, text_of
 from raftplug.cli import output
 from raftplug.errors import InvalidArgument, QueryFailed, RaftplugError, TransitionFailed
-from raftplug.foreign import described, text_of
 
 if TYPE_CHECKING:
     from raftplug.cli.options import SECONDS as SECONDS

@@ -17,11 +17,11 @@ from typing import Any, Final
 from urllib.parse import quote, unquote_plus
 
 from raftplug import reading
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 from raftplug.ids import check_group, parse_id
 from raftplug.settings import CONFIG_VARIABLE, OPTIONS, read_table
-from raftplug.transport import cluster_key
+from raftplug.wire import cluster_key
 
 VARIABLES: Final = {name: f"RAFTPLUG_{name.upper()}" for name in OPTIONS}
 _SECRET_BYTES: Final = 64 << 10

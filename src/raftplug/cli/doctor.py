@@ -18,12 +18,12 @@ from typing import Any, Final
 
 import click
 
+from raftplug._util.syncs import sync_data
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError
-from raftplug.syncs import sync_data
 from raftplug.transport.cluster import transport_url, trust, with_defaults
-from raftplug.transport.cluster_key import VARIABLE, cluster_keys
 from raftplug.urls import REDIS_SCHEMES, each_of, scheme_of
+from raftplug.wire.cluster_key import VARIABLE, cluster_keys
 
 _OK: Final = "ok"
 _NOTE: Final = "note"  # About speed, or unknown: needs no action.
@@ -135,7 +135,7 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
 
 
 def _key(url: str | None, given: options.KeyOption) -> _Check:
-    from raftplug.transport.cluster_key import require_key, unsigned
+    from raftplug.wire.cluster_key import require_key, unsigned
 
     try:
         keys = cluster_keys(given)

@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.core import ParameterSource
 
-from raftplug import threads
+from raftplug._util import threads
+from raftplug._util.foreign import described, text_of
 from raftplug.cli import memory, options, output
 from raftplug.cli.systemd import Notifier
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, StorageFailed, TransportError
-from raftplug.foreign import described, text_of
 from raftplug.ids import Id, check_group
-from raftplug.transport.cluster_key import cluster_keys, read_key_file
 from raftplug.version import VERSION
+from raftplug.wire.cluster_key import cluster_keys, read_key_file
 
 if TYPE_CHECKING:
     from raftplug.node.events import Event

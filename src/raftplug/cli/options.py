@@ -15,12 +15,12 @@ import click
 from click.core import ParameterSource
 
 from raftplug import reading
+from raftplug._util.foreign import short
 from raftplug.cli.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 from raftplug.ids import Id, check_group, check_id, parse_id
 from raftplug.settings import CONFIG_VARIABLE, Settings
-from raftplug.transport.cluster_key import read_key_file
+from raftplug.wire.cluster_key import read_key_file
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 _LONGEST_S = 86_400.0

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from raftplug._util.foreign import described
 from raftplug.cli import new_plugin, options, output
 from raftplug.errors import InvalidArgument, RaftplugError
-from raftplug.foreign import described
 from raftplug.plugins import Plugins, default
 from raftplug.urls import scheme_of
 

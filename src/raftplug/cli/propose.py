@@ -16,9 +16,9 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from raftplug import reading
+from raftplug._util.foreign import text_of
 from raftplug.cli import INTERRUPTED, options, output
 from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed
-from raftplug.foreign import text_of
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client

@@ -23,13 +23,13 @@ from struct import Struct
 from typing import Any, BinaryIO, Final
 
 from raftplug import codec
+from raftplug._util.foreign import short
+from raftplug._util.syncs import sync_all
 from raftplug.errors import InvalidArgument, MalformedMessage
-from raftplug.foreign import short
 from raftplug.replica import snapshots
 from raftplug.replica.snapshots import Reader
 from raftplug.storage.directory import create, os_errors, path_of, room, sync
 from raftplug.storage.interface import StoredSnapshot
-from raftplug.syncs import sync_all
 
 _MAGIC: Final = b"RAFTPLUG"
 _VERSION: Final = 1

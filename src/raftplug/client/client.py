@@ -15,7 +15,8 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from raftplug import forks, threads
+from raftplug._util import forks, threads
+from raftplug._util.foreign import short
 from raftplug.arguments import check_consistency, seconds
 from raftplug.client.backup import Archive, File, describe
 from raftplug.client.connection import Connection, Parameters, Runner
@@ -27,7 +28,6 @@ from raftplug.constants import LIMIT, LINEARIZABLE, Consistency
 from raftplug.core import Future, Requester, encode, ends_at, now_us
 from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, Unavailable, Unconfirmed
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.foreign import short
 from raftplug.ids import Id, as_known, check_group, check_id, is_client
 from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
 from raftplug.outcomes import may_take_effect, unconfirmed
@@ -38,7 +38,7 @@ from raftplug.replica.snapshots import from_fields
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
-from raftplug.transport.cluster_key import KeyInput, cluster_keys, require_key
+from raftplug.wire.cluster_key import KeyInput, cluster_keys, require_key
 
 if TYPE_CHECKING:
     from raftplug.plugins import Plugins

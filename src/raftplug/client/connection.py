@@ -13,18 +13,19 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftplug import core, forks, threads, urls
+from raftplug import core, urls
+from raftplug._util import forks, threads
+from raftplug._util.foreign import described, log_raised
 from raftplug.client.loan import Loan
 from raftplug.client.loop import ClientLoop
 from raftplug.core import now_us
 from raftplug.errors import RaftplugError
-from raftplug.foreign import described, log_raised
 from raftplug.ids import NO_CLUSTER
 from raftplug.replica.compiled import on_core
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster, with_defaults
-from raftplug.transport.cluster_key import Key
 from raftplug.transport.memory import MemoryCluster, MemoryHub
+from raftplug.wire.cluster_key import Key
 
 if TYPE_CHECKING:
     from raftplug.plugins import Plugins
@@ -162,7 +163,7 @@ def _obstacle(parameters: Parameters) -> str:
 def _is_in_process(url: str) -> bool:
     if (parsed := getattr(url, "parsed", None)) is None:
         return urls.scheme_of(url) == "memory"
-    from raftplug.transport.redis_fake import is_fake  # Other transports do not need redis-py.
+    from raftplug.transport.redis.fake import is_fake  # Other transports do not need redis-py.
 
     return is_fake(parsed.connection)
 

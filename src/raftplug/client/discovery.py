@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from raftplug.ids import NO_CLUSTER, Id
-from raftplug.transport.cluster_key import Key, other_key
-from raftplug.transport.directory_record import NodeRecord, is_authentic, read_record
+from raftplug.wire.cluster_key import Key, other_key
+from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
 
 _DEAD_MS: Final = 30_000
 """A cluster whose newest record is so much older than another cluster's does not run any more."""

@@ -15,9 +15,9 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from raftplug import forks
+from raftplug._util import forks
+from raftplug._util.threads import Worker, here
 from raftplug.core import _cy as cython
-from raftplug.threads import Worker, here
 
 if not cython.compiled:
     from raftplug.client.loop import ClientLoop

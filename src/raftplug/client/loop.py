@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftplug._util.foreign import described
 from raftplug.constants import (
     FRAGMENT,
     LINEARIZABLE,
@@ -26,7 +27,6 @@ from raftplug.constants import (
 )
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
-from raftplug.foreign import described
 from raftplug.ids import NO_CLUSTER, Id, Name, as_known, group_number
 from raftplug.operations import Ask, Operation, ShowStatus
 from raftplug.settings import Settings
@@ -39,15 +39,15 @@ if not cython.compiled:
     from raftplug.client.waiting import Waiting
     from raftplug.core import Future, Outbox, Requester, decode
     from raftplug.core import Future as AnyFuture
-    from raftplug.node.leader_news import Subscriber
-    from raftplug.node.releases import Releases
     from raftplug.replica.bulk import Request
-    from raftplug.replica.lanes import Lanes
-    from raftplug.replica.remote_caller import decode_reply
     from raftplug.transport.cluster import Cluster, trust
-    from raftplug.transport.cluster_key import Key
-    from raftplug.transport.frames import Frame, Sender, address, decode_frame
-    from raftplug.transport.renewal import boot_to_use
+    from raftplug.wire.cluster_key import Key
+    from raftplug.wire.frames import Frame, Sender, address, decode_frame
+    from raftplug.wire.lanes import Lanes
+    from raftplug.wire.leader_news import Subscriber
+    from raftplug.wire.releases import Releases
+    from raftplug.wire.remote_caller import decode_reply
+    from raftplug.wire.renewal import boot_to_use
 
 _logger = logging.getLogger("raftplug")
 

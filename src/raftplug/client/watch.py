@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from raftplug._util.foreign import short
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 
 
 class Watch:

@@ -7,11 +7,8 @@ sessions.py       which transition of which session was executed, and its result
 requester.py      proposals and reads of another process, with retries
 pipeline.py       the queue of proposals, and the loops over appended and applied entries
 notices.py        notices of the commit index that wait for the next append
-outbox.py         items that wait to be sent
 durations.py      how long things take
 future.py         the outcome of a proposal (`future_type.pyi` adds the type of its result)
-frames.py         the bytes of a frame (compiled in `_core.pyx`)
-blocks.py         the journal's records, and checksums of its blocks (compiled in `_core.pyx`)
 
 It chooses the compiled core if that is installed and as new as its source, else the Python core.  RAFTPLUG_CORE=cython
 or RAFTPLUG_CORE=python forces one.  Both send the same bytes, so a cluster may mix them.  The attributes of this module
@@ -36,16 +33,9 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
     from raftplug.codec import decode as decode
     from raftplug.codec import encode as encode
     from raftplug.codec import pack as pack
-    from raftplug.core.blocks import block_parity as block_parity
-    from raftplug.core.blocks import block_sums as block_sums
-    from raftplug.core.blocks import encode_changes as encode_changes
-    from raftplug.core.blocks import encode_record as encode_record
     from raftplug.core.configuration import Configuration as Configuration
     from raftplug.core.durations import CommitLatency as CommitLatency
     from raftplug.core.durations import Durations as Durations
-    from raftplug.core.frames import join_frame as join_frame
-    from raftplug.core.frames import pack_command as pack_command
-    from raftplug.core.frames import split_frame as split_frame
     from raftplug.core.future_type import Future as Future
     from raftplug.core.log import Log as Log
     from raftplug.core.log import Message as Message
@@ -53,9 +43,6 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
     from raftplug.core.log import Ready as Ready
     from raftplug.core.log import end_of_block as end_of_block
     from raftplug.core.notices import Notices as Notices
-    from raftplug.core.outbox import Outbox as Outbox
-    from raftplug.core.outbox import Sender as Sender
-    from raftplug.core.outbox import ids_bytes as ids_bytes
     from raftplug.core.pipeline import Calls as Calls
     from raftplug.core.pipeline import Waker as Waker
     from raftplug.core.pipeline import answer as answer
@@ -73,7 +60,17 @@ if TYPE_CHECKING:  # One set of types for both cores; the module globals below a
     from raftplug.core.sessions import decode_transition as decode_transition
     from raftplug.core.sessions import encode_open as encode_open
     from raftplug.core.sessions import encode_transition as encode_transition
-    from raftplug.core.signing import has_mac as has_mac
+    from raftplug.storage.blocks import block_parity as block_parity
+    from raftplug.storage.blocks import block_sums as block_sums
+    from raftplug.storage.blocks import encode_changes as encode_changes
+    from raftplug.storage.blocks import encode_record as encode_record
+    from raftplug.wire.framing import join_frame as join_frame
+    from raftplug.wire.framing import pack_command as pack_command
+    from raftplug.wire.framing import split_frame as split_frame
+    from raftplug.wire.outbox import Outbox as Outbox
+    from raftplug.wire.outbox import Sender as Sender
+    from raftplug.wire.outbox import ids_bytes as ids_bytes
+    from raftplug.wire.signing import has_mac as has_mac
 
     name: str
     why: str
@@ -120,25 +117,10 @@ def _compiled() -> SimpleNamespace:
 
 
 def _python() -> SimpleNamespace:
-    modules = [
-        import_module(f"raftplug.core.{name}")
-        for name in (
-            "log",
-            "configuration",
-            "raft",
-            "sessions",
-            "requester",
-            "future",
-            "pipeline",
-            "notices",
-            "outbox",
-            "durations",
-            "blocks",
-            "frames",
-            "signing",
-        )
-    ]
-    return _namespace("python", *modules, import_module("raftplug.codec"))
+    rules = ("log", "configuration", "raft", "sessions", "requester", "future", "pipeline", "notices", "durations")
+    others = ("wire.outbox", "storage.blocks", "wire.framing", "wire.signing", "codec")
+    names = (*(f"core.{name}" for name in rules), *others)
+    return _namespace("python", *(import_module(f"raftplug.{name}") for name in names))
 
 
 def _namespace(name: str, *modules: object, **more: object) -> SimpleNamespace:

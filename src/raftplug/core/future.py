@@ -22,13 +22,13 @@ from functools import partial
 from types import FunctionType, GenericAlias
 from typing import Any, Final
 
-from raftplug import threads
+from raftplug._util import threads
+from raftplug._util.foreign import is_interrupt, log_raised, short
+from raftplug._util.forks import refusal
 from raftplug.arguments import Seconds, seconds
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 from raftplug.errors import InvariantViolated
-from raftplug.foreign import is_interrupt, log_raised, short
-from raftplug.forks import refusal
 
 _logger = logging.getLogger("raftplug")
 _registering = threading.RLock()  # Reentrant: a signal handler may wait while its thread registers.

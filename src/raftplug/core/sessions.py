@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._util.foreign import type_name
 from raftplug.apply_context import NO_TICK, Tick
 from raftplug.constants import (
     ALREADY,
@@ -44,7 +45,6 @@ from raftplug.constants import (
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage
-from raftplug.foreign import type_name
 from raftplug.protocol import FIRST, Protocol, StateLimits
 
 _SEQUENCE_BYTES: Final = 100

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftplug import forks
+from raftplug._util import forks
 from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import RaftplugError

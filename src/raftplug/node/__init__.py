@@ -6,7 +6,7 @@
 - `admission`, `handshake`: which frames are delivered.
 - `group_commit`: one transaction for all groups.  `deadlines`: which group is due.
 - `peers`: which nodes are reachable.  `incarnations`: which process of a node is the latest.
-- `probes`: alive, suspect or dead.  `succession`: elections after a loss.  `leader_news`: tells clients the result.
+- `probes`: alive, suspect or dead.  `succession`: elections after a loss.
 - `campaigns`: how many elections at once.  `announcements`: the node's record in the directory.
 - `events`: observers.  `services`: servers of plugins.  `recovery`: a new cluster after a quorum is lost for good.
 - `shutdown`: the snapshots of a clean stop.

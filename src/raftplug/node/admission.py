@@ -16,8 +16,8 @@ from raftplug.core import error_texts as refusals
 from raftplug.errors import MalformedMessage
 
 if not cython.compiled:
-    from raftplug.core.frames import frame_ids, frame_items, frame_origin, frame_sequence, has_ids
-    from raftplug.core.signing import has_mac
+    from raftplug.wire.framing import frame_ids, frame_items, frame_origin, frame_sequence, has_ids
+    from raftplug.wire.signing import has_mac
 
 _SLOTS = cython.declare(cython.longlong, 251)  # A prime: a sender numbers its frames to all receivers in one series.
 _FRAMES_BEHIND = cython.declare(cython.longlong, 1_000)  # An older frame is dropped, also if it never arrived before.

@@ -9,10 +9,10 @@ from typing import Final
 from raftplug.ids import Id
 from raftplug.replica.cluster_identity import ClusterIdentity
 from raftplug.transport.cluster import Cluster
-from raftplug.transport.cluster_key import Key
-from raftplug.transport.directory_record import sign_record
-from raftplug.transport.frames import Sender
 from raftplug.version import VERSION
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.directory_record import sign_record
+from raftplug.wire.frames import Sender
 
 _logger = logging.getLogger("raftplug")
 _EVERY_US: Final = 3_000_000

@@ -19,12 +19,12 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Final
 
-from raftplug import forks, threads
+from raftplug._util import forks, threads
+from raftplug._util.foreign import log_raised, short, type_name
+from raftplug._util.forks import OfOneProcess, follow
 from raftplug.arguments import seconds, whole
 from raftplug.core import Future, encode
 from raftplug.errors import InvalidArgument, InvalidTransition, Unavailable
-from raftplug.foreign import log_raised, short, type_name
-from raftplug.forks import OfOneProcess, follow
 from raftplug.ids import Id
 from raftplug.plugins import Plugins
 

@@ -15,8 +15,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftplug import codec, threads
+from raftplug import codec
 from raftplug import core as chosen_core
+from raftplug._util import threads
 from raftplug.errors import InvalidArgument, TransportError, Unavailable, WrongDirectory
 from raftplug.ids import NO_CLUSTER, Id, as_known, listed, names_digest
 from raftplug.node.announcements import interval_us
@@ -25,8 +26,8 @@ from raftplug.node.records import believed, carriers
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Storage
 from raftplug.transport.cluster import Cluster, trust
-from raftplug.transport.cluster_key import Key, other_key
-from raftplug.transport.directory_record import NodeRecord
+from raftplug.wire.cluster_key import Key, other_key
+from raftplug.wire.directory_record import NodeRecord
 
 _logger = logging.getLogger("raftplug")
 _FIND_S: Final = 5.0  # The longest search of the directory.

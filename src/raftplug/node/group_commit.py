@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftplug._util.threads import Done, Executor
 from raftplug.constants import FAST_US, NEVER
 from raftplug.core import _cy as cython
 from raftplug.ids import Name
-from raftplug.threads import Done, Executor
 
 if not cython.compiled:
     from raftplug.core import Durations

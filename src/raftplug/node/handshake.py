@@ -11,12 +11,12 @@ from raftplug.errors import WrongDirectory
 from raftplug.ids import Id, incarnation, is_client
 from raftplug.node.incarnations import Incarnations, boot_wanted, incarnations_item, may_answer
 from raftplug.node.refusals import Refusals
-from raftplug.node.releases import Releases
 from raftplug.replica.cluster_identity import BELIEVED, FOREIGN, ClusterIdentity, greeting
 from raftplug.storage.interface import Identity
-from raftplug.transport.cluster_key import Key
-from raftplug.transport.frames import Frame, decode_frame
-from raftplug.transport.renewal import RENEWAL, sequence_to_use
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.frames import Frame, decode_frame
+from raftplug.wire.releases import Releases
+from raftplug.wire.renewal import RENEWAL, sequence_to_use
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

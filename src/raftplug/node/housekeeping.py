@@ -7,7 +7,7 @@ from typing import Protocol
 
 from raftplug.ids import Id
 from raftplug.replica.driver import Driver
-from raftplug.replica.lanes import Lanes
+from raftplug.wire.lanes import Lanes
 
 
 class Housekeeping(Protocol):

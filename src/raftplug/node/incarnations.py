@@ -26,8 +26,8 @@ from raftplug.constants import DISPLACED, GREETING, INCARNATIONS, INCARNATIONS_W
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id, incarnation
 from raftplug.storage.interface import Identity, PeerIncarnation
-from raftplug.transport.frames import Frame
-from raftplug.transport.renewal import BOOTS_AHEAD, RENEWAL
+from raftplug.wire.frames import Frame
+from raftplug.wire.renewal import BOOTS_AHEAD, RENEWAL
 
 _CLIENTS_REMEMBERED = 10_000
 _NODES_REMEMBERED = 1_000  # Also on the disk.

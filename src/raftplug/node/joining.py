@@ -28,7 +28,7 @@ from raftplug.replica.driver import Driver, Receive
 from raftplug.replica.replacement import ADMITTED, TAKEN
 from raftplug.storage.interface import Storage
 from raftplug.transport.cluster import Cluster
-from raftplug.transport.cluster_key import Key
+from raftplug.wire.cluster_key import Key
 
 _logger = logging.getLogger("raftplug")
 _AT_ONCE: Final = 200  # Groups that ask in one heartbeat.

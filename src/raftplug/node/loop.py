@@ -15,6 +15,8 @@ from typing import Any, Final, NamedTuple
 
 from raftplug import codec
 from raftplug import core as chosen_core
+from raftplug._util.foreign import described, type_name
+from raftplug._util.threads import Executor, run_here
 from raftplug.constants import (
     GREETING,
     INCARNATIONS,
@@ -31,7 +33,6 @@ from raftplug.errors import (
     Removed,
     StorageFailed,
 )
-from raftplug.foreign import described, type_name
 from raftplug.ids import NO_CLUSTER, Id, group_number, is_client
 from raftplug.node.admission import Admission
 from raftplug.node.announcements import Announcements
@@ -41,12 +42,10 @@ from raftplug.node.group_commit import WAITING_FOR_SPACE, GroupCommit
 from raftplug.node.handshake import Handshake
 from raftplug.node.incarnations import Incarnations, incarnations_item
 from raftplug.node.joining import Claims, Joining
-from raftplug.node.leader_news import Subscribers
 from raftplug.node.measurements import Measurements
 from raftplug.node.peers import Peers
 from raftplug.node.probes import Probes
 from raftplug.node.refusals import Refusals
-from raftplug.node.releases import Releases
 from raftplug.node.succession import Succession
 from raftplug.node.turn import Turn
 from raftplug.problems import Problem
@@ -54,16 +53,17 @@ from raftplug.replica.cluster_identity import ClusterIdentity, greeting
 from raftplug.replica.compiled import on_core
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Environment, NodeView, ignore
-from raftplug.replica.lanes import Lanes
 from raftplug.replica.pace import Used
 from raftplug.settings import Settings
 from raftplug.storage.interface import Storage, Write
 from raftplug.storage.outcomes import Outcomes
-from raftplug.threads import Executor, run_here
 from raftplug.transport.cluster import Cluster, room_in_messages, trust
-from raftplug.transport.cluster_key import Key
-from raftplug.transport.renewal import FRAMES_AHEAD
 from raftplug.version import VERSION
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.lanes import Lanes
+from raftplug.wire.leader_news import Subscribers
+from raftplug.wire.releases import Releases
+from raftplug.wire.renewal import FRAMES_AHEAD
 
 _logger = logging.getLogger("raftplug")
 _FRAME_BYTES: Final = 512 << 10

@@ -25,9 +25,9 @@ import threading
 import time
 from collections.abc import Callable
 
-from raftplug import forks, threads
+from raftplug._util import forks, threads
+from raftplug._util.threads import Done, Job, Worker, here, outcome_of
 from raftplug.errors import Unavailable
-from raftplug.threads import Done, Job, Worker, here, outcome_of
 
 _logger = logging.getLogger("raftplug")
 

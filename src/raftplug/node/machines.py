@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from raftplug import machine_factory
+from raftplug._util.foreign import described, short
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import described, short
 from raftplug.ids import Id, listed
 from raftplug.plugins import Plugins
 from raftplug.state_machine import abilities

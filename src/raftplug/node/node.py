@@ -13,15 +13,16 @@ from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
 from raftplug import core as chosen_core
-from raftplug import forks, threads
 from raftplug._compat import StatusRow
+from raftplug._util import forks, threads
+from raftplug._util.foreign import described, notes_of, short, text_of, type_name
+from raftplug._util.threads import Executor, Worker
 from raftplug.adapters import subject_of
 from raftplug.arguments import check_consistency, seconds
 from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, decode, encode, ends_at
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, RaftplugError, TooLarge, Unavailable
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.foreign import described, notes_of, short, text_of, type_name
 from raftplug.ids import Id, as_known, check_group, check_id, check_ids, listed
 from raftplug.node.events import Event, Events, Subscription
 from raftplug.node.founding import Founding
@@ -38,11 +39,10 @@ from raftplug.replica.pace import used_by_thread
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.directory import path_of
 from raftplug.storage.interface import Storage
-from raftplug.threads import Executor, Worker
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
-from raftplug.transport.cluster_key import KeyInput, cluster_keys, unsigned
 from raftplug.transport.memory import MemoryCluster
 from raftplug.urls import Several
+from raftplug.wire.cluster_key import KeyInput, cluster_keys, unsigned
 
 if TYPE_CHECKING:
     from raftplug.node.services import Services

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any
 
-from raftplug.transport.cluster_key import Key
-from raftplug.transport.directory_record import NodeRecord, is_authentic, read_record
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
 
 
 def carriers(directory: Iterable[Any], groups: Container[str]) -> Iterator[tuple[NodeRecord, dict[str, Any]]]:

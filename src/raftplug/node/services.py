@@ -17,9 +17,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, Protocol
 
-from raftplug import forks, threads, urls
+from raftplug import urls
+from raftplug._util import forks, threads
+from raftplug._util.foreign import described, trace_of
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import described, trace_of
 from raftplug.ids import Id, listed
 from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets

@@ -9,11 +9,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftplug._util.threads import Done, Executor, Job, here, release_waiting
 from raftplug.constants import FRAGMENT, LEADER, NEXT_CALL_S, PIECE, RECEIPT, REPLY, REQUEST
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id, Name, group_number, is_client
-from raftplug.threads import Done, Executor, Job, here, release_waiting
 
 if not cython.compiled:
     from raftplug.core import Calls, CommitLatency, Durations, Outbox, Sender

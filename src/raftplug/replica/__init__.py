@@ -4,7 +4,7 @@
 reads from its storage, `status` what it shows.
 
 * `requests` of other processes are decoded as `operations` and answered, or held while leadership moves.
-* `proposals` are entries that wait for their outcome, `reads` look at the state machine, `remote_caller` gets a reply.
+* `proposals` are entries that wait for their outcome, `reads` look at the state machine.
 * `membership` plans and answers changes of the members; `directory_ids` are those by which the group knows them.
 * `replacement` admits a new data directory, step by step.
 * `leadership` counts logged time and transfers; `ticks` logs that time, `versions` finds the version to apply at.

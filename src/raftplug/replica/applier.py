@@ -15,6 +15,7 @@ from typing import Any, Final, NoReturn
 import msgpack
 
 from raftplug import codec
+from raftplug._util.foreign import described, is_interrupt, log_raised, short, text_of, type_name
 from raftplug.adapters import attached
 from raftplug.apply_context import ApplyContext, Tick, Topic
 from raftplug.constants import (
@@ -34,7 +35,6 @@ from raftplug.constants import (
 )
 from raftplug.core import _cy as cython
 from raftplug.errors import MachineFailed, MalformedMessage, RaftplugError, TransitionFailed, WrongDirectory
-from raftplug.foreign import described, is_interrupt, log_raised, short, text_of, type_name
 from raftplug.ids import Name
 from raftplug.protocol import FENCE, FENCED, SUPPORTED, Protocol, StateLimits
 from raftplug.settings import Settings

@@ -16,7 +16,7 @@ from typing import Final
 
 from raftplug.constants import GREETING
 from raftplug.ids import NO_CLUSTER, Id, cluster_id_of, is_client
-from raftplug.transport.frames import Frame
+from raftplug.wire.frames import Frame
 
 BELIEVED: Final = 0
 UNKNOWN: Final = 1  # Not believed: the sender has to learn of this process, or one of the two of the cluster's id.

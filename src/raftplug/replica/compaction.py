@@ -7,9 +7,9 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final
 
+from raftplug._util.foreign import described
 from raftplug.constants import NEVER
 from raftplug.errors import ChangeRefused, InvalidArgument
-from raftplug.foreign import described
 from raftplug.replica import results, snapshots
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context

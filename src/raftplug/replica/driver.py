@@ -61,7 +61,6 @@ if not cython.compiled:
     from raftplug.replica.proposals import Proposals
     from raftplug.replica.quiescence import Quiescence
     from raftplug.replica.reads import Reads
-    from raftplug.replica.remote_caller import decode_reply
     from raftplug.replica.replay import Replay
     from raftplug.replica.requests import Requests
     from raftplug.replica.skips import Skips
@@ -76,7 +75,8 @@ if not cython.compiled:
     from raftplug.replica.versions import Versions
     from raftplug.replica.waits import LocalCaller, Waits
     from raftplug.storage.interface import NO_OTHERS, Repair, StoredGroup, Write
-    from raftplug.transport.frames import address
+    from raftplug.wire.frames import address
+    from raftplug.wire.remote_caller import decode_reply
 
 
 _logger = logging.getLogger("raftplug")

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from raftplug._util.threads import Executor, run_here
 from raftplug.ids import Id
 from raftplug.replica.cluster_identity import ClusterIdentity
 from raftplug.replica.pace import Used
 from raftplug.settings import Settings
 from raftplug.storage.outcomes import Outcomes
-from raftplug.threads import Executor, run_here
 
 if TYPE_CHECKING:
     from raftplug.core import Raft

@@ -4,10 +4,10 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from raftplug._util.threads import Executor
 from raftplug.core import _cy as cython
 from raftplug.errors import Unavailable
 from raftplug.ids import Name
-from raftplug.threads import Executor
 
 if not cython.compiled:
     from raftplug.core import Raft

@@ -18,10 +18,10 @@ from typing import Any
 
 from raftplug import codec
 from raftplug import core as chosen_core
+from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.arguments import finite, whole
 from raftplug.constants import LEADER, REPLY, REQUEST
 from raftplug.errors import InvalidArgument, InvalidTransition, MachineFailed, MalformedMessage, Overloaded
-from raftplug.foreign import described, is_interrupt, short, type_name
 from raftplug.ids import Id, check_id, check_ids, group_number, names_digest
 from raftplug.replica.compiled import on_core
 from raftplug.replica.driver import Driver
@@ -30,7 +30,7 @@ from raftplug.settings import MOST, Settings
 from raftplug.storage.interface import Storage
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.cluster import Cluster
-from raftplug.transport.frames import Sender, decode_frame
+from raftplug.wire.frames import Sender, decode_frame
 
 _logger = logging.getLogger("raftplug")
 _GROUP = "replica"

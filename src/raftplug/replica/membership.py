@@ -9,8 +9,8 @@ from raftplug.constants import MOVED, OK, UNKNOWN
 from raftplug.errors import InvalidArgument, Overloaded, WrongDirectory
 from raftplug.ids import Id, as_known, check_id, is_client
 from raftplug.replica.environment import Context
-from raftplug.replica.remote_caller import RemoteCaller
 from raftplug.replica.replacement import ADMITTED, REMOVED, Replacement, role_of
+from raftplug.wire.remote_caller import RemoteCaller
 
 if TYPE_CHECKING:
     from raftplug.core import Configuration

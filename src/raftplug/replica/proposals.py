@@ -14,10 +14,10 @@ if not cython.compiled:
     from raftplug.core import Future, Raft
     from raftplug.core import Future as AnyFuture
     from raftplug.replica.environment import Context
-    from raftplug.replica.remote_caller import RemoteCaller
     from raftplug.replica.state_digests import Divergences
     from raftplug.replica.ticks import Ticks
     from raftplug.replica.transition_states import TransitionStates
+    from raftplug.wire.remote_caller import RemoteCaller
 
 if not cython.compiled:
     Caller = AnyFuture | RemoteCaller

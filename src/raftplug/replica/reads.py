@@ -36,8 +36,8 @@ if not cython.compiled:
     from raftplug.replica import results
     from raftplug.replica.applier import Query
     from raftplug.replica.environment import Context
-    from raftplug.replica.remote_caller import RemoteCaller
     from raftplug.replica.replay import Replay
+    from raftplug.wire.remote_caller import RemoteCaller
 
 _REMOTE_TIMEOUTS: Final = 4  # Election timeouts after which another process has asked again.
 _QUEUED_TIMEOUTS: Final = 8  # Behind a query that has run for so long, callers are left to try another node.

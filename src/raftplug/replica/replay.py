@@ -11,9 +11,9 @@ import logging
 from array import array
 from typing import Any, Final
 
+from raftplug._util.foreign import is_a, type_name
 from raftplug.constants import JOB_ENTRIES, NEVER, SESSION_TRANSITION, TICK, TRANSITION
 from raftplug.errors import MachineFailed
-from raftplug.foreign import is_a, type_name
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.storage.interface import StoredGroup

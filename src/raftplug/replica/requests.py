@@ -52,10 +52,10 @@ if not cython.compiled:
     from raftplug.replica.membership import Membership, no_state
     from raftplug.replica.proposals import Proposals
     from raftplug.replica.reads import Reads
-    from raftplug.replica.remote_caller import RemoteCaller
     from raftplug.replica.upgrades import Upgrades
     from raftplug.replica.waits import WaitingClient, Waits
-    from raftplug.transport.frames import addressed
+    from raftplug.wire.frames import addressed
+    from raftplug.wire.remote_caller import RemoteCaller
 
 _FOR_THE_RULES: Final = frozenset(("propose", "read", "open", "index"))
 _LONGEST_HOLD_MS: Final = 600_000  # A client asks again long before; one that has ended leaves its query for so long.

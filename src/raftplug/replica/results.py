@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from raftplug._util.foreign import described, is_a, is_interrupt, text_of, type_name
 from raftplug.constants import FAILED, LARGEST_RESULT, OK, UNDELIVERABLE
 from raftplug.core import decode, encode
 from raftplug.core.error_texts import result_too_large
@@ -31,9 +32,8 @@ from raftplug.failures import describe, result_of
 from raftplug.failures import is_exhausted as is_exhausted
 from raftplug.failures import reply_of as reply_of
 from raftplug.failures import stops as stops
-from raftplug.foreign import described, is_a, is_interrupt, text_of, type_name
-from raftplug.replica.remote_caller import decode_reply as decode_reply
 from raftplug.state_machine import NotOverridden, Wait
+from raftplug.wire.remote_caller import decode_reply as decode_reply
 
 _SHORT: Final = 1_000_000  # Characters of a text that can be delivered whatever they are.
 

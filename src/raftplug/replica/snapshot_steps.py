@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from raftplug._util.threads import Executor
 from raftplug.constants import SLOW_US
 from raftplug.errors import Unavailable
 from raftplug.replica.environment import Context
 from raftplug.replica.pace import Pace
 from raftplug.replica.snapshots import SnapshotBuilder
 from raftplug.storage.interface import Piece
-from raftplug.threads import Executor
 
 _STEP_BYTES: Final = 1 << 20
 _MOST_BYTES: Final = 4 << 20  # Of a step that has to keep up with the log.

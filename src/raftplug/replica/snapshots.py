@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zlib import crc32
 
 from raftplug import codec
+from raftplug._util.foreign import type_name
 from raftplug.constants import HIGHEST, NEVER, PIECE
 from raftplug.core import Sessions
 from raftplug.errors import InvariantViolated, MalformedMessage
-from raftplug.foreign import type_name
 from raftplug.ids import Id
-from raftplug.replica.window import Window
 from raftplug.settings import Settings
 from raftplug.storage.interface import Discarded, Incoming, Piece, StoredGroup, StoredSnapshot
+from raftplug.wire.window import Window
 
 if TYPE_CHECKING:
     from raftplug.core import Message

@@ -23,8 +23,8 @@ from raftplug.failures import error_of
 from raftplug.replica import results
 from raftplug.replica.environment import Context
 from raftplug.replica.reads import Reads, Refusal
-from raftplug.replica.remote_caller import RemoteCaller
 from raftplug.state_machine import Wait
+from raftplug.wire.remote_caller import RemoteCaller
 
 
 class Waiting(Protocol):

@@ -17,9 +17,9 @@ import stat
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
+from raftplug._util.forks import follow
+from raftplug._util.syncs import sync_all
 from raftplug.errors import DirectoryInUse, DiskFull, InvalidArgument, StorageError, StorageFailed
-from raftplug.forks import follow
-from raftplug.syncs import sync_all
 
 _logger = logging.getLogger("raftplug")
 PID_NAME: Final = "pid"

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from raftplug._util.forks import follow
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed, WrongDirectory
-from raftplug.forks import follow
 from raftplug.storage.directory import PID_NAME, Directory, exists, os_errors, parts, path_of, room
 from raftplug.storage.files import Files
 from raftplug.storage.journal import Journal

@@ -14,7 +14,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-from raftplug.core.blocks import Change
+from raftplug.storage.blocks import Change
 from raftplug.storage.segment import TABLES, Record, changes, high_of
 
 _LARGE: Final = frozenset((TABLES.index("piece"), TABLES.index("log")))

@@ -17,7 +17,17 @@ from zlib import crc32
 
 from raftplug import core
 from raftplug.constants import BLOCK_BYTES
-from raftplug.core.blocks import CHANGE, CHECKSUM, HIGH, IDENTIFIER, IDENTIFIER_MAGIC, PUT, RECORD, RECORD_MAGIC, Change
+from raftplug.storage.blocks import (
+    CHANGE,
+    CHECKSUM,
+    HIGH,
+    IDENTIFIER,
+    IDENTIFIER_MAGIC,
+    PUT,
+    RECORD,
+    RECORD_MAGIC,
+    Change,
+)
 
 BLOCK: Final = BLOCK_BYTES
 VERSION: Final = 3

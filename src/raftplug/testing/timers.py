@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from raftplug._util.foreign import short
 from raftplug.adapters import driven
 from raftplug.classes.base import Replicated
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 
 
 def advance(subject: Replicated, delay: float | timedelta) -> None:

@@ -13,13 +13,13 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, Union
 
 from raftplug import urls
+from raftplug._util.foreign import type_name
 from raftplug.constants import LARGEST_MESSAGE, MESSAGE_OVERHEAD
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import type_name
 from raftplug.ids import Id
 from raftplug.settings import Settings
-from raftplug.transport.cluster_key import Key
-from raftplug.transport.directory_record import is_authentic
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.directory_record import is_authentic
 
 if TYPE_CHECKING:
     from redis import ConnectionPool, Redis, RedisCluster
@@ -300,7 +300,7 @@ def transport_url(url: Servers | None, redis: Servers | None, cluster: Cluster |
 def _url_of(url: object) -> str:
     if isinstance(url, str):
         return url
-    from raftplug.transport.redis_objects import url_of  # Other transports do not need redis-py, 100 ms to import.
+    from raftplug.transport.redis.objects import url_of  # Other transports do not need redis-py, 100 ms to import.
 
     return url_of(url)
 

@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftplug import urls
+from raftplug._util.foreign import short, type_name
+from raftplug._util.forks import OfOneProcess, follow
 from raftplug.errors import InvalidArgument, TransportError
-from raftplug.foreign import short, type_name
-from raftplug.forks import OfOneProcess, follow
 
 # The launcher executes the server only after the watchdog has its pid, so that the server is never unguarded.
 _LAUNCHER: Final = 'read -r _ || exit 0; exec "$@" </dev/null'

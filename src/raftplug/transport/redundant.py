@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raftplug import core
+from raftplug._util.forks import follow
 from raftplug.constants import TEND_S
 from raftplug.errors import TransportError
-from raftplug.forks import follow
 from raftplug.ids import Id
 from raftplug.problems import Problem, coded
 from raftplug.transport.cluster import POLL_S, Cluster, with_defaults

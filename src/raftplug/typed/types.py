@@ -14,9 +14,9 @@ from decimal import Decimal
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._util.foreign import described, short, short_name, type_name
+from raftplug._util.libraries import is_library
 from raftplug.errors import InvalidArgument, InvalidTransition
-from raftplug.foreign import described, short, short_name, type_name
-from raftplug.libraries import is_library
 from raftplug.typed.machine import declare
 from raftplug.typed.scalars import READERS, SCALARS
 from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order

@@ -150,7 +150,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "a split frame loses what is over the limit",
-        "core/outbox.py",
+        "wire/outbox.py",
         "Outbox.flush",
         "start = end",
         "start = end + 1",

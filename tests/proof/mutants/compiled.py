@@ -5,7 +5,7 @@ from functools import partial
 from mutants.mutant import Mutant
 
 _mutant = partial(Mutant, core="cython")
-CORE, JOURNAL, TAIL = "_core.pyx", "core/journal.pxi", "storage/tail.pxi"
+CORE, JOURNAL, TAIL = "_core.pyx", "storage/commit_record.pxi", "storage/tail.pxi"
 CALM = ("node_burst",)
 RIVALS = ("isolate", "node_burst", "cut_off_new_leader")
 

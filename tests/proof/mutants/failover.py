@@ -63,7 +63,7 @@ MUTANTS = (
     ),
     Mutant(
         "a new leader tells no client",
-        "node/leader_news.py",
+        "wire/leader_news.py",
         "Subscribers.tell",
         "now < expiry",
         "False",

@@ -7,7 +7,7 @@ TESTS = "tests/replica/test_slow_links.py"
 MUTANTS = (
     Mutant(
         "heartbeats wait behind bulk",
-        "replica/lanes.py",
+        "wire/lanes.py",
         "Lanes.pace",
         " + _heartbeats(items)",
         "",
@@ -15,7 +15,7 @@ MUTANTS = (
     ),
     Mutant(
         "the window ignores the link's delay",
-        "replica/window.py",
+        "wire/window.py",
         "Window.measure",
         "min(size, self._most)",
         "self._most",
@@ -23,7 +23,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lost receipt stalls the lane",
-        "replica/lanes.py",
+        "wire/lanes.py",
         "Lanes.tick",
         "elif lane.bursts and",
         "elif False and",
@@ -31,7 +31,7 @@ MUTANTS = (
     ),
     Mutant(
         "an older release gets fragments",
-        "replica/lanes.py",
+        "wire/lanes.py",
         "Lanes.pace",
         "self._protocol_of(target) < _HAS_FRAGMENTS",
         "False",
@@ -71,7 +71,7 @@ MUTANTS = (
     ),
     Mutant(
         "fragments are joined in the wrong order",
-        "replica/lanes.py",
+        "wire/lanes.py",
         "Lanes._assemble",
         "join(parts)",
         "join(parts[::-1])",

@@ -6,10 +6,10 @@ LOOP = "node/loop.py"
 PEERS = "node/peers.py"
 COMMIT = "node/group_commit.py"
 NODE = "node/node.py"
-FRAMES = "transport/frames.py"
+FRAMES = "wire/frames.py"
 SENDERS = "node/incarnations.py"
 EVENTS = "node/events.py"
-THREADS = "threads.py"
+THREADS = "_util/threads.py"
 LOOP_THREAD = "node/loop_thread.py"
 AGENDA = "node/deadlines.py"
 
@@ -69,7 +69,7 @@ MUTANTS = (
     ),
     Mutant(
         "only the first of two keys is accepted",
-        "core/signing.py",
+        "wire/signing.py",
         "is_signed",
         "for key in keys:",
         "for key in keys[:1]:",
@@ -167,7 +167,7 @@ MUTANTS = (
     ),
     Mutant(
         "a frame is never split",
-        "core/outbox.py",
+        "wire/outbox.py",
         "Outbox.flush",
         "if size and size + len(body) > self._frame_bytes:",
         "if False:",

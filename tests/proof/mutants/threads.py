@@ -2,8 +2,8 @@
 
 from mutants.mutant import Mutant
 
-FORKS = "forks.py"
-THREADS = "threads.py"
+FORKS = "_util/forks.py"
+THREADS = "_util/threads.py"
 LOOP_THREAD = "node/loop_thread.py"
 FUTURE = "core/future.py"
 PACE = "replica/pace.py"
@@ -36,7 +36,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "a child keeps its parent's connections open",
-        "transport/redis_streams.py",
+        "transport/redis/streams.py",
         "RedisStreams.forked",
         "wire.forked()",
         "pass",
@@ -124,7 +124,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "a connection that got no thread is never tried again",
-        "transport/redis_streams.py",
+        "transport/redis/streams.py",
         "RedisStreams._begin_to_connect",
         "            link.connecting = False\n",
         "",
@@ -132,7 +132,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "a loop waits, and does not let those go on whose futures have ended",
-        "threads.py",
+        "_util/threads.py",
         "sleep",
         "release_waiting()",
         "pass",

@@ -2,9 +2,9 @@
 
 from mutants.mutant import Mutant
 
-STREAM_IDS = "transport/stream_ids.py"
-REDIS_INBOX = "transport/redis_inbox.py"
-REDIS_DIRECTORY = "transport/redis_directory.py"
+STREAM_IDS = "transport/redis/stream_ids.py"
+REDIS_INBOX = "transport/redis/inbox.py"
+REDIS_DIRECTORY = "transport/redis/directory.py"
 MEMORY = "transport/memory.py"
 
 MUTANTS = (

@@ -20,7 +20,7 @@ MUTANTS = (
     ),
     Mutant(
         "protocol of an earlier process believed",
-        "node/releases.py",
+        "wire/releases.py",
         "Releases.protocol_of",
         "nonce == self._nonce_of(id)",
         "True",

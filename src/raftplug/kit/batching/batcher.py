@@ -15,7 +15,7 @@ from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftplug import forks
+from raftplug._util import forks
 from raftplug.codec import encode
 from raftplug.core import Future
 from raftplug.errors import TooLarge

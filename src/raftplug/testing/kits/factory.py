@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from raftplug import machine_factory
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 from raftplug.plugins import default
 from raftplug.state_machine import keeps_index
 

@@ -29,10 +29,10 @@ from typing import Any, Final
 from unittest import SkipTest
 
 from raftplug import codec
+from raftplug._util.foreign import short
 from raftplug.apply_context import Topic
 from raftplug.constants import FAILED, NEVER, NOOP, SESSION_TRANSITION, TRANSITION
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
 from raftplug.state_machine import Wait
 from raftplug.testing.kits import Check, CheckFailed
 from raftplug.testing.kits.factory import Factory

@@ -8,11 +8,11 @@ from itertools import zip_longest
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._util.foreign import short, text_of, type_name
 from raftplug.apply_context import Tick
 from raftplug.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
 from raftplug.errors import TransitionFailed
 from raftplug.failures import error_of
-from raftplug.foreign import short, text_of, type_name
 from raftplug.replica import results, snapshots
 from raftplug.replica.applier import Applier
 from raftplug.settings import Settings

@@ -21,7 +21,7 @@ from typing import Any, Final
 from unittest import SkipTest
 from urllib.parse import urlsplit
 
-from raftplug.foreign import described
+from raftplug._util.foreign import described
 from raftplug.ids import Id
 from raftplug.node.node import Node
 from raftplug.testing.kits import Check, CheckFailed

@@ -21,9 +21,9 @@ from functools import partial
 from typing import Any, Final
 from unittest import SkipTest
 
+from raftplug._util.foreign import described, short
 from raftplug.client.client import Client
 from raftplug.errors import RaftplugError
-from raftplug.foreign import described, short
 from raftplug.ids import Id, is_client, names_digest
 from raftplug.node.node import Node
 from raftplug.plugins import Plugins, default
@@ -31,8 +31,8 @@ from raftplug.settings import Settings
 from raftplug.state_machine import StateMachine
 from raftplug.testing.kits import Check, CheckFailed
 from raftplug.transport.cluster import Cluster, Servers, transport_url, trust, with_defaults
-from raftplug.transport.cluster_key import cluster_keys
-from raftplug.transport.directory_record import sign_record
+from raftplug.wire.cluster_key import cluster_keys
+from raftplug.wire.directory_record import sign_record
 
 __all__ = ["checks"]
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftplug.ids import Id
 from raftplug.testing.simulation.run import Run
-from raftplug.transport.cluster_key import Key
+from raftplug.wire.cluster_key import Key
 
 CLIENTS: Final = "~"
 """The clients, which take each step together."""

@@ -13,7 +13,7 @@ from raftplug.testing.simulation.disk import flipped
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.run import Run
 from raftplug.transport.cluster import Cluster
-from raftplug.transport.stream_ids import START, Cursor
+from raftplug.transport.redis.stream_ids import START, Cursor
 
 _INBOX_ENTRIES = 50
 

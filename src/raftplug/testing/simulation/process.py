@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from raftplug import codec
+from raftplug._util.threads import Job
 from raftplug.constants import STALE
 from raftplug.core import Configuration, Log
 from raftplug.errors import Corrupt, DiskFull, Removed, StorageFailed, WrongDirectory
@@ -32,7 +33,6 @@ from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.storage import JournalRows, ReportingStorage
 from raftplug.testing.simulation.threads import Threads
 from raftplug.testing.simulation.world import Component, Process, World
-from raftplug.threads import Job
 
 _UPTIME_US: Final = 30 * 24 * 3_600 * 1_000_000  # The most that a machine's clock shows when a process starts on it.
 _POWER_LOSSES: Final = 0.3  # The share of a process's ends that are its host's.

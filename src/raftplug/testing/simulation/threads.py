@@ -10,12 +10,12 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 
+from raftplug._util.threads import Done, Job, outcome_of, run_here
 from raftplug.node.loop import Executors
 from raftplug.node.loop_thread import Superseded
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import Component, Process, World
-from raftplug.threads import Done, Job, outcome_of, run_here
 
 _STALLS = 0.01
 

@@ -13,9 +13,9 @@ from typing import Any, Final, NamedTuple
 
 from raftplug.constants import COMMAND_BYTES, SMALL_BYTES
 from raftplug.problems import LASTS_S, Problem
-from raftplug.transport.redis_connection import Route
-from raftplug.transport.redis_errors import Lost
-from raftplug.transport.redis_wire import Wire, pack, pack_beginning
+from raftplug.transport.redis.connection import Route
+from raftplug.transport.redis.errors import Lost
+from raftplug.transport.redis.wire import Wire, pack, pack_beginning
 
 FIRST_BACKOFF_S: Final = 0.05
 TTL_S: Final = 600

@@ -18,7 +18,7 @@ from raftplug.constants import APPEND, FRAGMENT, LARGEST_MESSAGE, NO_GROUP, PIEC
 from raftplug.core import Message
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id, is_client
-from raftplug.replica.window import LEAST_BYTES, Window
+from raftplug.wire.window import LEAST_BYTES, Window
 
 LANE_BYTES: Final = 32 << 20
 """Waiting for one target; further items are dropped."""

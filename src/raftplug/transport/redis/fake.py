@@ -9,8 +9,8 @@ from typing import Any
 import hiredis
 import redis
 
-from raftplug import threads
-from raftplug.transport.redis_wire import READ_BYTES, pack_last
+from raftplug._util import threads
+from raftplug.transport.redis.wire import READ_BYTES, pack_last
 
 
 def is_fake(connection_class: Any) -> bool:

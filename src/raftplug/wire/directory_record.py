@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from raftplug.errors import InvalidArgument
 from raftplug.ids import NO_CLUSTER, Id, check_id, is_client
-from raftplug.transport.cluster_key import Key, is_signed
+from raftplug.wire.cluster_key import Key, is_signed
 
 _PURPOSE: Final = b"raftplug record"
 

@@ -7,7 +7,7 @@ A frame is a fixed header, two ids, any number of items and a MAC::
     group  kind  length  body                                                   struct <QBI, for each item
     MAC                                                                         16 bytes, over everything before
 
-Only magic, version and key id are read before the MAC is verified.  `raftplug.core.frames` reads and writes the rest.
+Only magic, version and key id are read before the MAC is verified.  `raftplug.wire.framing` reads and writes the rest.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ import msgpack
 from raftplug import core
 from raftplug.constants import LIMIT, MAC_BYTES, NO_MAC
 from raftplug.core import Sender as Sender
-from raftplug.core.frames import HEADER, MAGIC, VERSION
-from raftplug.core.outbox import address as address
-from raftplug.core.outbox import addressed as addressed
 from raftplug.errors import MalformedMessage
 from raftplug.ids import Id
-from raftplug.transport.cluster_key import Key
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.framing import HEADER, MAGIC, VERSION
+from raftplug.wire.outbox import address as address
+from raftplug.wire.outbox import addressed as addressed
 
 _BEGINNING: Final = MAGIC + bytes((VERSION,))
 _IDS_REMEMBERED: Final = 4_096

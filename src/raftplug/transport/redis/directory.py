@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import msgpack
 
-from raftplug.transport.redis_link import TTL_S, Link, Problems, Reply
-from raftplug.transport.stream_ids import START, Cursor, FarFuture, entries_of, last_id_of, number
+from raftplug.transport.redis.link import TTL_S, Link, Problems, Reply
+from raftplug.transport.redis.stream_ids import START, Cursor, FarFuture, entries_of, last_id_of, number
 
 _Records = dict[tuple[Any, Any], tuple[int, dict[str, Any]]]
 """By cluster and id: the time of the entry, milliseconds of the server's clock, and the record."""

@@ -39,21 +39,22 @@ from typing import TYPE_CHECKING, Any, Final
 
 import hiredis
 
-from raftplug import core, threads
+from raftplug import core
+from raftplug._util import threads
+from raftplug._util.forks import follow
 from raftplug.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES, TEND_S
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.forks import follow
 from raftplug.ids import Id, is_client
 from raftplug.problems import Problem
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
-from raftplug.transport.redis_answers import Answers
-from raftplug.transport.redis_check import examine
-from raftplug.transport.redis_connection import route
-from raftplug.transport.redis_directory import Directory
-from raftplug.transport.redis_errors import ANSWER_S, NO_REDIS, Lost, reply_text
-from raftplug.transport.redis_inbox import TRIM_BYTES, Inbox, State
-from raftplug.transport.redis_link import (
+from raftplug.transport.redis.answers import Answers
+from raftplug.transport.redis.check import examine
+from raftplug.transport.redis.connection import route
+from raftplug.transport.redis.directory import Directory
+from raftplug.transport.redis.errors import ANSWER_S, NO_REDIS, Lost, reply_text
+from raftplug.transport.redis.inbox import TRIM_BYTES, Inbox, State
+from raftplug.transport.redis.link import (
     FIRST_BACKOFF_S,
     TTL_S,
     Frame,
@@ -62,12 +63,12 @@ from raftplug.transport.redis_link import (
     Reply,
     Target,
 )
-from raftplug.transport.redis_survey import Survey
-from raftplug.transport.redis_wire import Wire, pack_beginning, pack_last
-from raftplug.transport.stream_ids import START, FarFuture, after, entries_of
+from raftplug.transport.redis.stream_ids import START, FarFuture, after, entries_of
+from raftplug.transport.redis.survey import Survey
+from raftplug.transport.redis.wire import Wire, pack_beginning, pack_last
 
 if TYPE_CHECKING or core.redis_fast_path is None:
-    from raftplug.transport.redis_fast_path import RedisFastPath
+    from raftplug.transport.redis.fast_path import RedisFastPath
 else:
     RedisFastPath = core.redis_fast_path
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 
-from raftplug import threads
+from raftplug._util import threads
 from raftplug.errors import Unavailable
-from raftplug.transport.redis_connection import Place, Route
-from raftplug.transport.redis_link import Link
+from raftplug.transport.redis.connection import Place, Route
+from raftplug.transport.redis.link import Link
 
 
 class Survey:

@@ -21,11 +21,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftplug import reading, urls
+from raftplug._util.foreign import type_name
 from raftplug.constants import MAC_BYTES as MAC_BYTES
-from raftplug.core import signing
-from raftplug.core.signing import is_signed as is_signed
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import type_name
+from raftplug.wire import signing
+from raftplug.wire.signing import is_signed as is_signed
 
 VARIABLE: Final = "RAFTPLUG_CLUSTER_KEY"
 LEAST_BYTES: Final = 16
@@ -108,7 +108,7 @@ def require_key(url: str, keys: Sequence[Key]) -> bool:
         return False not in [require_key(each, keys) for each in url.urls]
     if keys or urls.scheme_of(url) not in urls.REDIS_SCHEMES:
         return False
-    from raftplug.transport.redis_connection import route  # Other transports do not need redis-py, 100 ms to import.
+    from raftplug.transport.redis.connection import route  # Other transports do not need redis-py, 100 ms to import.
 
     if not route(url).is_local:
         raise InvalidArgument(

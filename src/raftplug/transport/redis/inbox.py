@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from raftplug.ids import Id
 from raftplug.problems import LASTS_S
-from raftplug.transport.redis_link import LARGE_ENTRIES, TTL_S, Link, Problems, Reply
-from raftplug.transport.stream_ids import START, Cursor, FarFuture, after, last_id_of
+from raftplug.transport.redis.link import LARGE_ENTRIES, TTL_S, Link, Problems, Reply
+from raftplug.transport.redis.stream_ids import START, Cursor, FarFuture, after, last_id_of
 
 TRIM_BYTES: Final = 64 << 10
 """A reader trims its inbox when it has read so much, and when it is idle."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from raftplug.transport.frames import Sender
+from raftplug.wire.frames import Sender
 
 RENEWAL: Final = struct.Struct("<2Q")
 """A nonce, and the boot or sequence number that its process uses from then on."""

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
-from raftplug import forks
+from raftplug._util import forks
 from raftplug.errors import InvalidArgument, Unavailable
 
 _logger = logging.getLogger("raftplug")

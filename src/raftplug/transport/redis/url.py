@@ -13,9 +13,9 @@ from urllib.parse import parse_qsl
 from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection, parse_url
 
 from raftplug import reading, urls
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import short
-from raftplug.transport.redis_errors import CONNECT_S
+from raftplug.transport.redis.errors import CONNECT_S
 
 _FORMS: Final = (
     "expected redis://HOST:6379, rediss://USER:PASSWORD@HOST:6379, unix:///run/redis.sock, "

@@ -1,6 +1,6 @@
 """The bytes of a frame, and of the command that sends it.  `_core.pyx` has the same functions compiled.
 
-`raftplug.transport.frames` explains the format, and verifies the MAC.
+`raftplug.wire.frames` explains the format, and verifies the MAC.
 """
 
 from __future__ import annotations

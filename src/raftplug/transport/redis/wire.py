@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import hiredis
 
-from raftplug.transport.redis_errors import NO_REDIS, Lost, os_text
+from raftplug.transport.redis.errors import NO_REDIS, Lost, os_text
 
 READ_BYTES: Final = 1 << 16
 PARTIAL: Final = object()

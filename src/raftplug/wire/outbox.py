@@ -13,8 +13,8 @@ from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 
 if not cython.compiled:
-    from raftplug.core.frames import join_frame
-    from raftplug.core.signing import mac_of
+    from raftplug.wire.framing import join_frame
+    from raftplug.wire.signing import mac_of
 
 _TARGETS: Final = 4_096
 
@@ -133,7 +133,7 @@ class Outbox:
         items: (group number, kind, body) of each item, in order, by target.
         traffic: frames and bytes that were sent to each target that the owner has put in.
         tap: for the simulator; called with a target and its items, it returns the items to send.
-        pace: likewise, for bulk: see `raftplug.replica.lanes`.
+        pace: likewise, for bulk: see `raftplug.wire.lanes`.
         bulk_bytes: more for one target are bulk; so is a quarter of it in replies, which no window bounds here.
         paced: the targets for which bulk waits; all their items go through `pace`.
     """

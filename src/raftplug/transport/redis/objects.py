@@ -12,10 +12,10 @@ import redis
 from redis.sentinel import SentinelConnectionPool, SentinelManagedConnection
 
 from raftplug import urls
+from raftplug._util.foreign import type_name
 from raftplug.errors import InvalidArgument
-from raftplug.foreign import type_name
-from raftplug.transport.redis_fake import is_fake
-from raftplug.transport.redis_url import ParsedURL, RedisURL, own_arguments
+from raftplug.transport.redis.fake import is_fake
+from raftplug.transport.redis.url import ParsedURL, RedisURL, own_arguments
 
 _FIRST_FAKE: Final = threading.Lock()
 # Beginnings of the arguments that tie a connection to its pool.

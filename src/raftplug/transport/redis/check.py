@@ -11,10 +11,10 @@ import hiredis
 
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import server_version
-from raftplug.transport.redis_connection import Route
-from raftplug.transport.redis_errors import ANSWER_S, TOO_OLD, Lost, as_text, connect_text, may_pass, reply_text
-from raftplug.transport.redis_wire import PARTIAL, READ_BYTES, pack
-from raftplug.transport.stream_ids import START
+from raftplug.transport.redis.connection import Route
+from raftplug.transport.redis.errors import ANSWER_S, TOO_OLD, Lost, as_text, connect_text, may_pass, reply_text
+from raftplug.transport.redis.stream_ids import START
+from raftplug.transport.redis.wire import PARTIAL, READ_BYTES, pack
 
 # Error replies that may end without an operator: they are problems, and the server is usable.
 _PASSING: Final = frozenset(

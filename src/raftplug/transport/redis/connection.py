@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import redis
 
-from raftplug.transport import redis_url
-from raftplug.transport.redis_errors import (
+from raftplug.transport.redis import url as redis_url
+from raftplug.transport.redis.errors import (
     OTHER_MACHINE,
     REFUSED,
     Lost,
@@ -20,7 +20,7 @@ from raftplug.transport.redis_errors import (
     may_pass,
     sentinel_text,
 )
-from raftplug.transport.redis_fake import Bridge, is_fake
+from raftplug.transport.redis.fake import Bridge, is_fake
 
 _KEYS_REMEMBERED: Final = 10_000
 _SERVERS_REMEMBERED: Final = 100

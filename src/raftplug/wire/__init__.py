@@ -1,0 +1,13 @@
+"""What one process sends another: nodes and clients use the same modules.  See docs/internals/protocol.md.
+
+framing.py           the bytes of a frame (framing.pxi is the compiled form of the common one)
+frames.py            encodes and decodes frames, with their signatures
+outbox.py            collects the items of the next frames
+signing.py           the MAC; cluster_key.py reads and checks the key
+renewal.py           corrects the numbers of frames
+directory_record.py  the record by which a node announces itself
+lanes.py, window.py  sends large items in parts, paced by the link
+remote_caller.py     the reply to a request
+releases.py          the protocol version of each process
+leader_news.py       tells clients of a new leader
+"""
