@@ -11,8 +11,8 @@ from redis.connection import Connection, SSLConnection, parse_url
 
 from raftplug import reading, urls
 from raftplug.errors import InvalidArgument
+from raftplug.transport.key_policy import require_key
 from raftplug.transport.redis import url as redis_url
-from raftplug.wire.cluster_key import require_key
 
 seeded = settings(max_examples=100, derandomize=True, deadline=None, database=None)
 texts = st.text("aZ09 :/?#[]@&=%+,é€", max_size=8)

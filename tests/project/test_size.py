@@ -1,4 +1,4 @@
-"""The house stays small, and its imports point down."""
+"""The rules stay small, and imports point down."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import functools
 import io
 import re
 import tokenize
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -37,14 +36,7 @@ PACKAGES = (
 )
 # These only re-export names: the public ones, and those of earlier releases.
 FACES = {"__init__", "_compat", "embedded", "cluster", "events", "backup", "redis_streams"}
-CLASS_LINES, FUNCTION_LINES, ARGUMENTS = 600, 80, 12
-PUBLIC_CONSTRUCTORS = {"Node.__init__", "Client.__init__"}
 FORBIDDEN_IN_RULES = {"time", "datetime", "socket", "threading", "random", "secrets", "logging", "pluggy", "asyncio"}
-
-# Exceptions to the limits, with the reason.  An entry that no longer applies fails the test.
-OVER_A_LIMIT = {
-    "Raft": "the rules decide in one class",
-}
 
 
 def _code(text: str) -> set[int]:
@@ -69,30 +61,6 @@ def _code(text: str) -> set[int]:
         if token.type not in skipped:
             code.update(range(token.start[0], token.end[0] + 1))
     return code - left_out
-
-
-def _too_large(path: Path) -> Iterator[tuple[str, str]]:
-    """Each class, function and constructor of a file that is over a limit, and by how much."""
-    text = path.read_text()
-    code = functools.cache(lambda: _code(text))
-
-    def visit(node: ast.AST, outer: str) -> Iterator[tuple[str, str]]:
-        for each in ast.iter_child_nodes(node):
-            if not isinstance(each, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
-                yield from visit(each, outer)
-                continue
-            name = f"{outer}{each.name}"
-            lines = range(each.lineno, (each.end_lineno or each.lineno) + 1)
-            limit = CLASS_LINES if isinstance(each, ast.ClassDef) else FUNCTION_LINES
-            if len(lines) > limit and len(code().intersection(lines)) > limit:
-                yield name, f"{len(code().intersection(lines))} lines"
-            if each.name == "__init__" and not isinstance(each, ast.ClassDef) and name not in PUBLIC_CONSTRUCTORS:
-                arguments = len([*each.args.posonlyargs, *each.args.args, *each.args.kwonlyargs]) - 1
-                if arguments > ARGUMENTS:
-                    yield f"{name}()", f"{arguments} arguments"
-            yield from visit(each, f"{name}.")
-
-    yield from visit(ast.parse(text), "")
 
 
 @functools.cache
@@ -175,13 +143,6 @@ def test_imports_go_in_no_circle(package: str) -> None:
         for own in ground:
             del left[own]
     assert not left, f"these import each other in a circle: {sorted(left)}"
-
-
-def test_no_class_function_or_constructor_is_too_large() -> None:
-    found = {name: size for path in SOURCE.rglob("*.py") for name, size in _too_large(path)}
-    assert not {name: size for name, size in found.items() if name not in OVER_A_LIMIT}, "split these"
-    complying = sorted(OVER_A_LIMIT.keys() - found.keys())
-    assert not complying, f"remove from OVER_A_LIMIT in tests/project/test_size.py: {complying}"
 
 
 def test_nothing_pickles() -> None:

@@ -17,9 +17,10 @@ from raftplug import errors
 from raftplug.constants import PRE_CANDIDATE
 from raftplug.plugins import Plugins
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.key_policy import require_key
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from raftplug.wire import frames
-from raftplug.wire.cluster_key import VARIABLE, Key, cluster_keys, read_key_file, require_key
+from raftplug.wire.cluster_key import VARIABLE, Key, cluster_keys, read_key_file
 from raftplug.wire.directory_record import is_authentic, sign_record
 from raftplug.wire.frames import Sender, decode_frame
 from support import servers

@@ -22,12 +22,12 @@ import redis
 
 from raftplug.errors import InvalidArgument, TransportError
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.key_policy import require_key
 from raftplug.transport.redis import connection as redis_connection
 from raftplug.transport.redis import errors as redis_errors
 from raftplug.transport.redis import streams as redis_streams
 from raftplug.transport.redis.answers import Answers
 from raftplug.transport.redis.streams import RedisStreams
-from raftplug.wire.cluster_key import require_key
 from support import servers
 from support.ports import REFUSED, REFUSED_URL
 from support.waiting import wait_until

@@ -135,7 +135,7 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
 
 
 def _key(url: str | None, given: options.KeyOption) -> _Check:
-    from raftplug.wire.cluster_key import require_key, unsigned
+    from raftplug.transport.key_policy import require_key, unsigned
 
     try:
         keys = cluster_keys(given)

@@ -38,7 +38,8 @@ from raftplug.replica.snapshots import from_fields
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
-from raftplug.wire.cluster_key import KeyInput, cluster_keys, require_key
+from raftplug.transport.key_policy import require_key
+from raftplug.wire.cluster_key import KeyInput, cluster_keys
 
 if TYPE_CHECKING:
     from raftplug.plugins import Plugins

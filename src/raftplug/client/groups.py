@@ -12,7 +12,8 @@ from raftplug.ids import NO_CLUSTER, Id, listed
 from raftplug.plugins import default
 from raftplug.settings import Settings, settings_of
 from raftplug.transport.cluster import Servers, transport_url, trust, with_defaults
-from raftplug.wire.cluster_key import KeyInput, cluster_keys, require_key
+from raftplug.transport.key_policy import require_key
+from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
 
 _STALE_MS: Final = 30_000  # A record that is so much older than the newest one is of a stopped node.

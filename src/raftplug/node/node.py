@@ -40,9 +40,10 @@ from raftplug.settings import Settings, settings_of
 from raftplug.storage.directory import path_of
 from raftplug.storage.interface import Storage
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
+from raftplug.transport.key_policy import unsigned
 from raftplug.transport.memory import MemoryCluster
 from raftplug.urls import Several
-from raftplug.wire.cluster_key import KeyInput, cluster_keys, unsigned
+from raftplug.wire.cluster_key import KeyInput, cluster_keys
 
 if TYPE_CHECKING:
     from raftplug.node.services import Services

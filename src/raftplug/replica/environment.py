@@ -13,12 +13,10 @@ from raftplug.replica.cluster_identity import ClusterIdentity
 from raftplug.replica.pace import Used
 from raftplug.settings import Settings
 from raftplug.storage.outcomes import Outcomes
+from raftplug.wire.frames import Send as Send
 
 if TYPE_CHECKING:
     from raftplug.core import Raft
-
-Send = Callable[[Id, int, bytes], None]
-"""Queues an item for another process: target, kind (a message's, REQUEST or REPLY) and body."""
 
 
 def ignore(name: str, **arguments: Any) -> None:

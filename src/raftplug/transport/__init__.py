@@ -2,6 +2,7 @@
 
 cluster.py          the interface of a transport
 redis/              the transport over Redis Streams
+key_policy.py       which transports need a cluster key
 memory.py           the transport within one process
 redundant.py        sends over several transports at once
 embedded_server.py  starts a server for demos and tests; fake_server.py is the one on fakeredis

@@ -1,4 +1,4 @@
-"""The cluster key: where a process reads it, when it is required, and what it signs.
+"""The cluster key: where a process reads it, and what it signs.
 
 A key signs every frame of the cluster's nodes and clients.  Each process receives it as `key=` of `Node` and `Client`,
 from the file of a command's `--key-file`, or from the environment::
@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftplug import reading, urls
+from raftplug import reading
 from raftplug._util.foreign import type_name
 from raftplug.constants import MAC_BYTES as MAC_BYTES
 from raftplug.errors import InvalidArgument
@@ -31,7 +31,7 @@ VARIABLE: Final = "RAFTPLUG_CLUSTER_KEY"
 LEAST_BYTES: Final = 16
 _MOST_KEYS: Final = 2
 _FILE_BYTES: Final = 4096
-_MAKE: Final = 'make one with: python -c "import secrets; print(secrets.token_hex(32))"'
+HINT: Final = 'make one with: python -c "import secrets; print(secrets.token_hex(32))"'
 _SEPARATOR: Final = re.compile(r"[,\s]+")
 _WRONG_SEPARATOR: Final = re.compile(r"[:;|]")
 
@@ -92,53 +92,6 @@ def read_key_file(path: str | os.PathLike[str]) -> tuple[str, ...]:
     return words
 
 
-def require_key(url: str, keys: Sequence[Key]) -> bool:
-    """Refuse a Redis that other machines can reach, unless there is a key.
-
-    Args:
-        url: of the transport.  Only Redis is checked: another transport may authenticate its peers by itself.
-        keys: of this process.
-
-    Returns: whether the process runs without a key, on a Redis of this machine.
-
-    Raises:
-        InvalidArgument: a key is required, or the URL is invalid.
-    """
-    if isinstance(url, urls.Several):
-        return False not in [require_key(each, keys) for each in url.urls]
-    if keys or urls.scheme_of(url) not in urls.REDIS_SCHEMES:
-        return False
-    from raftplug.transport.redis.connection import route  # Other transports do not need redis-py, 100 ms to import.
-
-    if not route(url).is_local:
-        raise InvalidArgument(
-            "a Redis that is not on this machine's loopback or a unix socket needs a cluster key, the same for every "
-            f"node and client, in {VARIABLE} or key=; {_MAKE}"
-        )
-    return True
-
-
-def unsigned(url: str, keys: Sequence[Key]) -> str | None:
-    """Return the warning for the operator of a process without a key; None if none is needed.
-
-    Args:
-        url: of the transport.
-        keys: of this process.
-
-    Raises:
-        InvalidArgument: as `require_key`.
-    """
-    if isinstance(url, urls.Several):
-        return max(unsigned(each, keys) or "" for each in url.urls) or None
-    scheme = urls.scheme_of(url)
-    if keys or scheme == "memory":
-        return None
-    to = "can write to this Redis" if require_key(url, keys) else f"can use this transport ({scheme}://)"
-    return (
-        f"no cluster key: frames are not signed, and any process that {to} is trusted; {_MAKE}; give it as {VARIABLE}"
-    )
-
-
 def other_key(group: str, keys: Sequence[Key]) -> str:
     """Return the error text for a group whose nodes are in the directory, none of them signed with one of `keys`."""
     how = f"give theirs as {VARIABLE} or key="
@@ -153,7 +106,7 @@ def _split(text: str) -> tuple[str, ...]:
 
 def _keys(given: Sequence[bytes | str], where: str) -> tuple[Key, ...]:
     if not 1 <= len(given) <= _MOST_KEYS:
-        raise InvalidArgument(f"{where}: give one key, or two during a rotation, not {len(given)}; {_MAKE}")
+        raise InvalidArgument(f"{where}: give one key, or two during a rotation, not {len(given)}; {HINT}")
     return tuple(_key(value, where) for value in given)
 
 
@@ -163,15 +116,15 @@ def _key(given: bytes | str, where: str) -> Key:
     if isinstance(given, str):
         given = given.strip()
         if len(_split(given)) > 1:  # A key file would give two keys for this text.
-            raise InvalidArgument(f"{where}: a key must not contain a comma or whitespace; pass two as a list; {_MAKE}")
+            raise InvalidArgument(f"{where}: a key must not contain a comma or whitespace; pass two as a list; {HINT}")
         found = _WRONG_SEPARATOR.search(given)
         if found is not None:
             raise InvalidArgument(
-                f"{where}: a key must not contain {found[0]!r}; separate two keys with a comma; {_MAKE}"
+                f"{where}: a key must not contain {found[0]!r}; separate two keys with a comma; {HINT}"
             )
     data = given if isinstance(given, bytes) else given.encode("utf-8", "surrogatepass")
     if len(data) < LEAST_BYTES:
-        raise InvalidArgument(f"{where}: a key of {len(data)} bytes is too short, at least {LEAST_BYTES}; {_MAKE}")
+        raise InvalidArgument(f"{where}: a key of {len(data)} bytes is too short, at least {LEAST_BYTES}; {HINT}")
     # Hashed, so that a key may have any length and its id reveals nothing about the secret.
     secret = hashlib.blake2b(data, digest_size=32, person=b"raftplug secret").digest()
     number = hashlib.blake2b(data, digest_size=8, person=b"raftplug key id").digest()

@@ -12,7 +12,7 @@ Only magic, version and key id are read before the MAC is verified.  `raftplug.w
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
@@ -30,6 +30,9 @@ from raftplug.wire.outbox import addressed as addressed
 
 _BEGINNING: Final = MAGIC + bytes((VERSION,))
 _IDS_REMEMBERED: Final = 4_096
+
+Send = Callable[[Id, int, bytes], None]
+"""Queues an item for another process: target, kind (a message's, REQUEST or REPLY) and body."""
 
 
 class Item(NamedTuple):

@@ -1,6 +1,6 @@
 """The bytes of a frame: a part of `_core.pyx`."""
 
-# The frames: the docstrings are in frames.py.
+# The frames: the docstrings are in framing.py.
 
 cdef enum:
     FRAME_BYTES = 60

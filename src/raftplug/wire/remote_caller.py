@@ -11,7 +11,7 @@ from raftplug.ids import Id
 
 if not cython.compiled:
     from raftplug.core import pack
-    from raftplug.replica.environment import Send
+    from raftplug.wire.frames import Send
 
 
 @cython.final

@@ -49,7 +49,7 @@ class Bandwidth:
 
 
 class Link(Cluster):
-    """A process's transport: the logic of `redis_streams` for one inbox, without sockets.
+    """A process's transport: the logic of `RedisStreams` for one inbox, without sockets.
 
     Args:
         network: connects the links.

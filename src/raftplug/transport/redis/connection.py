@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import redis
 
-from raftplug.transport.redis import url as redis_url
 from raftplug.transport.redis.errors import (
     OTHER_MACHINE,
     REFUSED,
@@ -21,6 +20,7 @@ from raftplug.transport.redis.errors import (
     sentinel_text,
 )
 from raftplug.transport.redis.fake import Bridge, is_fake
+from raftplug.transport.redis.url import RedisURL, parse
 
 _KEYS_REMEMBERED: Final = 10_000
 _SERVERS_REMEMBERED: Final = 100
@@ -46,7 +46,7 @@ class Route:
     only_local = False
     may_ask = True
 
-    def __init__(self, url: redis_url.RedisURL) -> None:
+    def __init__(self, url: RedisURL) -> None:
         self._class = url.connection
         self._options = options = url.arguments
         self.has_password = _has_password(options)
@@ -114,7 +114,7 @@ class Route:
 class _SentinelRoute(Route):
     """redis+sentinel://HOST:PORT,HOST:PORT/SERVICE/DB: the primary is the one that most sentinels name."""
 
-    def __init__(self, url: redis_url.RedisURL) -> None:
+    def __init__(self, url: RedisURL) -> None:
         super().__init__(url)
         self._url, self._address = url, url.service
         self.is_local = all(_is_loopback(host) for host, _ in url.hosts)  # `only_local` covers the primary.
@@ -182,7 +182,7 @@ class _ClusterRoute(Route):
 
     clustered = True
 
-    def __init__(self, url: redis_url.RedisURL) -> None:
+    def __init__(self, url: RedisURL) -> None:
         super().__init__(url)
         self._seeds = [_join(*each) for each in url.hosts]
         self._known = list(self._seeds)  # The first is asked about new keys.  Replaced, not changed: threads read it.
@@ -257,7 +257,7 @@ def route(url: str) -> Route:
     Raises:
         InvalidArgument: the URL is invalid; the text does not repeat it.
     """
-    parsed = redis_url.parse(url)
+    parsed = parse(url)
     kinds = {"redis+sentinel": _SentinelRoute, "redis+cluster": _ClusterRoute}
     return kinds.get(parsed.scheme, Route)(parsed)
 

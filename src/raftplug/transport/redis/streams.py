@@ -1,12 +1,12 @@
 """The default transport: every process reads one stream on a Redis, its inbox, and appends frames to the others'.
 
-While only frames come and go over plain connections, a compiled channel does this: see `redis_fast_path`.
+While only frames come and go over plain connections, a compiled channel does this: see `fast_path.py`.
 
 No thread works here.  The owner's loop calls `send_message`, `receive_messages` and `wait`, and `wait` polls three
 sockets: a reader's (one XREAD BLOCK under way), a writer's (all other commands, pipelined) and a wake-up's.  redis-py
 connects and authenticates in a short thread, because name lookups and handshakes block; then its socket is used alone.
 
-`redis_inbox` and `redis_directory` decide what to do about their streams, `redis_link` counts the replies under way.
+`inbox.py` and `directory.py` decide what to do about their streams, `link.py` counts the replies under way.
 
 Keys on the server, each with a time to live of ten minutes::
 

@@ -1,0 +1,54 @@
+"""Which transports need a cluster key."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftplug import urls
+from raftplug.errors import InvalidArgument
+from raftplug.wire.cluster_key import HINT, VARIABLE, Key
+
+
+def require_key(url: str, keys: Sequence[Key]) -> bool:
+    """Refuse a Redis that other machines can reach, unless there is a key.
+
+    Args:
+        url: of the transport.  Only Redis is checked: another transport may authenticate its peers by itself.
+        keys: of this process.
+
+    Returns: whether the process runs without a key, on a Redis of this machine.
+
+    Raises:
+        InvalidArgument: a key is required, or the URL is invalid.
+    """
+    if isinstance(url, urls.Several):
+        return False not in [require_key(each, keys) for each in url.urls]
+    if keys or urls.scheme_of(url) not in urls.REDIS_SCHEMES:
+        return False
+    from raftplug.transport.redis.connection import route  # Other transports do not need redis-py, 100 ms to import.
+
+    if not route(url).is_local:
+        raise InvalidArgument(
+            "a Redis that is not on this machine's loopback or a unix socket needs a cluster key, the same for every "
+            f"node and client, in {VARIABLE} or key=; {HINT}"
+        )
+    return True
+
+
+def unsigned(url: str, keys: Sequence[Key]) -> str | None:
+    """Return the warning for the operator of a process without a key; None if none is needed.
+
+    Args:
+        url: of the transport.
+        keys: of this process.
+
+    Raises:
+        InvalidArgument: as `require_key`.
+    """
+    if isinstance(url, urls.Several):
+        return max(unsigned(each, keys) or "" for each in url.urls) or None
+    scheme = urls.scheme_of(url)
+    if keys or scheme == "memory":
+        return None
+    to = "can write to this Redis" if require_key(url, keys) else f"can use this transport ({scheme}://)"
+    return f"no cluster key: frames are not signed, and any process that {to} is trusted; {HINT}; give it as {VARIABLE}"
