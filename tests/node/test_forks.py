@@ -419,8 +419,10 @@ def fork_in_its_threads(url: str, data_dir: str) -> None:
             ended(child, PATIENCE_S / 2)
         assert client.propose(1, PATIENCE_S) == 7
         assert node.failure is None
-    with node_at(url, data_dir) as again:
-        again.propose(1, timeout=PATIENCE_S).result()
+    replayed = Sum()
+    replayed.calls = dict.fromkeys(machine.calls, lambda: None)
+    with node_at(url, data_dir, state_machine=replayed) as again:
+        assert again.propose(1, timeout=PATIENCE_S).result() == 8
 
 
 def test_a_child_that_was_forked_in_a_nodes_own_thread_does_not_go_on_as_the_node(

@@ -25,7 +25,7 @@ Commands, where N, FROM and TO are replicas (`*` is any) and KIND is a kind of m
     slow N, sync N, fast N       N's disk takes its time; its write is durable now; it is quick again
     look N                       take what is ready but write nothing
     crash N, restart N           lose what is not on disk; start from it
-    propose N PAYLOAD…           (x*100 is a hundred of x)        read N REQUEST        resign N
+    propose N PAYLOAD…           (x*100 is a hundred of x)        read N REQUEST        resign N        resume N COMMIT
     change N voters=… [learners=…] [joining=…] [witnesses=…]   change the members to these
     transfer N TO|-              hand leadership over; `-` is to whoever is closest
     rest N, wake N, lost N       N goes quiet, if it is idle; wakes; wakes since its leader's node is lost
@@ -405,6 +405,10 @@ class Player:
     def do_resign(self, plain: list[str], options: dict[str, str]) -> None:
         id = int(plain[0])
         self.stage.act(id, self.stage.rafts[id].resign)
+
+    def do_resume(self, plain: list[str], options: dict[str, str]) -> None:
+        id = int(plain[0])
+        self.stage.act(id, lambda: self.stage.rafts[id].resume(int(plain[1])))
 
     def do_snapshot(self, plain: list[str], options: dict[str, str]) -> None:
         id, index, keep = int(plain[0]), int(plain[1]), int(options.get("keep", "0"))

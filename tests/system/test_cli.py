@@ -189,7 +189,7 @@ def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer
     assert [line for line in lines if "no such device" in line] == [
         "Error: the node stopped: OSError: [Errno 19] no such device (group g: Broken raised it here, and perhaps not "
         "on the other replicas, so this one stops: start this node again once the cause is gone) (it stopped at "
-        "entry 4 of group g; if it stops every replica, `raftplug skip --entry 4` gets past it)"
+        "entry 4 of group g; if it stops every replica, `raftplug skip` gets past it)"
     ], lines
     assert "Traceback" not in node.stderr()
 

@@ -145,8 +145,7 @@ class Replay:
                     f"group {self._group}: {text}, so the replay would change what was acknowledged; nothing was "
                     "changed. Start this node with the previous code, stop it cleanly, which leaves a snapshot, and "
                     "then install the new code. A machine without snapshots must keep the old behaviour for logged "
-                    "entries. To keep the new outcomes instead, start once with the setting accept_changed_outcomes "
-                    "(raftplug node --accept-changed-outcomes)"
+                    "entries. To keep the new outcomes instead, start once with the setting accept_changed_outcomes"
                 )
             if not self._has_differed:
                 _logger.warning("group %s: %s; accept_changed_outcomes accepts this and later ones", self._group, text)
@@ -179,7 +178,7 @@ class Replay:
         if first < last:
             text += "; the next start applies them one at a time, and names the entry"
         elif first > self.record.last and log.term_at(first) >= 0 and log.kind_at(first) in _CHANGING[:2]:
-            text += f"; if it stops every replica, `raftplug skip --entry {first}` gets past it"
+            text += "; if it stops every replica, `raftplug skip` gets past it"
         if type(error) is MachineFailed:
             error.args = (f"{error}; {text}",)
         elif is_a(error, Exception):
