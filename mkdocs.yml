@@ -13,6 +13,7 @@ hooks: [docs/site_hooks.py]
 exclude_docs: |
   *.py
   *.inc
+  *.toml
   __pycache__/
 validation:
   omitted_files: warn
@@ -24,23 +25,6 @@ markdown_extensions:
   - toc: {permalink: true, toc_depth: 3}
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [src, plugins/raftplug-tcp/src,
-                  plugins/raftplug-http/src, plugins/raftplug-kv/src, plugins/raftplug-primitives/src,
-                  plugins/raftplug-queue/src, plugins/raftplug-sqlite/src, plugins/raftplug-grpc/src]
-          options:
-            show_root_heading: true
-            show_root_full_path: false
-            show_source: false
-            separate_signature: true
-            show_signature_annotations: true
-            merge_init_into_class: true
-            members_order: source
-            filters: ["!^_"]
-            docstring_section_style: list
-            docstring_options: {warnings: false}
 nav:
   - Overview: index.md
   - Tutorial: tutorial.md
@@ -78,6 +62,7 @@ nav:
       - reference/api.md
       - reference/packages.md
       - reference/kit.md
+      - reference/testing.md
       - reference/commands.md
       - reference/settings.md
       - reference/limits.md

@@ -8,9 +8,9 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
-import pkgutil
 import re
 import textwrap
+import tomllib
 from collections.abc import Iterable, Iterator
 from copy import copy
 from dataclasses import asdict
@@ -27,19 +27,8 @@ from raftplug.problems import CODES
 
 DOCS = Path(__file__).resolve().parent
 SOURCES = [DOCS.parent / "src", *sorted(DOCS.parent.glob("plugins/*/src"))]
-OTHER_API = (
-    "client.pipeline",
-    "leases",
-    "facade",
-    "logged",
-    "heaps",
-    "outcomes",
-    "problems",
-    "reading",
-    "urls",
-    "testing",
-)
-"""Further public modules of raftplug."""
+PUBLIC = tomllib.loads((DOCS / "public.toml").read_text())
+Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def paragraph(text: str) -> str:
@@ -57,48 +46,46 @@ def amount(value: int, name: str) -> str:
     return f"{value:,}"
 
 
-def definitions(body: list[ast.stmt]) -> dict[str, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef]:
-    kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-    return {each.name: each for each in body if isinstance(each, kinds)}
-
-
-def parsed(module: str) -> list[ast.stmt]:
-    """Sources are parsed, not imported, so that the pages do not depend on the core in use."""
-    files = (source / (module.replace(".", "/") + end) for source in SOURCES for end in (".py", "/__init__.py"))
-    return ast.parse(next(file for file in files if file.exists()).read_text()).body
-
-
-def exports(public: str) -> dict[str, str]:
-    """The public classes and functions of a module, without hooks, and the module that defines each."""
-    module = importlib.import_module(public)
-    names = getattr(module, "__all__", None) or defined(public)
-    found = {name: getattr(module, name) for name in names if not name.startswith(("_", "raftplug_"))}
-    homes = {name: getattr(each, "__module__", "") for name, each in found.items()}
-    return {name: home for name, home in homes.items() if home.startswith("raftplug") and name in defined(home)}
+def definitions(body: list[ast.stmt]) -> dict[str, Definition]:
+    return {each.name: each for each in body if isinstance(each, Definition)}
 
 
 @cache
-def defined(module: str) -> dict[str, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef]:
+def parsed(module: str) -> list[ast.stmt]:
+    """Sources are parsed, not imported, so that the pages do not depend on the core in use."""
+    files = (source / (module.replace(".", "/") + end) for source in SOURCES for end in (".py", "/__init__.py"))
+    return next((ast.parse(file.read_text()).body for file in files if file.exists()), [])
+
+
+def defined(module: str) -> dict[str, Definition]:
     return definitions(parsed(module))
 
 
-def members_of(module: str, name: str) -> dict[str, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef]:
-    """The methods of a class, with those inherited within a plugin package and those made by `raftplug.facade`."""
-    classes = [(module, name)]
-    if module.startswith("raftplug_"):
-        bases = getattr(importlib.import_module(module), name).__mro__[::-1]
-        classes = [(each.__module__, each.__name__) for each in bases if each.__module__.startswith("raftplug_")]
+def home_of(module: str, name: str) -> str:
+    """The module that defines a name, found by following the imports of `module`."""
+    for statement in parsed(module):
+        for each in statement.body if isinstance(statement, ast.If) else [statement]:
+            if isinstance(each, ast.ImportFrom) and {name, "*"} & {alias.name for alias in each.names}:
+                return module if each.module == module else home_of(each.module, name)
+    return module
+
+
+def members_of(module: str, node: ast.ClassDef) -> dict[str, Definition]:
+    """The methods of a class, with those of its private bases and those made by `raftplug.facade`."""
     members = {}
-    for home, kind in classes:
-        body = defined(home)[kind].body
-        members |= definitions(body)
-        for statement in body:
-            match statement:
-                case ast.Assign([ast.Name(key)], ast.Call(ast.Name("sync" | "coroutine" as form), [steps])):
-                    if method := copy(members.get(ast.unparse(steps).rpartition(".")[2])):
-                        method.name = key if form == "sync" else f"async {key}"
-                        method.returns = getattr(method.returns, "slice", None)  # The T of Steps[T].
-                        members[key] = method
+    for base in reversed(node.bases):
+        name = ast.unparse(base).partition("[")[0]
+        home = home_of(module, name)
+        if name in defined(home) and not (name in raftplug.__all__ and home == home_of("raftplug", name)):
+            members |= members_of(home, defined(home)[name])
+    members |= definitions(node.body)
+    for statement in node.body:
+        match statement:
+            case ast.Assign([ast.Name(key)], ast.Call(ast.Name("sync" | "coroutine" as form), [steps])):
+                if method := copy(members.get(ast.unparse(steps).rpartition(".")[2])):
+                    method.name = key if form == "sync" else f"async {key}"
+                    method.returns = getattr(method.returns, "slice", None)  # The T of Steps[T].
+                    members[key] = method
     return members
 
 
@@ -124,50 +111,91 @@ def signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> st
 
 
 def described(public: str, module: str, name: str) -> Iterator[str]:
-    node = defined(module)[name]
-    members = members_of(module, name) if isinstance(node, ast.ClassDef) else {}
-    yield f"<!-- ::: {module}.{name} -->"
-    parts = {f"## {public}.{name}": node}
-    if not name.startswith("Async"):  # Its methods are those of the blocking class, awaited.
+    node = defined(module).get(name)
+    if node is None:
+        if text := dict(attributes(parsed(module))).get(name):
+            yield f"### {public}.{name}\n\n{paragraph(text)}"
+        return
+    members = members_of(module, node) if isinstance(node, ast.ClassDef) else {}
+    parts = {f"### {public}.{name}": node}
+    # The methods of an Async class are those of the blocking class, awaited.
+    if not name.startswith("Async") and public not in PUBLIC["without_members"]:
         shown = [key for key, each in members.items() if ast.get_docstring(each) or module.startswith("raftplug_")]
-        parts |= {f"### {name}.{key}": members[key] for key in shown if key[0] != "_"}
+        shown = [key for key in shown if key[0] != "_" and key not in PUBLIC["private_members"]]
+        parts |= {f"#### {name}.{key}": members[key] for key in shown}
     for heading, each in parts.items():
         call = members.get("__init__") if isinstance(each, ast.ClassDef) else each
         texts = [call and signature(each.name, call), ast.get_docstring(each)]
-        texts += [paragraph(f"{key}: {text}") for key, text in attributes(each.body) if key[0] != "_"]
+        if name != "Settings":  # They have their own page.
+            texts += [paragraph(f"{key}: {text}") for key, text in attributes(each.body) if key[0] != "_"]
         yield f"{heading}\n\n```text\n" + "\n\n".join(filter(None, texts)) + "\n```"
-    yield "<!-- end -->"
 
 
-def listing(modules: dict[str, dict[str, str]]) -> Iterator[str]:
-    for public, homes in modules.items():
-        yield paragraph(f"Import from `{public}`: {', '.join(f'`{name}`' for name in homes)}.")
-    for public, homes in modules.items():
-        for name, home in homes.items():
-            if name not in ("hookimpl", "Consistency"):
+def listing(page: str) -> Iterator[str]:
+    """Describe the `__all__` of each module of a page.  A name that two of them export is described once."""
+    seen = set()
+    for public, summary in PUBLIC["pages"][page].items():
+        names = importlib.import_module(public).__all__
+        yield f"## {public}"
+        yield paragraph(f"Provides {summary}: {', '.join(f'`{name}`' for name in names)}.")
+        for name in names:
+            home = home_of(public, name)
+            is_hook = name.startswith("raftplug_") and public.startswith("raftplug_")
+            if (home, name) not in seen and not is_hook:
+                seen.add((home, name))
                 yield from described(public, home, name)
 
 
+def index() -> Iterator[str]:
+    yield "# Reference"
+    yield table(
+        ("page", "lists"),
+        [
+            ("[API](api.md)", "classes and functions for applications"),
+            ("[Plugin packages API](packages.md)", "those of the plugin packages"),
+            ("[Kit API](kit.md)", "those for plugin authors"),
+            ("[Testing API](testing.md)", "those for tests"),
+            ("[Commands](commands.md)", "every command and option, including those of the plugin packages"),
+            ("[Settings](settings.md)", "timers and bounds that you can configure"),
+            ("[Limits](limits.md)", "maximum sizes, counts and lifetimes"),
+            ("[Errors](errors.md)", "the exception hierarchy"),
+            ("[Problems](problems.md)", "the codes and remedies in `raftplug status`"),
+            ("[Metrics](metrics.md)", "what raftplug-http exports to Prometheus"),
+        ],
+    )
+    yield "## Public modules"
+    yield paragraph("""The public API consists of the names in `__all__` of the modules below, and their documented
+        members. Later releases keep these names and their arguments. **Every other module and name is private**, with
+        or without a leading underscore, and may change in any release. Import paths that an earlier release documented
+        keep working, some with a DeprecationWarning.""")
+    rows = (
+        (f"[`{module}`]({page}.md{'' if page == 'errors' else '#' + module.replace('.', '')})", summary)
+        for page, modules in PUBLIC["pages"].items()
+        for module, summary in modules.items()
+    )
+    yield table(("module", "provides"), rows)
+
+
 def api() -> Iterator[str]:
-    homes = {**dict.fromkeys(["Client", "Node", "StateMachine"]), **raftplug._HOMES, "Future": "core.future"}
-    others = {f"raftplug.{name}": exports(f"raftplug.{name}") for name in OTHER_API}
     yield "# API"
-    yield paragraph("""See also the [plugin packages](packages.md), the [kit](kit.md), [hooks](../plugins/hooks.md),
-        [settings](settings.md) and [errors](errors.md).""")
-    yield from listing({"raftplug": {name: f"raftplug.{home}" for name, home in homes.items()}, **others})
+    yield "See also the [other public modules](index.md#public-modules) and the [hooks](../plugins/hooks.md)."
+    yield from listing("api")
 
 
 def packages() -> Iterator[str]:
-    names = [file.parent.name for source in SOURCES[1:] for file in source.glob("*/__init__.py")]
     yield "# Plugin packages API"
     yield "A class named `Async…` is the asyncio form of the class without that prefix."
-    yield from listing({name: exports(name) for name in names})
+    yield from listing("packages")
 
 
 def kit() -> Iterator[str]:
-    found = pkgutil.iter_modules([str(SOURCES[0] / "raftplug" / "kit")], "raftplug.kit.")
     yield "# Kit API"
-    yield from listing({each.name: exports(each.name) for each in found})
+    yield from listing("kit")
+
+
+def testing() -> Iterator[str]:
+    yield "# Testing API"
+    yield from listing("testing")
 
 
 def problems() -> Iterator[str]:
@@ -244,7 +272,7 @@ def errors() -> Iterator[str]:
     yield "All are in `raftplug.errors`. See [Embedding](../embedding.md#errors-and-retries) for when to retry."
     for name in defined("raftplug.errors"):
         kind = getattr(raftplug.errors, name)
-        if name[0] != "_" and inspect.isclass(kind):
+        if name in raftplug.errors.__all__:
             base = next(each.__name__ for each in kind.__mro__[1:] if each.__name__[0] != "_")
             text, _, fields = inspect.getdoc(kind).partition("Attributes:\n")
             yield f"{'##' if base in ('Exception', 'RaftplugError') else '###'} {name}"
@@ -266,7 +294,7 @@ def metrics() -> Iterator[str]:
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is stale.")
 def main(check: bool) -> None:
     """Generate the reference pages."""
-    for page in (api, packages, kit, commands, settings, limits, errors, problems, metrics):
+    for page in (index, api, packages, kit, testing, commands, settings, limits, errors, problems, metrics):
         file = DOCS / "reference" / f"{page.__name__}.md"
         title, *rest = page()
         text = "\n\n".join([title, "<!-- Generated by docs/generate.py; do not edit. -->", *rest]) + "\n"

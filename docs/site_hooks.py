@@ -41,7 +41,4 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
             return match[1]  # Source files are not on the site.
         return f"[{match[1]}]({os.path.relpath(target, here.parent)}{match[3]})"
 
-    # mkdocstrings renders the API in place of its plain-text form.  It cannot see the methods that plugin packages
-    # make with raftplug.facade.
-    markdown = re.sub(r"(?s)<!-- (::: raftplug\.\S+) -->.*?<!-- end -->", r"\1", markdown)
     return re.sub(r"\[([^\[\]]*)\]\(([^)#:\s]+)(#[^)]*|)\)", link, markdown)

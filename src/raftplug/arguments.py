@@ -19,6 +19,8 @@ from raftplug._util.foreign import short
 from raftplug.constants import LEASE, LINEARIZABLE, STALE, Consistency
 from raftplug.errors import InvalidArgument
 
+__all__ = ["seconds"]
+
 Seconds = float | None
 """The type of a time argument.  (Compiled code would convert a `float | None` before the check.)"""
 LONGEST_S: Final = 1e9

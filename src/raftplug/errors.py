@@ -40,6 +40,43 @@ from __future__ import annotations
 
 from raftplug._compat import deprecated
 
+__all__ = [
+    "CallerError",
+    "ChangeRefused",
+    "ClusterError",
+    "Corrupt",
+    "DirectoryInUse",
+    "DiskFull",
+    "Diverged",
+    "InvalidArgument",
+    "InvalidTransition",
+    "InvariantViolated",
+    "LocalFailure",
+    "MachineFailed",
+    "MalformedBlock",
+    "MalformedMessage",
+    "NotLeader",
+    "OutcomeUnknown",
+    "Overloaded",
+    "QueryFailed",
+    "QuotaExceeded",
+    "RaftplugError",
+    "ReadOnlyState",
+    "Removed",
+    "SessionExpired",
+    "StorageError",
+    "StorageFailed",
+    "TooLarge",
+    "TransitionFailed",
+    "TransportError",
+    "Unavailable",
+    "Unconfirmed",
+    "UnknownMachine",
+    "UnsafeCode",
+    "UpgradePending",
+    "WrongDirectory",
+]
+
 
 class RaftplugError(Exception):
     """The base class: public functions raise no other errors.  Each can be copied, and pickled for another process."""

@@ -38,6 +38,8 @@ from raftplug._util.signatures import signature_of
 if TYPE_CHECKING:
     from raftplug.core import Future
 
+__all__ = ["Steps", "coroutine", "sync"]
+
 P = ParamSpec("P")
 T = TypeVar("T")
 

@@ -12,6 +12,8 @@ from typing import Any, Final, NamedTuple
 from raftplug._util.foreign import described, short
 from raftplug.errors import InvalidArgument
 
+__all__ = ["Gauge", "read_gauges"]
+
 MAX_GAUGES: Final = 1_000
 """Of one group."""
 _MAX_LABELS: Final = 8

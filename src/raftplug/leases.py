@@ -25,6 +25,8 @@ from raftplug.apply_context import ApplyContext
 from raftplug.arguments import finite
 from raftplug.errors import InvalidArgument
 
+__all__ = ["LeaseExists", "Leases", "UnknownLease"]
+
 Key = int | str | bytes
 """An id of a lease, or a key that is attached to one."""
 

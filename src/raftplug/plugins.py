@@ -35,6 +35,8 @@ from raftplug.version import VERSION
 if TYPE_CHECKING:
     import click
 
+__all__ = ["Plugins"]
+
 _logger = logging.getLogger("raftplug.plugins")
 
 _MACHINES: Final = "raftplug_state_machines"

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+__all__ = ["Problem", "coded", "columns", "problems_in"]
+
 LASTS_S: Final = 8
 """How long a problem that consists of single events, such as refused frames, is reported after the last one."""
 

@@ -20,6 +20,8 @@ from typing import IO, Final
 from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
 
+__all__ = ["base64", "boolean", "decode", "duration", "integer", "lines", "read_text", "size", "suggestion"]
+
 _BOM: Final = "\ufeff"
 _UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _LINE_END: Final = re.compile(r"\r\r?\n|\r")

@@ -17,6 +17,8 @@ from raftplug._util.foreign import short
 from raftplug.errors import InvalidArgument
 from raftplug.reading import suggestion
 
+__all__ = ["URL", "Several", "build", "each_of", "parse", "scheme_of"]
+
 REDIS_SCHEMES: Final = {
     "unix": "unix",
     **{

@@ -2,7 +2,7 @@
 
 `options` holds the common options, and opens clients; `output` prints.  `demo` is a package, and a program of its own.
 `config` reads options from the file and the environment, `repeated` refuses repeated ones, `systemd` is sd_notify.
-Commands of plugins may use `SECONDS`, `Target`, `emit`, `parse_json`, `request_options` and `target`, imported lazily.
+The names in `__all__` are for the commands of plugins, and are imported lazily.
 
 This module turns every error into one line on stderr and an exit code: 2 for a wrong request, 1 for a failure, 130
 for Ctrl-C.
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from raftplug.cli.options import request_options as request_options
     from raftplug.cli.options import target as target
     from raftplug.cli.output import emit as emit
+
+__all__ = ["SECONDS", "Target", "emit", "parse_json", "request_options", "target"]
 
 INTERRUPTED: Final = 130
 _PUBLIC: Final = {

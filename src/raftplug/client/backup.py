@@ -31,6 +31,8 @@ from raftplug.replica.snapshots import Reader
 from raftplug.storage.directory import create, os_errors, path_of, room, sync
 from raftplug.storage.interface import StoredSnapshot
 
+__all__ = ["Archive"]
+
 _MAGIC: Final = b"RAFTPLUG"
 _VERSION: Final = 1
 _VERSION_FOLLOWED: Final = 2

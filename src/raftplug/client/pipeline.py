@@ -15,6 +15,8 @@ from raftplug.ids import Id, check_id
 from raftplug.replica.bulk import Request, gather
 from raftplug.settings import Settings
 
+__all__ = ["Pipeline"]
+
 
 class _Later(Future):
     """The future of an operation that its pipeline may not have sent yet: until then it refuses to wait."""

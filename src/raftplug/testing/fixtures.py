@@ -14,6 +14,8 @@ import pytest
 from raftplug.testing.nodes import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
 
+__all__ = ["raftplug_cluster", "raftplug_redis"]
+
 
 @pytest.fixture
 def raftplug_redis() -> Iterator[EmbeddedServer]:

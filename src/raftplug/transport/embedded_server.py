@@ -28,6 +28,8 @@ from raftplug._util.foreign import short, type_name
 from raftplug._util.forks import OfOneProcess, follow
 from raftplug.errors import InvalidArgument, TransportError
 
+__all__ = ["EmbeddedServer", "NoRealServer"]
+
 # The launcher executes the server only after the watchdog has its pid, so that the server is never unguarded.
 _LAUNCHER: Final = 'read -r _ || exit 0; exec "$@" </dev/null'
 _WATCHDOG: Final = (

@@ -13,12 +13,19 @@ from urllib.parse import urlsplit
 
 from aetcd.rpc import rpc_pb2
 from raftplug_kv.errors import ResponseTooLarge
-from raftplug_kv.etcd.backend import Backend, checked
-from raftplug_kv.etcd.buffers import Budget
-from raftplug_kv.etcd.ranges import Pages, has_pages, small_answer
-from raftplug_kv.etcd.requests import Json, read, read_watch
-from raftplug_kv.etcd.responses import Responses
-from raftplug_kv.etcd.watches import Watches
+from raftplug_kv.etcd import (
+    Backend,
+    Budget,
+    Json,
+    Pages,
+    Responses,
+    Watches,
+    checked,
+    has_pages,
+    read,
+    read_watch,
+    small_answer,
+)
 
 from raftplug import Client, Node
 from raftplug.errors import RaftplugError

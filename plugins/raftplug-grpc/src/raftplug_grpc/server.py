@@ -13,8 +13,7 @@ import grpc
 from aetcd.rpc import rpc_pb2
 from google.protobuf.message import DecodeError
 from raftplug_kv.errors import InvalidRequest, KVError
-from raftplug_kv.etcd.buffers import SMALL_BYTES, Budget, TooManyRequests
-from raftplug_kv.etcd.responses import status_of
+from raftplug_kv.etcd import SMALL_BYTES, Budget, TooManyRequests, status_of
 
 from raftplug import Node
 from raftplug.errors import RaftplugError

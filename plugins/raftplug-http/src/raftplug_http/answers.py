@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from typing import Any, Final
 
 from raftplug_kv.errors import InvalidRequest, KVError
-from raftplug_kv.etcd.responses import status_of
+from raftplug_kv.etcd import status_of
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 

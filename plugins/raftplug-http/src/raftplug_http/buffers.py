@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftplug_kv.etcd.buffers import SMALL_BYTES, Budget, TooManyRequests
+from raftplug_kv.etcd import SMALL_BYTES, Budget, TooManyRequests
 
 from raftplug.kit.listener import Connection
 from raftplug_http.answers import Application, Channel, Json, Scope

@@ -9,8 +9,8 @@ from __future__ import annotations
 import base64
 from typing import Any, Final
 
-from raftplug_kv.etcd.requests import read as read
-from raftplug_kv.etcd.responses import Responses
+from raftplug_kv.etcd import Responses
+from raftplug_kv.etcd import read as read
 
 
 def _text(value: Any) -> Any:

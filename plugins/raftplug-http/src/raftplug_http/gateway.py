@@ -10,13 +10,18 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from raftplug_kv.errors import InvalidRequest
-from raftplug_kv.etcd.backend import VERSION, Backend
-from raftplug_kv.etcd.buffers import is_large
-from raftplug_kv.etcd.elections import Elections
-from raftplug_kv.etcd.ranges import has_pages, small_answer
-from raftplug_kv.etcd.requests import Json, read_watch
-from raftplug_kv.etcd.watches import Watches
-from raftplug_kv.machine import QUERIES
+from raftplug_kv.etcd import (
+    QUERIES,
+    VERSION,
+    Backend,
+    Elections,
+    Json,
+    Watches,
+    has_pages,
+    is_large,
+    read_watch,
+    small_answer,
+)
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 

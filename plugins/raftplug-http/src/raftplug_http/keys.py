@@ -10,11 +10,9 @@ import json
 from typing import Any, Final, cast
 from urllib.parse import unquote_to_bytes
 
-from raftplug_kv.client import prefix_end
+from raftplug_kv.client import ALL, prefix_end
 from raftplug_kv.errors import InvalidRequest, OutOfRange
-from raftplug_kv.etcd.buffers import is_large
-from raftplug_kv.etcd.responses import code_of
-from raftplug_kv.store import ALL
+from raftplug_kv.etcd import code_of, is_large
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 

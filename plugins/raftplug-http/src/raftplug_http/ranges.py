@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from raftplug_kv.etcd.ranges import Pages
+from raftplug_kv.etcd import Pages
 
 from raftplug import Consistency
 from raftplug_http.answers import Json, Pieces, encoded

@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from functools import partial
 
-from raftplug_kv.etcd.backend import settle
+from raftplug_kv.etcd import settle
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+import warnings
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
 from raftplug import ApplyContext, StateMachine
-from raftplug._compat import deprecated
 from raftplug_kv.machine import Machine
 
 
@@ -25,7 +26,11 @@ class FormerMachine(StateMachine):
     version = Machine.version
 
     def _become_machine(self) -> None:
-        deprecated("raftplug_kv.KV() as a state machine", "raftplug_kv.Machine()")
+        frame, level = sys._getframe(), 1  # The warning names the nearest line outside raftplug.
+        while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] in ("raftplug", "raftplug_kv"):
+            frame, level = frame.f_back, level + 1
+        text = "raftplug_kv.KV() as a state machine is deprecated: use raftplug_kv.Machine()"
+        warnings.warn(text, DeprecationWarning, stacklevel=level)
         self._machine, self._context = Machine(), ApplyContext()
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:

@@ -25,6 +25,21 @@ from raftplug_kv.store import prefix_end as prefix_end
 from raftplug_kv.together import batched
 from raftplug_kv.watching import Watching, returns_async_generator, starting
 
+__all__ = [
+    "ALL",
+    "KV",
+    "AsyncKV",
+    "Event",
+    "KeyValue",
+    "Lease",
+    "TxnResult",
+    "compare",
+    "delete",
+    "get",
+    "prefix_end",
+    "put",
+]
+
 _NO_CLIENT: Any = object()
 _FIRST_KEYS: Final = 1_000  # A range with more is read in pages.
 _SCANS: Final = 5  # Attempts to read all pages between two compactions.

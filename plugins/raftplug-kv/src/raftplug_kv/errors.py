@@ -6,6 +6,17 @@ from typing import ClassVar
 
 from raftplug.errors import InvalidArgument
 
+__all__ = [
+    "InvalidRequest",
+    "InvalidValue",
+    "KVError",
+    "LeaseExists",
+    "LeaseNotFound",
+    "OutOfRange",
+    "ResponseTooLarge",
+    "Unsupported",
+]
+
 
 class InvalidValue(InvalidArgument, ValueError):
     """A `DistributedDict` cannot decode a stored item; the message names its key."""

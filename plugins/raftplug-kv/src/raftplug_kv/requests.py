@@ -9,6 +9,8 @@ from raftplug.kit.ops import Check, Ops, int64, of_type, one_of, optional, short
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.store import covers
 
+__all__ = ["FIELDS"]
+
 ORDERS: Final = ("NONE", "ASCEND", "DESCEND")
 TARGETS: Final = ("KEY", "VERSION", "CREATE", "MOD", "VALUE")
 COMPARED: Final = ("VERSION", "CREATE", "MOD", "VALUE", "LEASE")

@@ -17,7 +17,7 @@ import click
 
 from raftplug import Client, Future, Settings, reading
 from raftplug.cli import Target, emit, parse_json, request_options
-from raftplug.core import encode
+from raftplug.codec import encode
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import sync
 from raftplug_kv import dumps, imports

@@ -14,6 +14,8 @@ from apscheduler.schedulers.base import BaseScheduler
 from raftplug.errors import RaftplugError
 from raftplug_primitives.election import Election
 
+__all__ = ["LeaderOnly"]
+
 _logger = logging.getLogger("raftplug.primitives")
 
 _PAUSE_S: Final = 1.0

@@ -25,6 +25,8 @@ from raftplug_primitives.contender import Holder
 from raftplug_primitives.election import Election
 from raftplug_primitives.maps import Map
 
+__all__ = ["Scheduler"]
+
 _logger = logging.getLogger("raftplug.primitives")
 
 TOKEN: Final = "raftplug_token"

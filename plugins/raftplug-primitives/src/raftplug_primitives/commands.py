@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from raftplug.cli import Target, emit, output, request_options, target
+from raftplug.cli import Target, emit, request_options, target
 from raftplug.errors import InvalidArgument
 from raftplug.facade import sync
 from raftplug_primitives.arguments import seconds_of
@@ -116,7 +116,9 @@ def run(
         except NotAcquired as error:
             code = conflict_exit_code
             if code:
-                output.error(str(error))
+                conflict = click.ClickException(str(error))
+                conflict.exit_code = code
+                raise conflict from None
     raise click.exceptions.Exit(code)
 
 

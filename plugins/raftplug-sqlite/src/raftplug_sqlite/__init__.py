@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def _public(name: str) -> Any:
     # Every raftplug process imports this module, so the rest is loaded on demand.
-    if name[:1].isupper() or name in ("connect", "apilevel", "paramstyle", "threadsafety"):
+    if name[:1].isupper() or name in ("__all__", "connect", "apilevel", "paramstyle", "threadsafety"):
         return getattr(import_module("raftplug_sqlite.dbapi"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

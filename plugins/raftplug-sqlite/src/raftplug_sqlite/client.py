@@ -17,6 +17,8 @@ from raftplug.kit.state import unpacked
 from raftplug_sqlite.engine import last_after
 from raftplug_sqlite.turns import LEASE_US
 
+__all__ = ["AsyncDatabase", "Database", "TransactionEnded"]
+
 Result = dict[str, Any]
 Progress = Callable[[int], object] | None
 STEPS = 100_000_000

@@ -8,3 +8,35 @@ elections.py    locks and elections
 ranges.py       ranges of any size
 buffers.py      the memory of large answers
 """
+
+from raftplug_kv.etcd.backend import VERSION, Backend, checked, settle
+from raftplug_kv.etcd.buffers import SMALL_BYTES, Budget, TooManyRequests, is_large
+from raftplug_kv.etcd.elections import Elections
+from raftplug_kv.etcd.ranges import Pages, has_pages, small_answer
+from raftplug_kv.etcd.requests import Json, read, read_watch
+from raftplug_kv.etcd.responses import Responses, code_of, status_of
+from raftplug_kv.etcd.watches import Watches
+from raftplug_kv.machine import QUERIES
+
+__all__ = [
+    "QUERIES",
+    "SMALL_BYTES",
+    "VERSION",
+    "Backend",
+    "Budget",
+    "Elections",
+    "Json",
+    "Pages",
+    "Responses",
+    "TooManyRequests",
+    "Watches",
+    "checked",
+    "code_of",
+    "has_pages",
+    "is_large",
+    "read",
+    "read_watch",
+    "settle",
+    "small_answer",
+    "status_of",
+]
