@@ -116,7 +116,7 @@ CODES: Final = {
         "Make the state machine deterministic (`raftplug plugins check`), or undo an edit that changed its behavior; "
         "then replace the diverged member.",
     ),
-    "unknown": _Code("A problem without a code, as nodes of release 892cfac report them.", "See the node's log."),
+    "unknown": _Code("A problem without a code, as nodes of release 0.1.1 report them.", "See the node's log."),
 }
 
 

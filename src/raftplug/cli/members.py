@@ -161,7 +161,7 @@ def remove(id: Id, groups: _Groups) -> dict[str, _Members]:
         members = client.members(timeout)
         try:
             return members if _lists(members, id, *members) else client.change_members("known", id, timeout=timeout)
-        except InvalidArgument:  # Also from a leader of release 892cfac, which keeps no former members.
+        except InvalidArgument:  # Also from a leader of release 0.1.1, which keeps no former members.
             raise InvalidArgument(f"{id} is not a member: see `raftplug members list`") from None
 
     groups.each(find, where_valid=True)
