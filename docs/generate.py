@@ -121,8 +121,8 @@ def described(public: str, module: str, name: str) -> Iterator[str]:
     # The methods of an Async class are those of the blocking class, awaited.
     if not name.startswith("Async") and public not in PUBLIC["without_members"]:
         shown = [key for key, each in members.items() if ast.get_docstring(each) or module.startswith("raftplug_")]
-        shown = [key for key in shown if key[0] != "_" and key not in PUBLIC["private_members"]]
-        parts |= {f"#### {name}.{key}": members[key] for key in shown}
+        private = PUBLIC["private_members"]["*"] + PUBLIC["private_members"].get(name, [])
+        parts |= {f"#### {name}.{key}": members[key] for key in shown if key[0] != "_" and key not in private}
     for heading, each in parts.items():
         call = members.get("__init__") if isinstance(each, ast.ClassDef) else each
         texts = [call and signature(each.name, call), ast.get_docstring(each)]

@@ -62,20 +62,20 @@ NO_TICK = Tick(0, 0, bytes(8))
 
 
 class ApplyContext:
-    """The argument `at` of `apply_at`, `apply_batch_at` and `tick`: equal on every replica at the same index.
+    """The argument `at` of `apply_at`, `apply_batch_at` and `tick`: identical on every replica at the same index.
 
-    One object is used for all calls: keep no reference to it.  Only the machine's thread may use it.
+    The object is reused between calls, so do not keep a reference to it.  Only the machine's thread may use it.
 
     Attributes:
-        index: of the entry in the log; of a batch, that of its last one.
-        time_us: logged time, µs.  It never goes back, and makes no progress while the group has no leader.  **The only
-            time for deadlines.**
-        wall_us: the leader's wall clock, µs since 1970: for people.  It may go back.
+        index: the log index of the entry; in a batch, that of the last entry.
+        time_us: logged time in µs.  It is monotonic, and pauses while the group has no leader.  Use it for all
+            deadlines.
+        wall_us: the leader's wall clock in µs since 1970, for display.  It is not monotonic.
         client: the session of the client that proposed the transition; 0 if there is none.
-        version: at which the group applies: the lowest `version` that the state machines of all members have.
+        version: the machine version in effect, which is the lowest `version` among the members.
         epoch: 0 before any restore or recovery; then the wall clock at the last one, µs since 1970.
         max_state_bytes, history_bytes: the leader's settings of these names, as logged; 0 means no limit is logged yet.
-        indexes, clients: of a batch, those of each transition.
+        indexes, clients: in a batch, the index and the session of each transition.
     """
 
     __slots__ = (
@@ -104,7 +104,7 @@ class ApplyContext:
 
     @property
     def serial(self) -> int:
-        """`index` plus `epoch`: below 2^53, and higher at every later entry, also after a restore.
+        """`index` plus `epoch`: below 2^53, and strictly increasing, also after a restore.
 
         Use it for fencing tokens and other numbers that are remembered outside the group.  It assumes that the wall
         clock does not go back between restores, and that a group logs fewer than a million entries per second.
@@ -117,19 +117,19 @@ class ApplyContext:
         return self._seed is not NO_TICK.seed
 
     def random(self, position: int | None = None) -> random.Random:
-        """A generator that gives the same numbers on every replica, and others at every index.
+        """Return a random generator that is seeded identically on every replica, and differently at each index.
 
-        Use `random`, `getrandbits` and `randbytes`: the other methods may differ between versions of Python.  The
-        numbers are in the log: they are no secrets.
+        Use `random`, `getrandbits` and `randbytes`: the other methods may differ between versions of Python.  The seed
+        is in the log, so do not use the numbers as secrets.
 
         Args:
-            position: of the transition in its batch; None outside of a batch.
+            position: the transition's position in its batch; None outside a batch.
         """
         index = self.index if position is None else self.indexes[position]
         return random.Random(int.from_bytes(self._seed + index.to_bytes(8)))
 
     def touch(self, *topics: Topic) -> None:
-        """Name what the transition changes: the queries that wait for one of these topics are asked again.
+        """Mark topics as changed, so that the queries waiting for them are evaluated again.
 
         Raises:
             InvalidArgument: a topic is neither str nor bytes.

@@ -28,15 +28,15 @@ LONGEST_S: Final = 1e9
 
 
 def seconds(value: Any, what: str = "timeout", *, past: bool = False) -> float | None:
-    """The time in seconds; None for no limit.
+    """Validate a timeout, and return it in seconds, or None for no limit.
 
     Args:
-        value: as the caller gave it.
-        what: its name, for the message.
+        value: a number of seconds; None or infinity means no limit.
+        what: the argument's name in the error message.
         past: whether a negative number is accepted, as 0.
 
     Raises:
-        InvalidArgument: it is no time.
+        InvalidArgument: the value is not a valid time.
     """
     if value is None:
         return None

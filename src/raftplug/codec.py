@@ -31,7 +31,7 @@ _WHAT = "use None, bool, int, float, str, bytes, list, or dict with str or int k
 
 
 def encode(value: object, depth: int = DEPTH) -> bytes:
-    """Return the bytes of plain data, in which lists and dicts are nested at most `depth` deep.
+    """Encode plain data as msgpack.  Lists and dicts may be nested at most `depth` deep.
 
     Raises:
         InvalidTransition: it is not plain data; the message says which part, and where.

@@ -79,11 +79,11 @@ __all__ = [
 
 
 class RaftplugError(Exception):
-    """The base class: public functions raise no other errors.  Each can be copied, and pickled for another process."""
+    """Base class of all errors that public functions raise.  Each can be copied and pickled."""
 
 
 class CallerError(RaftplugError):
-    """The caller can fix it."""
+    """Base class of errors that the caller's arguments or code cause."""
 
 
 class InvalidArgument(CallerError):
@@ -99,11 +99,11 @@ class UnsafeCode(InvalidArgument):
 
 
 class InvalidTransition(CallerError):
-    """Not plain data: None, bool, int, float, str, bytes, list or dict."""
+    """A value is not plain data (None, bool, int, float, str, bytes, list or dict)."""
 
 
 class TooLarge(CallerError):
-    """A transition or query above `Settings.max_transition_bytes`; or a result or answer that cannot be delivered.
+    """A transition or query exceeds `Settings.max_transition_bytes`, or a result is too large to deliver.
 
     Attributes:
         executed: True if the transition was executed, and only its result is too large.
@@ -119,7 +119,7 @@ class MachineFailed(CallerError):
 
 
 class ReadOnlyState(CallerError):
-    """The state of a `Replicated` object was to change outside a replicated call; nothing was changed."""
+    """Code tried to change a `Replicated` object outside a replicated call; nothing was changed."""
 
 
 class UpgradePending(CallerError):
@@ -142,11 +142,11 @@ class _MachineRaised(CallerError):
 
 
 class TransitionFailed(_MachineRaised):
-    """The state machine raised: the same error is the transition's result on every replica.
+    """The state machine raised an exception, which is the transition's result on every replica.
 
     Attributes:
-        kind: name of the class of the exception.
-        message: its text.
+        kind: the class name of the exception.
+        message: the text of the exception.
         place: file, line and function of a bug; None if the machine raised on purpose, or the result is a cached one.
     """
 
@@ -171,11 +171,11 @@ class QuotaExceeded(TransitionFailed):
 
 
 class QueryFailed(_MachineRaised):
-    """The state machine raised while it answered a read.
+    """The state machine raised an exception while it answered a query.
 
     Attributes:
-        kind: name of the class of the exception.
-        message: its text.
+        kind: the class name of the exception.
+        message: the text of the exception.
         place: file, line and function of a bug; None if the machine raised on purpose, or the result is a cached one.
     """
 
@@ -194,11 +194,11 @@ class SessionExpired(CallerError):
 
 
 class ClusterError(RaftplugError):
-    """The cluster, or the way to it."""
+    """Base class of errors that the state of the cluster or the transport causes."""
 
 
 class NotLeader(ClusterError):
-    """Certainly not executed.  `leader` is the id of the leader, if one is known."""
+    """This replica is not the leader, and nothing was executed.  `leader` is the leader's id, if known."""
 
     def __init__(self, message: str = "this replica is not the leader", leader: int | str | None = None) -> None:
         super().__init__(message)
@@ -206,19 +206,19 @@ class NotLeader(ClusterError):
 
 
 class Unavailable(ClusterError):
-    """Certainly not executed, unless it is also an `OutcomeUnknown`: no leader could be reached in time."""
+    """No leader could be reached in time.  Nothing was executed, unless the error is also an `OutcomeUnknown`."""
 
 
 class ChangeRefused(Unavailable):
-    """Certainly not executed: another change of the members, or of who leads, is under way.  Try again later."""
+    """Another membership change or leadership transfer is in progress.  Nothing was executed; retry later."""
 
 
 class Diverged(Unavailable):
-    """Certainly not executed: this replica's state differs from the others', so it answers no requests."""
+    """This replica's state differs from the others', so it refuses requests.  Nothing was executed."""
 
 
 class Overloaded(ClusterError):
-    """Certainly not executed: a bounded queue is full.  Try again later."""
+    """A bounded queue is full.  Nothing was executed; retry later."""
 
 
 class OutcomeUnknown(ClusterError):
@@ -234,46 +234,46 @@ class Unconfirmed(OutcomeUnknown, Unavailable):
 
 
 class Removed(ClusterError):
-    """This node was removed from its group: it stops."""
+    """This node was removed from its group, and stops."""
 
 
 class TransportError(ClusterError):
-    """The transport cannot be used as it is configured, or not yet."""
+    """The transport is misconfigured or unreachable."""
 
     may_pass = False
     """Whether a later attempt may succeed, for example because the server does not run yet."""
 
 
 class MalformedMessage(ClusterError):
-    """Received bytes that are no valid message."""
+    """Received bytes are not a valid message."""
 
 
 class MalformedBlock(MalformedMessage):
-    """Received bytes that are no valid block of log entries."""
+    """Received bytes are not a valid block of log entries."""
 
 
 class StorageError(RaftplugError):
-    """The disk, or its content."""
+    """Base class of errors of the disk or the data directory."""
 
 
 class Corrupt(StorageError):
-    """A checksum or a structure on disk is wrong; the message names file and index."""
+    """A checksum or a structure on disk is invalid; the message names the file and the index."""
 
 
 class DirectoryInUse(StorageError):
-    """Another process uses the data directory."""
+    """Another process has locked the data directory."""
 
 
 class WrongDirectory(StorageError):
-    """The data directory belongs to another node or cluster, or is new where a used one is needed, or the reverse."""
+    """The data directory belongs to another node or cluster, or is unexpectedly empty or initialized."""
 
 
 class DiskFull(StorageError):
-    """No space left: the transaction was rolled back, nothing was written."""
+    """The disk is full.  The transaction was rolled back, and nothing was written."""
 
 
 class StorageFailed(StorageError):
-    """A write or a sync failed.  It is never retried: only a restart, which reads the disk, shows its content."""
+    """A write or a sync failed.  It is never retried, since the disk's content is unknown until a restart."""
 
 
 class LocalFailure(StorageError):
@@ -285,4 +285,4 @@ class LocalFailure(StorageError):
 
 
 class InvariantViolated(RaftplugError):
-    """A bug of raftplug: the replica stops."""
+    """An internal invariant failed, which is a bug in raftplug.  The replica stops."""

@@ -40,7 +40,7 @@ class Gauge(NamedTuple):
 
 
 def read_gauges(machine: Any) -> tuple[list[Gauge], str | None]:
-    """Copies of a machine's valid gauges, and the first error, if any.  Pass this function to `Node.read`."""
+    """Return a machine's valid gauges and the first error, if any.  Pass this function to `Node.read`."""
     found: dict[object, Gauge] = {}
     error = None
     try:

@@ -45,7 +45,7 @@ def check_id(value: object, what: str = "id") -> Id:
     if type(value) is str and 1 <= len(value) <= 64 and _CHARACTERS.issuperset(value):
         return value
     raise InvalidArgument(
-        f"{what} {short(value)} cannot be: use 1 to 64 letters, digits, '.', '_' or '-', or a whole number"
+        f"invalid {what} {short(value)}: use 1 to 64 letters, digits, '.', '_' or '-', or a whole number"
     )
 
 
@@ -72,7 +72,7 @@ def check_ids(values: object, what: str = "peer") -> list[Id]:
         if isinstance(id, str) and id.isdigit():
             if id in (str(each) for each in ids if isinstance(each, int)):
                 raise InvalidArgument(f"the {what}s {id} and {id!r} name the same node")
-            deprecated(f"the id {id!r}, a text of digits,", "an int or a name with a letter for new nodes")
+            deprecated(f"the id {id!r}, a string of digits,", "an int or a name with a letter for new nodes")
     return ids
 
 
@@ -104,7 +104,7 @@ def check_group(value: object) -> str:
     """
     if type(value) is str and 1 <= len(value) <= 64 and _CHARACTERS.issuperset(value):
         return value
-    raise InvalidArgument(f"group {short(value)} cannot be: use 1 to 64 letters, digits, '.', '_' or '-'")
+    raise InvalidArgument(f"invalid group name {short(value)}: use 1 to 64 letters, digits, '.', '_' or '-'")
 
 
 def listed(groups: Iterable[str]) -> str:

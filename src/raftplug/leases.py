@@ -41,7 +41,7 @@ class UnknownLease(InvalidArgument):
 
 
 class LeaseExists(InvalidArgument):
-    """There is a lease with this id already."""
+    """A lease with this id already exists."""
 
 
 class _Lease:
@@ -63,7 +63,7 @@ class _Lease:
 
 
 class Leases:
-    """Leases with the keys that are attached to them.
+    """A table of leases and their attached keys, for use in a state machine.
 
     A lease exists for at least its TTL, in logged time, after the entry that granted or renewed it.  Only `expire` and
     `revoke` end it.  An error changes nothing.  Only the machine's thread may use it.
@@ -87,11 +87,11 @@ class Leases:
         return iter(self._leases)
 
     def grant(self, id: Key, ttl: float, at: ApplyContext) -> None:
-        """Make a lease.
+        """Create a lease.
 
         Args:
             id: an int, a str or bytes; `at.serial` is unique.
-            ttl: seconds.
+            ttl: the time to live, in seconds.
             at: the argument of `apply_at`.
 
         Raises:
@@ -108,7 +108,7 @@ class Leases:
         self._push(lease)
 
     def renew(self, id: Key, at: ApplyContext, ttl: float | None = None) -> None:
-        """Let a lease begin again now, with its TTL or another one.
+        """Renew a lease, optionally with a new TTL.
 
         Raises:
             UnknownLease: there is no such lease.
@@ -123,7 +123,7 @@ class Leases:
             self._push(lease)
 
     def revoke(self, id: Key) -> list[Key]:
-        """End a lease, and return its keys in the order in which they were attached.
+        """Revoke a lease, and return its keys in the order in which they were attached.
 
         Raises:
             UnknownLease: there is no such lease.
@@ -137,23 +137,23 @@ class Leases:
 
         Raises:
             UnknownLease: there is no such lease.
-            InvalidArgument: the key is no int, str or bytes.
+            InvalidArgument: the key is not an int, str or bytes.
         """
         self._find(id).keys[_check(key)] = None
 
     def detach(self, id: Key, key: Key) -> None:
-        """Detach a key.  Without such a lease, or such a key of it, this has no effect."""
+        """Detach a key.  Does nothing if the lease does not exist or the key is not attached."""
         if id in self._leases:
             self._leases[id].keys.pop(key, None)
 
     def detach_all(self, ids: Iterable[Key], keys: Iterable[Key]) -> None:
-        """As `detach` for each id and the key at its position, but faster."""
+        """Like `detach` for each pair of id and key, but faster."""
         for lease, key in zip(map(self._leases.get, ids), keys, strict=True):
             if lease is not None:
                 lease.keys.pop(key, None)
 
     def keys(self, id: Key) -> list[Key]:
-        """The keys of a lease, in the order in which they were attached.
+        """Return the keys of a lease, in the order in which they were attached.
 
         Raises:
             UnknownLease: there is no such lease.
@@ -161,7 +161,7 @@ class Leases:
         return list(self._find(id).keys)
 
     def ttl(self, id: Key) -> float:
-        """The TTL of a lease: seconds.
+        """Return the TTL of a lease, in seconds.
 
         Raises:
             UnknownLease: there is no such lease.
@@ -169,7 +169,7 @@ class Leases:
         return self._find(id).ttl_us / 1e6
 
     def expires_at(self, id: Key) -> int:
-        """The logged time, µs, from which on `expire` ends the lease.
+        """Return the logged time, in µs, at which the lease expires.
 
         Raises:
             UnknownLease: there is no such lease.
@@ -177,15 +177,15 @@ class Leases:
         return self._find(id).expires_at
 
     def due(self) -> int | None:
-        """The logged time, µs, at which the next lease expires; None if there is none: for `StateMachine.due`."""
+        """Return the logged time, in µs, of the next expiry, or None.  Call it from `StateMachine.due`."""
         lease = self._first()
         return None if lease is None else lease.expires_at
 
     def expire(self, at: ApplyContext) -> list[tuple[Key, list[Key]]]:
-        """End the leases that are due, and return the id and the keys of each: for `StateMachine.tick`.
+        """Remove the expired leases, and return the id and keys of each.  Call it from `StateMachine.tick`.
 
-        The order is that of their times, then of their grants.  One call ends at most 1,000 leases and keys, but a
-        lease with more keys as a whole; `due` is then still past, and the next tick follows at once.
+        They are ordered by expiry, then by grant.  One call removes at most 1,000 leases and keys, but never splits a
+        lease.  If expired leases remain, the next tick follows immediately.
         """
         expired: list[tuple[Key, list[Key]]] = []
         left, end = _MOST, at.time_us + 1 << _NUMBER_BITS
@@ -198,11 +198,11 @@ class Leases:
         return expired
 
     def snapshot(self) -> list[Any]:
-        """The leases as plain data, which later changes do not alter."""
+        """Return a copy of the leases as plain data."""
         return list(self.capture())
 
     def capture(self) -> Iterator[list[Any]]:
-        """As `snapshot`, for streams: the call is quick, and each row is made when it is taken."""
+        """Like `snapshot`, for streams: it returns quickly, and builds each row on demand."""
         leases = self._leases.values()
         columns = [each.ttl_us for each in leases], [each.entry for each in leases]
         rows = zip(list(self._leases), *columns, [tuple(each.keys) for each in leases], strict=True)

@@ -59,7 +59,7 @@ def monotonic() -> float:
 
 
 def serial() -> int:
-    """Return a number that is higher at every later log entry, also after a restore, such as a fencing token."""
+    """Return a number that increases with every log entry, also across a restore.  Use it for fencing tokens."""
     return _entry("serial").serial
 
 
@@ -69,7 +69,7 @@ def version() -> int:
 
 
 def random() -> Random:
-    """Return the call's random generator.  Its seed is in the log, so its numbers are no secrets.
+    """Return the call's random generator.  Its seed is in the log, so do not use it for secrets.
 
     `random`, `getrandbits` and `randbytes` are equal on all versions of Python; the other methods may differ.
     """
@@ -87,13 +87,13 @@ def uuid4() -> uuid.UUID:
 
 
 def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> int:
-    """Have a method of the object called after `delay` of logged time, atomically and once; return the timer's id.
+    """Schedule a method of the object to run once, atomically, after `delay` of logged time.  Return the timer's id.
 
     The timer is a part of the state.  If the method raises, its changes are undone and the nodes log the error.
 
     Args:
-        delay: seconds.
-        method: such as `self._expire`; it needs no mark.
+        delay: seconds, or a timedelta.
+        method: a method such as `self._expire`; it need not be marked `@replicated`.
         args, kwargs: its arguments.
     """
     state = _state("call_later")

@@ -32,7 +32,7 @@ _COUNTERPARTS: Final[dict[type[RaftplugError], type[Unconfirmed]]] = {
 
 
 def unconfirmed(error: RaftplugError, note: str) -> RaftplugError:
-    """Return an `Unconfirmed` for an error that says "certainly not executed", and any other error as it is.
+    """Convert an error that means "not executed" into an `Unconfirmed`.  Return any other error unchanged.
 
     Args:
         error: if it is a NotLeader, Overloaded or SessionExpired, the result is one too.
@@ -48,7 +48,7 @@ def unconfirmed(error: RaftplugError, note: str) -> RaftplugError:
 
 @contextmanager
 def may_take_effect(note: str) -> Iterator[None]:
-    """Enclose the steps during which a change may take effect: errors leave the block as `unconfirmed` returns them."""
+    """Enclose the steps during which a change may take effect.  Errors in the block pass through `unconfirmed`."""
     try:
         yield
     except RaftplugError as error:

@@ -98,7 +98,7 @@ class Plugins:
     Methods may be called from any thread.
 
     Args:
-        built_in: whether to add the transports of raftplug itself.
+        built_in: whether to register raftplug's own transports.
     """
 
     def __init__(self, *, built_in: bool = True) -> None:
@@ -233,22 +233,22 @@ class Plugins:
     # -- state machines, transports, services and commands ---------------------------------------------------------
 
     def machine(self, name: str, **offered: Any) -> Any:
-        """Make a new state machine of that name; its factory gets those `offered` arguments that it asks for.
+        """Create the state machine of that name.  Its factory gets those `offered` arguments that it requires.
 
         Raises:
-            UnknownMachine: no plugin has it; the message lists the known names and the broken plugins.
-            InvalidArgument: two plugins have it, or its factory failed, or returned no state machine.
+            UnknownMachine: no plugin provides it; the message lists the known names and the broken plugins.
+            InvalidArgument: two plugins provide it, or its factory failed, or returned no state machine.
         """
         plugin, factory = self._one(_MACHINES, name, UnknownMachine)
         return machine_factory.make(factory, f"state machine {name!r}", f"plugin {plugin.name}", **offered)
 
     def machine_factory(self, name: str) -> Callable[..., Any]:
-        """The factory of the state machine of that name.  Raises as `machine` does if there is not exactly one."""
+        """Return the factory of the state machine of that name.  Raises the lookup errors of `machine`."""
         factory: Callable[..., Any] = self._one(_MACHINES, name, UnknownMachine)[1]
         return factory
 
     def machines(self) -> list[str]:
-        """The names of the state machines that can be made."""
+        """Return the names of the available state machines."""
         return sorted(self._gather(_MACHINES))
 
     def open_cluster(self, url: str, *, signed: bool = True, **options: Any) -> Any:
@@ -257,10 +257,10 @@ class Plugins:
         Args:
             url: such as redis://localhost:6379 or memory://test.
             signed: whether a cluster key signs the frames; only for the transports of raftplug itself.
-            options: see `hooks.raftplug_clusters`.
+            options: passed to the transport's factory; see docs/plugins/transports.md.
 
         Raises:
-            InvalidArgument: no plugin, or two, have that scheme, or `url` is no URL.
+            InvalidArgument: the URL is invalid, or not exactly one plugin provides its scheme.
             TransportError: the transport does not open with this configuration.
         """
         if isinstance(url, urls.Several):
@@ -300,20 +300,20 @@ class Plugins:
         return cluster
 
     def schemes(self) -> list[str]:
-        """The URL schemes of the transports that can be opened."""
+        """Return the URL schemes of the available transports."""
         return sorted(self._gather(_CLUSTERS))
 
     def service(self, scheme: str) -> Callable[[Any, str, str], Awaitable[object]]:
-        """The async function that serves the URLs of a scheme: see `hooks.raftplug_services`.
+        """Return the async function that serves a URL scheme; see docs/plugins/services.md.
 
         Raises:
-            InvalidArgument: no plugin, or two, have that scheme; the message lists the known ones.
+            InvalidArgument: not exactly one plugin provides that scheme; the message lists the known ones.
         """
         serve: Callable[[Any, str, str], Awaitable[object]] = self._one(_SERVICES, scheme, InvalidArgument)[1]
         return serve
 
     def commands(self, taken: Iterable[str] = ()) -> dict[str, click.Command]:
-        """The commands that plugins add, by name.
+        """Return the commands that plugins add, by name.
 
         Args:
             taken: names of built-in commands; a command with such a name, or that of another plugin's, is omitted.
@@ -394,9 +394,9 @@ class Plugins:
         """Call the observers of the hook `name` in this thread.  An exception is logged once; the others still run.
 
         Args:
-            name: of the hook.
+            name: the hook's name.
             only: the name of a plugin; call only its observers.
-            arguments: those of the hook.
+            arguments: the hook's arguments.
         """
         for observer in self._observers.get(name, ()):
             if only is not None and observer.plugin.name != only:
@@ -420,7 +420,7 @@ class Plugins:
     # -- status ----------------------------------------------------------------------------------------------------
 
     def listing(self) -> list[dict[str, Any]]:
-        """Each plugin as a dict: its name and version, the names of what it gives, its events, and its errors."""
+        """Return a dict for each plugin: its name, version, provided names, observed events and errors."""
         with self._lock:
             given = {hook: self._gather(hook) for hook in _GIVING}
             for hook in (_MACHINES, _CLUSTERS, _SERVICES):
@@ -448,7 +448,7 @@ class Plugins:
             ]
 
     def problems(self) -> list[str]:
-        """The known errors of all plugins, one line each."""
+        """Return the known errors of all plugins, one line each."""
         with self._lock:
             return [f"plugin {record.name}: {error}" for record in self._plugins for error in record.errors]
 

@@ -143,18 +143,18 @@ class Problem(str):
 
 
 def coded(code: str, texts: Iterable[str]) -> list[Problem]:
-    """Give `code` to each text that has none."""
+    """Turn each text that has no code into a `Problem` with `code`."""
     return [text if isinstance(text, Problem) else Problem(code, text) for text in texts]
 
 
 def columns(texts: Iterable[str]) -> dict[str, list[Any]]:
-    """The keys "problems" and "problem_details" of a node's row, as plain data."""
+    """Return the fields "problems" and "problem_details" of a node's status, as plain data."""
     details = [{"code": each.code, "text": str(each), "remedy": each.remedy} for each in coded("unknown", texts)]
     return {"problems": [each["text"] for each in details], "problem_details": details}
 
 
 def problems_in(row: Mapping[str, Any]) -> list[Problem]:
-    """The problems in a node's row.  One whose details are missing or invalid has the code "unknown"."""
+    """Return the problems in a node's status.  One with missing or invalid details has the code "unknown"."""
     texts, details, known = row.get("problems"), row.get("problem_details"), dict[str, str]()
     for each in details if isinstance(details, list) else ():
         match each:

@@ -51,8 +51,8 @@ def read_text(path: str | os.PathLike[str], what: str, *, max_bytes: int) -> str
     """Return the content of a text file, as `decode` does.
 
     Args:
-        path: of the file.
-        what: stands before the path in errors, such as "key file".
+        path: the file to read.
+        what: describes the file in errors, such as "key file".
         max_bytes: a larger file is refused.
     """
     if not isinstance(path, str | os.PathLike):
@@ -87,7 +87,7 @@ def lines(
     Args:
         binary_stream: read incrementally, and left open.
         what: names the stream in errors, before the line number.  If it is empty, errors name neither.
-        max_line_bytes: the most bytes between two LFs.
+        max_line_bytes: the maximum length of a line, in bytes.
         keep_blank: yield blank lines too.  They are counted in any case.
     """
     number = 0
@@ -153,7 +153,7 @@ def base64(text: str | bytes) -> bytes:
 
 
 def suggestion(name: str, known: Iterable[str]) -> str:
-    """Return the end of an error about an unknown name: the closest known name, or else all of them."""
+    """Return a hint for an error about an unknown name: the closest known name, or else all of them."""
     names = list(known)
     near = get_close_matches(name.lower(), names, 1)
     return f"did you mean {near[0]!r}?" if near else f"valid names: {', '.join(names) or 'none'}"

@@ -41,7 +41,7 @@ def replicated(method: F) -> F:
     nothing checks that a method is deterministic or raises only before it changes something.
 
     Raises:
-        InvalidArgument: it is no function.
+        InvalidArgument: the argument is not a function.
     """
     if not inspect.isfunction(method):
         raise InvalidArgument(f"replicated marks a method, not {short(method)}")

@@ -87,10 +87,10 @@ class Settings:
     snapshot_entries: int = DefaultEntries(10_000)
     """If set, the number of applied entries after which a node takes a snapshot and compacts its log; 0 disables
     compaction. If unset, a snapshot is due when the log has grown by half the size of the last one, and by at least
-    10,000 entries or 16 MB."""
+    10,000 entries or 16 MiB."""
     keep_entries: int = 1_000
     """Number of entries retained behind a snapshot, so that a slightly lagging follower can catch up from the log. At
-    most 16 MB are retained."""
+    most 16 MiB are retained."""
     digest_entries: int = 4_096
     """Number of entries between comparisons of the replicas' state digests, for state machines that provide one. 0
     disables the divergence check."""
@@ -112,7 +112,7 @@ class Settings:
     apply_budget_us: int = 1_000
     """Time that one iteration of the event loop may spend applying entries before it reads messages again."""
     snapshot_piece_bytes: int = 64 << 10
-    """Size of the chunks in which snapshots are stored and transferred. At most 1 MB."""
+    """Size of the chunks in which snapshots are stored and transferred. At most 1 MiB."""
     snapshot_window_bytes: int = 1 << 20
     """Amount of snapshot data that a follower requests in advance and buffers in memory."""
     max_state_bytes: int = 2 << 30
@@ -122,7 +122,7 @@ class Settings:
     """Amount of history that a state machine retains, such as old revisions of keys. The leader's value is logged and
     binds later entries on every replica."""
     accept_changed_outcomes: int = 0
-    """Whether a restarted node goes on when an entry that it replays has another outcome than before, because the
+    """Whether a restarted node continues when a replayed entry has a different outcome than before, because the
     state machine was edited. With 0 or false it stops instead. With 1 or true the new outcomes replace acknowledged
     ones, so set it for one start only; see docs/operations.md."""
 
@@ -205,11 +205,11 @@ class Settings:
         if self.lead_reluctance > 1_000:
             raise InvalidArgument("settings: lead_reluctance must be at most 1000 election timeouts")
         if self.snapshot_piece_bytes > 1 << 20:
-            raise InvalidArgument("settings: snapshot_piece_bytes must be at most 1 MB (1048576)")
+            raise InvalidArgument("settings: snapshot_piece_bytes must be at most 1 MiB (1048576)")
         if not 1 <= self.heartbeat_ms <= self.election_timeout_ms // 2:
             raise InvalidArgument("settings: heartbeat_ms must be from 1 to half of election_timeout_ms")
         if 10 * self.lease_ms > 9 * self.election_timeout_ms:
-            raise InvalidArgument("settings: lease_ms must be at most nine tenths of election_timeout_ms")
+            raise InvalidArgument("settings: lease_ms must be at most 90% of election_timeout_ms")
         return self
 
 

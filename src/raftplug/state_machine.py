@@ -91,7 +91,7 @@ class Snapshot:
     """The state after the entry at `last_included_index`; it replaces all entries up to there.
 
     Attributes:
-        last_included_index: index of the last entry that `data` covers.
+        last_included_index: the index of the last entry that `data` covers.
         last_included_term: its term.
         data: the state as plain data (None, bool, int, float, str, bytes, list, dict).
     """
@@ -106,15 +106,15 @@ class NotOverridden(InvalidArgument, NotImplementedError):
 
 
 class Wait:
-    """The answer "not yet" of `StateMachine.query`.
+    """Returned by `StateMachine.query` to make a blocking query wait for a change.
 
     `Client.wait` and `Node.wait_async` ask again once a transition has touched one of the topics
     (`ApplyContext.touch`), once a snapshot was installed, and at their deadline.  `read` does not wait.
 
     Args:
         topics: str or bytes; the query's answer changes only with a transition that touches one of them.
-        prefixes: touched topics that begin with one of these count, too.
-        answer: plain data: the answer for `read`, and at the deadline.
+        prefixes: also wake the query for any topic that begins with one of these.
+        answer: the plain data that is returned to `read`, and at the deadline.
 
     Raises:
         InvalidArgument: there is neither a topic nor a prefix, or one is neither str nor bytes.
@@ -137,7 +137,7 @@ class Wait:
 
 
 class StateMachine:
-    """A deterministic state machine.  Only `apply_transition` or `apply_at` is required; `abilities` finds the others.
+    """Base class of a deterministic state machine.  Only `apply_transition` or `apply_at` is required.
 
     An object of any class with these methods is accepted; a missing method counts as not overridden.
 
@@ -150,7 +150,7 @@ class StateMachine:
     """
 
     version: int = 1
-    """Of a machine with `apply_at`; raise it with each new kind of transition.
+    """The version of a machine with `apply_at`.  Increase it with each new kind of transition.
 
     A group applies at `ApplyContext.version`, the lowest version that all members have.  A machine refuses a transition
     of a later version, and old transitions keep their meaning.
@@ -163,12 +163,12 @@ class StateMachine:
 
         An exception is the transition's result, the same on every replica: raise it before you change the state, and
         only because of the transition and the state.  MemoryError, RecursionError, an OSError with an errno, SQLite's
-        storage errors, `LocalFailure`, and an exception that is no `Exception` are no results: they stop the replica.
+        storage errors, `LocalFailure`, and exceptions outside `Exception` are not results: they stop the replica.
         """
         raise NotOverridden(f"{type_name(self)} applies nothing: write apply_transition or apply_at")
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
-        """Apply `transition` as `apply_transition` does, which is not called then: for machines that need time.
+        """Apply `transition` with access to logged time.  If defined, it is called instead of `apply_transition`.
 
         Called in the machine's thread.
 
@@ -179,14 +179,15 @@ class StateMachine:
         raise NotOverridden(f"{type_name(self)} sees no time: write apply_at")
 
     def apply_batch(self, transitions: list[Any]) -> list[Any]:
-        """Apply `transitions` in their order and return one result for each: for machines that are faster in batches.
+        """Apply `transitions` in order, and return one result for each.  Define it if batches are faster.
 
         Called in the machine's thread, instead of `apply_transition`, with the transitions that are committed by then.
         Batch boundaries differ between replicas: the state and the results must be those of one call per transition.
 
         A transition's exception is its result: put the exception itself into the list, and continue with the next one.
         An exception raised by `apply_batch` stops the replica, since it does not say how much of the batch was applied;
-        so does a return value that is no list of as many results, and an exception in the list that is no result.
+        so does any return value but a list of the same length, and a listed exception that would stop it in
+        `apply_transition`.
         """
         raise NotOverridden(f"{type_name(self)} applies transitions one by one: write apply_batch")
 
@@ -199,36 +200,36 @@ class StateMachine:
         raise NotOverridden(f"{type_name(self)} applies transitions one by one: write apply_batch_at")
 
     def due(self) -> int | None:
-        """Return the logged time, µs, at which the next thing expires; None if there is none.
+        """Return the logged time of the next deadline, in µs, or None if there is none.
 
-        Called in the machine's thread, often: look at a heap, or at a value that is kept up to date.  It must depend on
+        Called in the machine's thread, often, so keep deadlines in a heap or cache the value.  It must depend on
         the state only.
         """
         raise NotOverridden(f"{type_name(self)} has no deadlines: write due and tick")
 
     def tick(self, at: ApplyContext) -> None:
-        """Expire what is due at `at.time_us`, at most 1,000 things.
+        """Process the deadlines up to `at.time_us`, at most 1,000 per call.
 
-        The next call follows at once if `due` is still past.  Called in the machine's thread, at the same indexes on
-        every replica.  An exception stops the replica.
+        The next call follows immediately if `due` is still in the past.  Called in the machine's thread, at the same
+        indexes on every replica.  An exception stops the replica.
         """
         raise NotOverridden(f"{type_name(self)} has no deadlines: write due and tick")
 
     def upgraded(self, at: ApplyContext) -> None:
-        """The group applies at a higher `at.version` from this entry on: every member reads its snapshot layout.
+        """Handle an increase of `at.version`.  From this entry on, every member can read the new snapshot layout.
 
         For machines with `apply_at`.  Called in the machine's thread, at the same index on every replica, and not when
         a snapshot is loaded.  An exception stops the replica.
         """
 
     def restored(self, at: ApplyContext) -> None:
-        """The group was restored or recovered: raise each counter that outsiders remember to at least `at.serial`.
+        """Handle a restore or recovery: raise each counter that clients remember to at least `at.serial`.
 
         For machines with `apply_at`.  Called as `upgraded` is, before any new transition.
         """
 
     def digest(self) -> bytes:
-        """Return up to 64 bytes that are equal if and, with high probability, only if two states are equal.
+        """Return a hash of the state, of up to 64 bytes.  Equal states must have equal digests.
 
         Called in the machine's thread, after every `Settings.digest_entries` entries, at the same indexes on every
         replica.  The replicas compare the digests: one that has diverged is reported and answers no more requests.
@@ -237,7 +238,7 @@ class StateMachine:
         raise NotOverridden(f"{type_name(self)} has no digest: write digest")
 
     def register_transition_state(self, transition_id: Any, state: TransitionState) -> None:
-        """Receive the progress of a transition on this replica.  Must return soon.
+        """Receive the progress of a transition on this replica.  It must not block.
 
         Called in the machine's thread, between other methods; an exception is only logged.
 
@@ -247,7 +248,7 @@ class StateMachine:
         """
 
     def get_pending_transitions(self) -> list[Any]:
-        """Return the transitions to propose, each of them in one call only.
+        """Return the transitions to propose.  Each must be returned only once.
 
         `Replica` calls it in its own thread, the machine's, when it is woken up.  A `Node` never calls it: use
         `Node.propose`.
@@ -271,15 +272,15 @@ class StateMachine:
         Without this method and `set_snapshot` the log is never compacted, and a slow replica receives every entry.
 
         Raises:
-            NotOverridden: the machine makes no snapshots.
+            NotOverridden: the machine does not support snapshots.
         """
         raise NotOverridden(f"{type_name(self)} makes no snapshots: write create_snapshot and set_snapshot")
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
-        """Replace the whole state by the one in `snapshot.data`.  Called in the machine's thread.
+        """Replace the whole state with `snapshot.data`.  Called in the machine's thread.
 
         Raises:
-            NotOverridden: the machine takes no snapshots.
+            NotOverridden: the machine does not support snapshots.
         """
         raise NotOverridden(f"{type_name(self)} takes no snapshots: write create_snapshot and set_snapshot")
 
@@ -299,10 +300,10 @@ class StateMachine:
         raise NotOverridden(f"{type_name(self)} does not stream: write stream_snapshot and load_snapshot")
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterator[bytes]) -> None:
-        """Replace the whole state by the one that `stream_snapshot` returned on any replica, in parts of other sizes.
+        """Replace the whole state with the bytes from any replica's `stream_snapshot`.  Part boundaries may differ.
 
-        Called in the machine's thread.  Read one part after the other, so that not all are in memory.  A machine that
-        has `set_snapshot` too receives by it the snapshots from before it could stream.
+        Called in the machine's thread.  Read one part after the other, so that not all are in memory.  Snapshots that
+        `create_snapshot` made still go to `set_snapshot`.
 
         Raises:
             NotOverridden: the machine does not stream.
@@ -328,14 +329,14 @@ class StateMachine:
         raise NotOverridden(f"{type_name(self)} keeps no index: write applied_index and set_applied_index")
 
     def get_id(self, transition: Any) -> Any:
-        """Return the id of `transition`; None for that of the proposal, the pair (term, index).
+        """Return the id of `transition`, or None to use the pair (term, index).
 
         Called in the machine's thread.
         """
         return None
 
     def query(self, request: Any) -> Any:
-        """Answer a read without a change of the state; request and answer are plain data.
+        """Answer a read without changing the state.  Request and answer are plain data.
 
         Return `Wait` for "not yet".  Called in the machine's thread, between transitions.
 
@@ -343,7 +344,7 @@ class StateMachine:
         transitions are applied while another thread computes it.  The future is cancelled if the caller gives up.
 
         Raises:
-            NotOverridden: the machine answers no queries.
+            NotOverridden: the machine does not support queries.
         """
         raise NotOverridden(f"{type_name(self)} answers no queries: write query, or read with a function")
 
@@ -403,7 +404,7 @@ def abilities(machine: object) -> Abilities:
     machine = driven(machine)
     has_time = _has(machine, "apply_at")
     if not has_time and not _has(machine, "apply_transition"):
-        raise InvalidArgument(f"{type_name(machine)} is no state machine: it has no method apply_transition")
+        raise InvalidArgument(f"{type_name(machine)} is not a state machine: it has no method apply_transition")
     _check_methods(machine, has_time)
     has_deadlines = _has(machine, "due") and _has(machine, "tick")
     if has_deadlines and not has_time:
@@ -446,10 +447,10 @@ def _check_methods(machine: object, has_time: bool) -> None:
             continue
         found = [method, getattr(type(method), "__call__", None)]  # noqa: B004  (It is looked at.)
         if any(iscoroutinefunction(one) or isasyncgenfunction(one) for one in found):
-            raise InvalidArgument(f"{name}.{each} is async: write a plain method, it is called in no event loop")
+            raise InvalidArgument(f"{name}.{each} is async: write a plain method, since it is never awaited")
         if each != "get_pending_transitions" and any(isgeneratorfunction(one) for one in found):
             raise InvalidArgument(
-                f"{name}.{each} is a generator function, which does nothing when it is called: no yield in it"
+                f"{name}.{each} is a generator function, so calling it does nothing: remove its yield"
                 + (", return an iterator" if each == "stream_snapshot" else "")
             )
 
@@ -457,7 +458,7 @@ def _check_methods(machine: object, has_time: bool) -> None:
 def _version(machine: object) -> int:
     version = getattr(machine, "version", 1)
     if type(version) is not int or not 1 <= version < NO_MACHINE_VERSION:
-        raise InvalidArgument(f"version of {type_name(machine)} must be a whole number from 1 on, not {short(version)}")
+        raise InvalidArgument(f"version of {type_name(machine)} must be a positive integer, not {short(version)}")
     return version
 
 
@@ -465,7 +466,7 @@ def _method(machine: object, name: str) -> object:
     try:
         return getattr(machine, name, None)
     except Exception as error:
-        raise InvalidArgument(f"{name} of {type_name(machine)} cannot be looked at: {described(error)}") from error
+        raise InvalidArgument(f"cannot inspect {type_name(machine)}.{name}: {described(error)}") from error
 
 
 def _has(machine: object, name: str) -> bool:

@@ -77,7 +77,7 @@ class URL:
 
 
 class Several(str):
-    """The URLs of independent servers, where one URL is expected.  Its text has only their schemes."""
+    """A string that stands for the URLs of several independent servers.  Its text shows only their schemes."""
 
     urls: tuple[str, ...]
 
@@ -104,9 +104,9 @@ def parse(
     """Parse `scheme://user:password@host:port/path?name=value`; surrounding whitespace is ignored.
 
     Args:
-        url: the text.
+        url: the URL to parse.
         options: the valid option names; None accepts all.
-        what: errors begin with "invalid" and this.
+        what: the URL's name in errors, which begin with "invalid WHAT".
         several_hosts: accept a comma-separated list of hosts.
         strict: also refuse inner whitespace, and every reserved character in the user name and password.
 

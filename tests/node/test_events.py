@@ -268,9 +268,9 @@ def test_processes_tell_in_a_line_who_leads_who_is_a_member_and_who_is_silent(cl
     gone, other = [name for name in PEERS if name != leader]
     cluster.nodes[other].wait_for_line(rf"^{other}: follows {leader} in term \d+$")
     cluster.kill(gone)
-    cluster.nodes[leader].wait_for_line(rf"^{leader}: {gone} is silent$")
+    cluster.nodes[leader].wait_for_line(rf"^{leader}: {gone} is unreachable$")
     cluster.start(gone)
-    cluster.nodes[leader].wait_for_line(rf"^{leader}: {gone} is heard again$")
+    cluster.nodes[leader].wait_for_line(rf"^{leader}: {gone} is reachable again$")
     succeeded(cluster.run("members demote", gone))
     cluster.nodes[leader].wait_for_line(rf"^{leader}: voters (?=.*{leader})(?=.*{other}).*; learners {gone}$")
 

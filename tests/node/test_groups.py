@@ -437,7 +437,7 @@ def test_groups_that_cannot_be_are_refused_at_once(tmp_path: Path, options: dict
         (("--group", "a=kv", "--group", "a=kv"), ("--group a is given twice",)),
         (("--group", "a=kv", "--group", "b"), ("group b has no state machine", "--group b=kv")),
         (("--group", "a="), ("group a has no state machine",)),
-        (("--group", "a b=kv"), ("'a b' cannot be",)),
+        (("--group", "a b=kv"), ("invalid group name 'a b'",)),
         (("--group", "a=nothing"), ("nothing",)),
     ],
 )

@@ -117,7 +117,8 @@ def members_of(name: str, kind: type) -> set[str]:
     members = {each for base in kind.__mro__ if is_ours(base) for each in vars(base)}
     if name == "raftplug.Future":  # It is documented as having this interface.
         members &= {*dir(concurrent.futures.Future), "__await__"}
-    return {each for each in members - set(DECLARED["private_members"]) if each[0] != "_" or PROTOCOLS.fullmatch(each)}
+    members -= {*DECLARED["private_members"]["*"], *DECLARED["private_members"].get(kind.__name__, ())}
+    return {each for each in members if each[0] != "_" or PROTOCOLS.fullmatch(each)}
 
 
 def present() -> dict[str, Entry]:

@@ -167,7 +167,7 @@ def test_a_node_does_not_begin_without_its_redis_and_waits_for_it(tmp_path: Path
     options = ("--id", "n1", "--peers", "n1", "--bootstrap", "--machine", "kv", "--data-dir", str(tmp_path / "n1"))
     waiting = Running(tmp_path / "log", "node", *options, "--redis", REFUSED_URL)
     try:
-        waiting.wait_for_line(f"^n1: waits for its Redis: redis {REFUSED}: ")
+        waiting.wait_for_line(f"^n1: waiting for Redis: redis {REFUSED}: ")
     finally:
         assert waiting.end(15) == 0
     assert [path.name for path in tmp_path.iterdir()] == ["log"]

@@ -208,7 +208,7 @@ def test_a_node_without_redis_is_alive_and_not_ready(run, manager, tmp_path):
     pytest.importorskip("raftplug_http")
     own = host(kubernetes, tmp_path / "host", 0, *free_ports(1), REFUSED_URL)
     node = run(*own.words, "--group", "default=kv", **own.env, NOTIFY_SOCKET=manager.address)
-    seen = manager.expect("STATUS=waits")
+    seen = manager.expect("STATUS=waiting")
     wait_until(lambda: get(own.probes[0], own.trust), "the startup probe succeeds")
     node.process.send_signal(signal.SIGHUP)
     node.wait_for_line("reloaded")

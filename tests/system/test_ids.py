@@ -36,7 +36,7 @@ def test_what_is_printed_for_an_id_is_read_as_that_id(id: Any) -> None:
 
 @pytest.mark.parametrize("id", ["1", "0", "42", "007", "9" * 19, str(1 << 63), "9" * 64])
 def test_a_text_of_digits_is_a_deprecated_id_that_the_command_line_can_name(id: str) -> None:
-    with pytest.warns(DeprecationWarning, match="a text of digits"):
+    with pytest.warns(DeprecationWarning, match="a string of digits"):
         node = raftplug.Node(id, peers=[id], redis="memory://x", storage=MemoryStorage(id), state_machine=Sum())
     assert node.id == id == as_known(parse_id(id), [7, "n1", id])
 

@@ -351,13 +351,13 @@ def test_a_node_waits_for_its_redis_at_the_start_and_says_so(valkey_server: Embe
     valkey_server.kill()
     node = one_node(valkey_server, tmp_path)
     try:
-        node.wait_for_line("^n1: waits for its Redis: redis 127.0.0.1:.*connection refused")
+        node.wait_for_line("^n1: waiting for Redis: redis 127.0.0.1:.*connection refused")
         time.sleep(1.0)
         assert node.process.poll() is None
         assert not (tmp_path / "n1").exists(), "a start that has not happened writes nothing"
         valkey_server.start()
         node.wait_for_line("^n1: leads in term 1$")
-        assert len(re.findall("waits for its Redis", node.stderr())) == 1
+        assert len(re.findall("waiting for Redis", node.stderr())) == 1
     finally:
         assert node.end(signal.SIGTERM) == 0
 
@@ -366,7 +366,7 @@ def test_a_node_waits_for_its_redis_at_the_start_and_says_so(valkey_server: Embe
 def test_a_node_that_waits_for_its_redis_can_be_stopped(tmp_path: Path, number: signal.Signals) -> None:
     node = one_node(REFUSED_URL, tmp_path)
     try:
-        node.wait_for_line("waits for its Redis")
+        node.wait_for_line("waiting for Redis")
     finally:
         assert node.end(number) == 0
     assert node.stderr().splitlines()[-1].endswith(" INFO n1: stopped")

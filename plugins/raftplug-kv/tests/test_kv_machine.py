@@ -198,7 +198,7 @@ def test_a_bad_query_is_refused(query: Any) -> None:
 def test_a_snapshot_of_something_else_is_refused_and_changes_nothing(data: Any) -> None:
     machine = KV()
     machine.apply_transition({"op": "put", "key": "k", "value": 1})
-    with pytest.raises(ValueError, match="no snapshot of a kv machine"):
+    with pytest.raises(ValueError, match="not a snapshot of a kv machine"):
         machine.set_snapshot(Snapshot(1, 1, data))
     assert machine.query({"op": "get", "key": "k"}) == 1
 

@@ -305,7 +305,7 @@ def _start(node: Node, control: _Control) -> bool:
                 if not error.may_pass:
                     raise
                 needs_peers = isinstance(error, ClusterNotFound)
-                text = f"waits for its {'cluster' if needs_peers else 'Redis'}: {error}"
+                text = f"waiting for {'the cluster' if needs_peers else 'Redis'}: {error}"
                 if text != logged:
                     logged = text
                     _logger.warning("%s", text)
@@ -424,7 +424,7 @@ class _EventLog:
         elif event.kind == "peer_state":
             text = f"{details['peer']} is {details['state']}"
         elif event.kind == "peer":
-            text = f"{details['peer']} is {'heard again' if details['reachable'] else 'silent'}"
+            text = f"{details['peer']} is {'reachable again' if details['reachable'] else 'unreachable'}"
         else:
             text = f"{details['count']} events were lost"
         _logger.info("%s%s", where, text)

@@ -265,9 +265,9 @@ class Target:
     key: KeyOption
 
     def connect(self, session: str | None = None) -> Client:
-        """Open a client of the group, with the settings of the file and the environment, which are the nodes' as well.
+        """Open a client of the group, with the settings from the configuration file and the environment.
 
-        Raises: as `Client`.
+        It raises the same errors as `Client`.
         """
         from raftplug.client.client import Client
 
@@ -275,7 +275,7 @@ class Target:
 
 
 def target(function: Callable[..., None]) -> Callable[..., None]:
-    """The options --config, --redis, --group, --prefix and --key-file; the command gets one argument, `target`."""
+    """Add --config, --redis, --group, --prefix and --key-file to a command, which receives them as `target`."""
 
     @functools.wraps(function)
     def command(*, url: str | list[str], group: str, prefix: str, key: KeyOption, **others: Any) -> None:
@@ -287,13 +287,13 @@ def target(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def request_options(timeout_s: float = 10.0) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """The options of a command that sends requests to a group.
+    """Return a decorator that adds the options of a command that sends requests to a group.
 
     They are --config, --redis, --group, --prefix, --key-file, --timeout and --json.  The command gets three arguments:
     `target`, a `Target`; `timeout`, seconds; and `as_json`, a bool.
 
     Args:
-        timeout_s: the default of --timeout, seconds.
+        timeout_s: the default of --timeout, in seconds.
     """
     return lambda function: target(timeout(timeout_s)(as_json(function)))
 
@@ -303,7 +303,7 @@ def parse_json(text: str | bytes, what: str) -> Any:
 
     Args:
         text: JSON; bytes are read by `reading.decode`.
-        what: the noun of the error message, such as "the transition".
+        what: the input's name in the error message, such as "the transition".
 
     Raises:
         InvalidArgument: the text is not JSON; the message names the position.

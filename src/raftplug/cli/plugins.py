@@ -169,7 +169,7 @@ def new(name: str, kind: str) -> None:
     """
     directory = Path(name)
     new_plugin.write(directory, kind)
-    click.echo(f"{directory} is written; next: pip install -e './{name}[test]' && pytest {name}")
+    click.echo(f"created {directory}; next: pip install -e './{name}[test]' && pytest {name}")
 
 
 def _listing(plugins: Plugins) -> list[dict[str, Any]]:

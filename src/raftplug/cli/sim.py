@@ -142,7 +142,7 @@ def _faults_in(text: str) -> tuple[str, ...]:
     chosen = tuple(text.replace(",", " ").split())
     unknown = sorted(set(chosen) - set(FAULTS))
     if unknown:
-        raise click.UsageError(f"no fault {unknown[0]!r}: choose among {', '.join(FAULTS)}")
+        raise click.UsageError(f"unknown fault {unknown[0]!r}: choose from {', '.join(FAULTS)}")
     leased, clocks = (sorted(set(chosen).intersection(each)) for each in (LEASED, CLOCKS))
     if leased and clocks:
         raise click.UsageError(f"{leased[0]} needs leases, and {clocks[0]} violates their bound on clock drift")

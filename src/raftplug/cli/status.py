@@ -117,7 +117,7 @@ def headline(status: dict[str, Any]) -> str:
     if status["leader"] is None:
         return f"group {status['group']}: no leader: an election is under way, {up}"
     more = reachable - needed
-    survives = "survives no more failure" if not more else f"survives {more} more failure{'s' if more > 1 else ''}"
+    survives = "survives no more failures" if not more else f"survives {more} more failure{'s' if more > 1 else ''}"
     return (
         f"group {status['group']}: leader {status['leader']}, term {status['term']}, quorum {needed}, {up}, {survives}"
     )

@@ -15,12 +15,12 @@ _INFO_S: Final = 2.0
 
 
 def require_machine(client: Client, name: str, *aliases: str) -> Steps[None]:
-    """Ask the group for its state machine, after a request was refused.  Returns if it matches or is unknown.
+    """Check the group's state machine after a refused request.  Returns if it matches or is unknown.
 
     Args:
-        client: of the group.
-        name: of the expected machine.  Any name that contains it matches, in any case: a node that was given a class
-            reports the class's name.
+        client: a client of the group.
+        name: the expected machine's name.  Any name that contains it matches, ignoring case: a node that was given a
+            class reports the class's name.
         aliases: other names that match, exactly.
 
     Raises:

@@ -74,7 +74,7 @@ class Ops:
         return self.fields(op, request)
 
     def fields(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
-        """As `parse`, for a dict whose operation is known, such as a nested one.  Its own "op" is ignored."""
+        """Like `parse`, for a dict whose operation is known, such as a nested one.  Its own "op" is ignored."""
         operation = self._operations[op]
         found = {**operation.defaults, **request}
         found["op"] = op
@@ -130,18 +130,18 @@ def _unknown(op: str, name: Any) -> ValueError:
 
 
 def short(value: Any) -> str:
-    """Plain data in a replicated error text: at most 60 characters, the same in every release."""
+    """Format plain data for a replicated error text: at most 60 characters, identical in every release."""
     text = repr(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
 
 def optional(check: Check, default: Any) -> Field:
-    """A field that may be omitted."""
+    """Return a field that may be omitted."""
     return replace(_field(check), default=default)
 
 
 def of_type(kind: type, name: str | None = None) -> Field:
-    """A value of exactly this type, so True is no int.  `name` replaces the type's name in the error."""
+    """Return a check for exactly this type, so True is not an int.  `name` replaces the type's name in the error."""
 
     def check(value: Any, what: str) -> None:
         if type(value) is not kind:
@@ -151,7 +151,7 @@ def of_type(kind: type, name: str | None = None) -> Field:
 
 
 def one_of(*choices: str) -> Check:
-    """One of these strings."""
+    """Return a check that accepts one of these strings."""
 
     def check(value: Any, what: str) -> None:
         if type(value) is not str or value not in choices:
@@ -161,7 +161,7 @@ def one_of(*choices: str) -> Check:
 
 
 def list_of(item: Check) -> Check:
-    """A list whose items pass a check."""
+    """Return a check for a list whose items pass `check`."""
 
     def check(value: Any, what: str) -> None:
         if type(value) is not list:
@@ -173,22 +173,22 @@ def list_of(item: Check) -> Check:
 
 
 def or_none(check: Check) -> Check:
-    """None, or a value that passes a check."""
+    """Return a check that accepts None, or a value that passes `check`."""
     return Field(lambda value, what: value is None or check(value, what), type(None))
 
 
 def anything(value: Any, what: str) -> None:
-    """Any plain data."""
+    """Accept any plain data."""
 
 
 def whole(value: Any, what: str) -> None:
-    """An int from 0 to 2^63 - 1."""
+    """Accept an int from 0 to 2^63 - 1."""
     if type(value) is not int or not 0 <= value < 1 << 63:
         raise ValueError(f"{what} must be a whole number from 0 on, not {short(value)}")
 
 
 def int64(value: Any, what: str) -> None:
-    """A signed 64-bit int."""
+    """Accept a signed 64-bit int."""
     if type(value) is not int:
         raise ValueError(f"{what} must be int, not {short(value)}")
     if not -(1 << 63) <= value < 1 << 63:

@@ -35,7 +35,7 @@ _HEADER_BYTES: Final = 9  # The most that msgpack needs for a number or a length
 
 
 def copied(value: Any) -> Any:
-    """A deep copy of plain data."""
+    """Return a deep copy of plain data."""
     if type(value) is list:
         return [copied(item) for item in value]
     if type(value) is dict:
@@ -47,7 +47,8 @@ def copied(value: Any) -> Any:
 
 
 class ItemSum:
-    """The sum of the hashes, and of the sizes, of a machine's items.  It costs what changed, and no memory per item.
+    """An incremental sum of the hashes and sizes of a machine's items.  An update takes time proportional to the
+    changed items, and no memory is kept per item.
 
     Both depend only on the present items, so they are equal on all replicas and may decide results, such as a quota.
 
@@ -70,7 +71,7 @@ class ItemSum:
         self._changed: dict[Any, Any] | None = {}  # The values that the sums include; None after a reset.
 
     def note(self, key: Any) -> None:
-        """Call it before each change of an item, and make the change before you note another one."""
+        """Announce a change of an item.  Call it before the change, and make the change before the next call."""
         changed = self._changed
         if changed is not None and key not in changed:
             if len(changed) >= _MOST_CHANGED:
@@ -82,7 +83,7 @@ class ItemSum:
         self._count([item], 1)
 
     def add_all(self, items: Iterable[Any]) -> None:
-        """As `add` for each, but faster."""
+        """Like `add` for each item, but faster."""
         self._count(items, 1)
 
     def remove(self, item: Any) -> None:
@@ -90,16 +91,16 @@ class ItemSum:
         self._count([item], -1)
 
     def reset(self) -> None:
-        """The state is replaced.  Keyed items are summed again on demand; `add` the others again."""
+        """Start over after the state was replaced.  Keyed items are summed on demand; `add` the others again."""
         self._sum, self._size, self._changed = 0, 0, None
 
     def value(self) -> int:
-        """The sum of the hashes, for `digest_of`."""
+        """Return the sum of the hashes, for `digest_of`."""
         self._update()
         return self._sum
 
     def size(self) -> int:
-        """The bytes of all keys and values as msgpack; Python's memory overhead is not included."""
+        """Return the msgpack size of all keys and values, without Python's memory overhead."""
         self._update()
         return self._size
 
@@ -125,17 +126,17 @@ class ItemSum:
 
 
 def hashed(key: Any, value: Any) -> int:
-    """What one item adds to `ItemSum.value`."""
+    """Return the hash that one item contributes to `ItemSum.value`."""
     return hash_of(pack_message([key, value]))
 
 
 def digest_of(*sums: int) -> bytes:
-    """The result of `StateMachine.digest` for sums of hashes and counters: 16 bytes."""
+    """Combine sums of hashes and counters into a 16-byte result for `StateMachine.digest`."""
     return (sum(sums) % (1 << 128)).to_bytes(16, "little")
 
 
 def size_of(item: Any) -> int:
-    """The bytes of plain data as msgpack, as `ItemSum.size` counts them."""
+    """Return the msgpack size of plain data, as `ItemSum.size` counts it."""
     return len(_per_thread.pack(item))
 
 
@@ -148,7 +149,7 @@ _per_thread: Final = _PerThread()
 
 
 def hash_of(data: bytes) -> int:
-    """What one encoded item adds to `ItemSum.value`."""
+    """Return the hash that one encoded item contributes to `ItemSum.value`."""
     return int.from_bytes(blake2b(data, digest_size=16).digest(), "little")
 
 
@@ -156,16 +157,16 @@ def hash_of(data: bytes) -> int:
 
 
 def write_stream(layout: int, records: Iterable[Any]) -> Iterator[bytes]:
-    """The result of `stream_snapshot`: the header `{"layout": layout}`, then the records, as `packed` writes them."""
+    """Encode a snapshot for `stream_snapshot`: the header `{"layout": layout}`, then the `packed` records."""
     return packed(chain([{"layout": layout}], records))
 
 
 def read_stream(pieces: Iterable[bytes], machine: str, newest: int) -> tuple[int, Iterator[Any]]:
-    """The layout and the records that `write_stream` was given.  Raises ValueError as `check_layout` and `unpacked`."""
+    """Decode `write_stream`'s output into its layout and records.  Raises ValueError if it is invalid or newer."""
     records = unpacked(pieces)
     header = next(records, None)
     if type(header) is not dict:
-        raise ValueError(f"this is no snapshot of a {machine} machine")
+        raise ValueError(f"this is not a snapshot of a {machine} machine")
     return check_layout(header.get("layout"), machine, newest), records
 
 
@@ -180,7 +181,7 @@ def check_layout(layout: Any, machine: str, newest: int) -> int:
 
 
 def packed(records: Iterable[Any]) -> Iterator[bytes]:
-    """Plain data as consecutive msgpack values, in pieces of at most `PIECE_BYTES`.  Tuples become lists.
+    """Encode records as consecutive msgpack values, in pieces of at most `PIECE_BYTES`.  Tuples become lists.
 
     Records are encoded as the pieces are taken, large lists and dicts element by element at any depth; only a single
     str or bytes is encoded at once.  The records must not change meanwhile.
@@ -209,7 +210,7 @@ def packed(records: Iterable[Any]) -> Iterator[bytes]:
 
 
 def unpacked(pieces: Iterable[bytes]) -> Iterator[Any]:
-    """The records of `packed`, however the pieces were cut.  Raises ValueError if one is invalid or incomplete."""
+    """Decode the output of `packed`, with any piece boundaries.  Raises ValueError if it is invalid or truncated."""
     unpacker = msgpack.Unpacker(strict_map_key=False, max_buffer_size=0)
     fed = used = 0
     for piece in pieces:

@@ -299,7 +299,7 @@ class Execution:
             job.run(lambda: applier.tell_all(notes), lambda _: None)
         elif self._has_reads() and not self._is_turn_of_writes():
             self._look_began = self._clock()
-            looks = self._reads.begin_to_look(self.applied)
+            looks = self._reads.refresh_term(self.applied)
             job.run(lambda: applier.look(looks, until), self._end_look)
         elif self.applied >= self._compaction.due_from and self._is_snapshot_due():
             self._compaction.begin(self.applied, bool(is_witness))

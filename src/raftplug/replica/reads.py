@@ -303,7 +303,7 @@ class Reads:
         """Whether the entries that the first read waits for are applied."""
         return bool(self.waiting) and self.waiting[0].index <= applied
 
-    def begin_to_look(self, applied: int) -> list[Query]:
+    def refresh_term(self, applied: int) -> list[Query]:
         """The first queries that the state machine may answer now; `end_to_look` must follow."""
         read: Read
         self._looked_at = self._raft.now

@@ -36,9 +36,9 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None) -
     It has no access control and no TLS: each client that reaches it can read and change all keys.
 
     Args:
-        node: runs.
-        group: its name; its state machine is "kv".
-        tokens: that etcd's clients get for a password that equals one.
+        node: a running node.
+        group: the name of a group that runs the state machine "kv".
+        tokens: the passwords that `auth/authenticate` accepts, and returns as the token.
     """
     from raftplug_http import health, metrics, page
     from raftplug_http.buffers import Buffers

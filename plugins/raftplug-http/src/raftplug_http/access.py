@@ -20,10 +20,10 @@ from raftplug_http.routes import Endpoint, Routes
 
 
 class Access:
-    """An ASGI application in front of another one.
+    """ASGI middleware that enforces tokens, origin checks and request limits.
 
     Args:
-        application: gets the requests that are allowed.
+        application: receives the requests that are allowed.
         listener: has the tokens, the connections, and the options `requests` and `streams`.
         not_kv: the error for routes of the store, if the group has another state machine.
 
@@ -68,11 +68,11 @@ class Access:
             self.leave(connection, is_stream)
 
     def refuse(self, text: str, code: int) -> Response:
-        """The answer to a refused request; another protocol overrides it."""
+        """Return the response to a refused request.  Override it for another protocol."""
         return refusal(text, code)
 
     def enter(self, connection: Connection | None, is_stream: bool = False) -> bool:
-        """Count a request that begins; False if it is one too many."""
+        """Count a new request.  Return False if it exceeds the limit."""
         if self._under_way[is_stream] >= self._most[is_stream]:
             return False
         self._under_way[is_stream] += 1
@@ -81,13 +81,13 @@ class Access:
         return True
 
     def leave(self, connection: Connection | None, is_stream: bool = False) -> None:
-        """The request has ended."""
+        """Count a request as finished."""
         self._under_way[is_stream] -= 1
         if connection is not None:
             connection.end()
 
     def refusal(self, endpoint: Endpoint | None, headers: Mapping[bytes, bytes]) -> tuple[str, int] | None:
-        """Why a request is refused, and the code.  Without an endpoint, a valid token is needed to get the 404."""
+        """Return the reason and code if a request is refused.  An unknown path needs a valid token to get its 404."""
         host = headers.get(b"host", b"").decode("latin-1")
         origin = headers.get(b"origin")
         if origin is not None and origin.decode("latin-1").partition("://")[2] != host:

@@ -29,7 +29,7 @@ Begin = Callable[[bytes, Answered], None]
 """Begins to answer the body of a request; from the event loop, which also gets the answer."""
 
 STATUSES: Final = {2: 500, 3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 501, 14: 503, 16: 401}
-"""The HTTP status of each code of gRPC."""
+"""The HTTP status for each gRPC status code."""
 _MOST_BYTES: Final = 2304 << 10  # Of a request: etcd's 1.5 MiB in base64, and the JSON around it.
 _MOST_VALUES: Final = 1_000
 _VALUE: Final = re.compile(r"\S")
@@ -67,12 +67,12 @@ async def started(pieces: Pieces) -> Pieces:
 
 
 class Streamed(StreamingResponse):
-    """A stream that keeps no piece while it waits for the next one."""
+    """A streaming response that releases each chunk before it waits for the next."""
 
     media_type = "application/json"
 
     async def stream_response(self, send: Channel) -> None:
-        """Send the head and the pieces."""
+        """Send the headers and the chunks."""
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
         async for piece in self.body_iterator:
             await send({"type": "http.response.body", "body": piece, "more_body": True})

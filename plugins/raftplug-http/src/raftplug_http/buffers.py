@@ -11,7 +11,7 @@ from raftplug_http.answers import Application, Channel, Json, Scope
 
 
 class Buffers(Budget):
-    """The budget of an HTTP service."""
+    """The memory budget for the request and response bodies of an HTTP service."""
 
     async def run(
         self, application: Application, connection: Connection | None, scope: Scope, receive: Channel, send: Channel

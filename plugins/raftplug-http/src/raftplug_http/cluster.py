@@ -32,12 +32,12 @@ _OF_CLIENT: Final = "this client: "
 
 
 class Cluster:
-    """Asks all nodes of a group, once a second, while there are requests for its figures.
+    """Polls the status of all nodes of a group once per second, as long as clients request it.
 
     Args:
-        node: runs.
-        group: its name.
-        readings: of its state machines.
+        node: a running node.
+        group: the group's name.
+        readings: the source of the state machines' gauges.
     """
 
     def __init__(self, node: Node, group: str, readings: Readings | None = None) -> None:
@@ -53,18 +53,18 @@ class Cluster:
         """Where each node serves HTTP, as it said last."""
 
     def routes(self) -> list[Endpoint]:
-        """The routes."""
+        """Return the routes of the cluster status."""
         return [Endpoint("GET", "/status", self._status, Right.READ)]
 
     async def latest(self) -> Json:
-        """The newest sample; the first one takes as long as the nodes need to answer."""
+        """Return the newest sample.  The first call waits for the nodes to answer."""
         self._want()
         while not self._samples:
             await self._news.wait()
         return self._samples[-1][1]
 
     async def addresses(self) -> Mapping[Any, str]:
-        """Where each node serves HTTP, as far as this one knows; it asks the others for the next call."""
+        """Return the known HTTP address of each node, and refresh them for the next call."""
         self._want()
         if not self.urls:
             with contextlib.suppress(TimeoutError):

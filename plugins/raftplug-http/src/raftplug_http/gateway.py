@@ -148,7 +148,7 @@ class Gateway:
 
     def _end(self, request: Json, answered: Answered, found: Any) -> None:
         """Answer with what the state machine returned, or with an error."""
-        look = self._backend.begin_to_look()
+        look = self._backend.refresh_term()
         if look is None:
             self._write(request, answered, found)
         else:

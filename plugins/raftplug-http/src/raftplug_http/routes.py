@@ -33,10 +33,10 @@ class Endpoint(Route):
     """A route with its access rule.  Errors of its handler are answered in etcd's format.
 
     Args:
-        method: GET includes HEAD.
-        path: in Starlette's syntax.
+        method: the HTTP method; GET includes HEAD.
+        path: the path, in Starlette's syntax.
         answer: the handler.
-        right: what a token must grant.
+        right: the right that the route requires.
         needs_kv: whether it works only with the state machine "kv".
         is_stream: whether the response always stays open.
         is_upload: whether the handler writes the body to disk, so that it is outside the memory budget.
@@ -79,7 +79,7 @@ class Routes:
         self._starlette = Starlette(routes=endpoints, exception_handlers={405: _wrong_method})
 
     def find(self, method: str, path: str) -> Endpoint | None:
-        """The endpoint that handles a request; `path` is percent-decoded."""
+        """Return the endpoint that handles a request; `path` is percent-decoded."""
         matches = (each for each in self.endpoints if each.path_regex.match(path) and method in (each.methods or ()))
         return next(matches, None)
 

@@ -46,13 +46,13 @@ _SCANS: Final = 5  # Attempts to read all pages between two compactions.
 
 
 class KeyValue(NamedTuple):
-    """A key with one of its versions.
+    """A key with its value and metadata at one revision.
 
     Attributes:
-        create_revision: at which the key came to be.
-        mod_revision: at which it got this value.
-        version: how often it has been put since it came to be; 0 in the event of a deletion.
-        lease: with which it ends; 0 is none.
+        create_revision: the revision that created the key.
+        mod_revision: the revision that last modified the key.
+        version: the number of puts since the key was created; 0 in a delete event.
+        lease: the id of the key's lease; 0 means none.
     """
 
     key: bytes
@@ -64,7 +64,7 @@ class KeyValue(NamedTuple):
 
 
 class Event(NamedTuple):
-    """A change of a key: what it has since, and what it had before."""
+    """A change of a key, with its new and its previous state."""
 
     kv: KeyValue
     prev_kv: KeyValue | None
@@ -79,10 +79,10 @@ class TxnResult(NamedTuple):
     """The result of a transaction.
 
     Attributes:
-        succeeded: whether the compares held.
+        succeeded: whether all comparisons held.
         responses: for each request that was executed: a list of `KeyValue` for `get`, the number of deleted keys for
             `delete`, None for `put`.
-        revision: of the store afterwards.
+        revision: the store's revision after the transaction.
     """
 
     succeeded: bool
@@ -91,29 +91,29 @@ class TxnResult(NamedTuple):
 
 
 def compare(key: bytes, target: str, result: str, value: int | bytes) -> Request:
-    """A condition of a transaction.
+    """Build a comparison for a transaction.
 
     Args:
-        key: an absent one has the version 0.
+        key: the key to compare; a missing key has version 0.
         target: "VALUE", "VERSION", "CREATE", "MOD" or "LEASE".
         result: "EQUAL", "NOT_EQUAL", "GREATER" or "LESS".
-        value: with which it is compared.
+        value: the value to compare with.
     """
     return {"key": key, "target": target, "result": result, "value": value}
 
 
 def put(key: bytes, value: bytes, lease: int = 0) -> Request:
-    """A request of a transaction: store a value."""
+    """Build a transaction's operation that stores a value."""
     return {"op": "put", "key": key, "value": value, "lease": lease}
 
 
 def get(key: bytes, range_end: bytes = b"") -> Request:
-    """A request of a transaction: read a key or a range."""
+    """Build a transaction's operation that reads a key or a range."""
     return {"op": "range", "key": key, "range_end": range_end}
 
 
 def delete(key: bytes, range_end: bytes = b"") -> Request:
-    """A request of a transaction: delete a key or a range."""
+    """Build a transaction's operation that deletes a key or a range."""
     return {"op": "delete_range", "key": key, "range_end": range_end}
 
 
@@ -121,8 +121,8 @@ class _Calls:
     """Keys and values of bytes, with revisions.
 
     Args:
-        client: of a group that runs the state machine "kv".
-        timeout: of each request, seconds; None waits without limit.
+        client: a client of a group that runs the state machine "kv".
+        timeout: the timeout of each request, in seconds; None waits without limit.
     """
 
     def __init__(self, client: Client, timeout: float | None = 10.0) -> None:
@@ -137,11 +137,11 @@ class _Calls:
         self._changes = batched(client, self._propose, TransitionFailed)
 
     def _get(self, key: bytes, revision: int = 0) -> Steps[bytes | None]:
-        """The value of a key; None if there is none.
+        """Return the value of a key, or None if it does not exist.
 
         Args:
-            key: bytes.
-            revision: an earlier one than the present 0, as long as it is not compacted.
+            key: the key, as bytes.
+            revision: the revision to read; 0 means the current one.
 
         Raises:
             InvalidArgument: the key is not bytes, or the revision is compacted or in the future.
@@ -150,7 +150,7 @@ class _Calls:
         return found["kvs"][0][1] if found["kvs"] else None
 
     def _range(self, key: bytes, range_end: bytes, limit: int = 0, revision: int = 0) -> Steps[list[KeyValue]]:
-        """The keys from `key` on, and before `range_end`, in their order; see `get`."""
+        """Return the keys in [key, range_end), sorted; see `get`."""
         for _ in range(0 if revision else _SCANS - 1):
             try:
                 return (yield from self._pages(key, range_end, limit, revision))
@@ -172,11 +172,11 @@ class _Calls:
         return found[:limit] if limit > 0 else found
 
     def _prefix(self, prefix: bytes, limit: int = 0, revision: int = 0) -> Steps[list[KeyValue]]:
-        """The keys that begin with `prefix`, in their order; see `get`."""
+        """Return the keys that begin with `prefix`, sorted; see `get`."""
         return (yield from self._range(prefix or ALL, prefix_end(prefix), limit, revision))
 
     def _count(self, key: bytes, range_end: bytes, revision: int = 0) -> Steps[int]:
-        """How many keys there are from `key` on, and before `range_end`."""
+        """Return the number of keys in [key, range_end)."""
         request = {"op": "range", "key": key, "range_end": range_end, "count_only": True, "revision": revision}
         return (yield from self._ask(request))["count"]  # type: ignore[no-any-return]
 
@@ -184,8 +184,8 @@ class _Calls:
         """Store a value.
 
         Args:
-            key, value: bytes.
-            lease: the key ends with it; 0 is none.
+            key, value: the key and its value, as bytes.
+            lease: the id of a lease whose end deletes the key; 0 means none.
 
         Returns:
             The revision of the change.
@@ -194,44 +194,44 @@ class _Calls:
             InvalidArgument: an argument is invalid, or there is no such lease; nothing changed.
             QuotaExceeded: the state would grow beyond `max_state_bytes`; nothing changed.
             Unavailable, Overloaded: the group cannot be reached; nothing changed.
-            OutcomeUnknown: the value may have been stored, or not.
+            OutcomeUnknown: the value may or may not have been stored.
         """
         return (yield from self._change(put(key, value, lease)))["revision"]  # type: ignore[no-any-return]
 
     def _delete(self, key: bytes, range_end: bytes = b"") -> Steps[int]:
-        """Delete a key or a range.  Returns how many keys there were.  Raises as `put`."""
+        """Delete a key or a range, and return the number of deleted keys.  Raises the errors of `put`."""
         return (yield from self._change(delete(key, range_end)))["deleted"]  # type: ignore[no-any-return]
 
     def _txn(
         self, compares: Sequence[Request], success: Sequence[Request], failure: Sequence[Request] = ()
     ) -> Steps[TxnResult]:
-        """Execute `success` if all compares hold, else `failure`, as one change; raises as `put`.
+        """Atomically execute `success` if all comparisons hold, and otherwise `failure`.  Raises the errors of `put`.
 
-        The functions `compare`, `put`, `get` and `delete` of this module make the arguments.
+        The functions `compare`, `put`, `get` and `delete` of `raftplug_kv.client` build the arguments.
         """
         request = {"op": "txn", "compare": [*compares], "success": [*success], "failure": [*failure]}
         found = yield from self._change(request)
         return txn_result(found)
 
     def _compact(self, revision: int) -> Steps[None]:
-        """Forget what was replaced at or before a revision.  Raises as `put`."""
+        """Discard the history before a revision.  Raises the errors of `put`."""
         yield from self._change({"op": "compact", "revision": revision})
 
     def _revision(self) -> Steps[int]:
-        """The present revision."""
+        """Return the current revision."""
         return (yield from self._ask({"op": "status"}))["revision"]  # type: ignore[no-any-return]
 
     def _page(self, key: bytes, range_end: bytes, revision: int) -> Steps[tuple[list[KeyValue], bool, int]]:
-        """Some keys from `key` on, whether there are more, and the revision that was read."""
+        """Return a page of keys starting at `key`, whether more follow, and the revision that was read."""
         found = yield from self._ask({"op": "page", "key": key, "range_end": range_end, "revision": revision})
         return _kvs(found["kvs"]), found["more"], revision or found["revision"]
 
     def _grant(self, ttl: int, renew: bool = True) -> Steps[Lease]:
-        """Make a lease, which the client renews until it is revoked.
+        """Create a lease, which the client renews until it is revoked.
 
         Args:
-            ttl: seconds, 2 at least: how long its keys stay after this process has died.
-            renew: False leaves the renewals to the caller: see `renew`.
+            ttl: how long its keys outlive this process, in seconds; at least 2.
+            renew: if False, the caller must call `renew`.
         """
         while True:
             sent = clock()
@@ -248,11 +248,11 @@ class _Calls:
             return lease
 
     def _renew(self, lease: Lease | int) -> Steps[int]:
-        """Let a lease, or the one with this id, begin again.  Returns its TTL, or 0 if it has ended."""
+        """Renew a lease, given as an object or an id.  Return its TTL, or 0 if it has ended."""
         return (yield from self._change({"op": "lease_keepalive", "id": self._id(lease)}))["ttl"]  # type: ignore[no-any-return]
 
     def _revoke(self, lease: Lease | int) -> Steps[None]:
-        """End a lease, or the one with this id, and delete its keys.
+        """Revoke a lease, given as an object or an id, and delete its keys.
 
         Raises:
             As `put`, with Unconfirmed in place of Unavailable: this client stops renewing the lease in any case.
@@ -271,7 +271,7 @@ class _Calls:
         return lease.id
 
     def _leases(self) -> Steps[list[LeaseState]]:
-        """All leases, by their ids."""
+        """Return all leases, sorted by id."""
         ids = (yield from self._ask({"op": "leases"}))["leases"]
         found = []
         for id in ids:
@@ -290,12 +290,12 @@ class _Calls:
         return {**state, "keys": keys}
 
     def _ask(self, query: Request) -> Steps[Any]:
-        """Send one of the machine's queries for byte keys, and return its answer.  Raises as `get`."""
+        """Send one of the machine's queries for byte keys, and return its answer.  Raises the errors of `get`."""
         ask = self._reads if query["op"] == "range" else self._read
         return (yield from checked(self._client, ask(query), query["op"] == "several"))
 
     def _change(self, transition: Request) -> Steps[Any]:
-        """Send one of the machine's transitions for byte keys, and return its result.  Raises as `put`."""
+        """Send one of the machine's transitions for byte keys, and return its result.  Raises the errors of `put`."""
         if self._starting:
             yield from self._let_watches_start()
         propose = self._changes if transition["op"] in IN_SEVERAL else self._propose
@@ -327,7 +327,7 @@ class LeaseState(NamedTuple):
 
 
 class KV(_Calls, FormerMachine):
-    """Keys and values of bytes, as etcd has them::
+    """A client of the key-value store.  Keys and values are bytes, as in etcd::
 
     kv = KV(client)
     kv.put(b"jobs/7", b"new")
@@ -359,7 +359,7 @@ class KV(_Calls, FormerMachine):
     _read_page = sync(_Calls._page)
 
     def scan(self, prefix: bytes = b"", revision: int = 0) -> Iterator[KeyValue]:
-        """Iterate over the keys that begin with `prefix`, all as they were at one revision, however many there are.
+        """Iterate over all keys that begin with `prefix`, at one revision, reading them in pages.
 
         Raises:
             InvalidArgument: from the iterator: the revision was compacted meanwhile.
@@ -379,12 +379,13 @@ class KV(_Calls, FormerMachine):
         *,
         require_leader: bool = False,
     ) -> Iterator[Event]:
-        """Iterate over the changes of a key or a range, each once and in their order, also when nodes fail.
+        """Iterate over the changes of a key or a range, exactly once and in order, also across node failures.
 
         Args:
-            key, range_end: as of `range`.
-            revision: the first one; 0 is the next after this call, which waits for the group to confirm the watch.
-            timeout: seconds without a change after which the iteration ends; None is no limit.
+            key, range_end: the key, or the range [key, range_end).
+            revision: the first revision to deliver.  With 0 the watch starts now, and the call waits for the group to
+                confirm it.
+            timeout: seconds without a change after which the iteration ends; None means no limit.
             require_leader: fail, rather than wait, if no leader answers within the timeout of this `KV`.
 
         Raises:
@@ -403,10 +404,10 @@ class KV(_Calls, FormerMachine):
         *,
         require_leader: bool = False,
     ) -> Iterator[tuple[int, list[Event]]]:
-        """As `watch`, with all changes of a revision together.
+        """Like `watch`, but yield each revision with all of its events.
 
-        Keep the revision with what you make of them.  A process that begins with the next one misses nothing then, and
-        sees nothing twice.
+        Store the revision together with your results.  A watch that resumes at the next revision then has no gaps or
+        duplicates.
         """
         watching = self._watch(key, range_end, revision, timeout, require_leader)
         if not revision and watching.first is not None:
@@ -427,7 +428,7 @@ async def _async_events(revisions: AsyncIterator[tuple[int, list[Event]]]) -> As
 
 
 class AsyncKV(_Calls):
-    """As `KV`, for asyncio."""
+    """The asyncio form of `KV`."""
 
     get = coroutine(_Calls._get)
     range = coroutine(_Calls._range)

@@ -34,9 +34,9 @@ class DistributedDict(MutableMapping[str, Any]):
     raises `InvalidValue`.
 
     Args:
-        client: of a group that runs the state machine "kv".
+        client: a client of a group that runs the state machine "kv".
         prefix: the dict owns all keys of the store that start with it.
-        timeout: of each request, seconds; None waits without limit.
+        timeout: the timeout of each request, in seconds; None waits without limit.
         split_updates: False refuses such an `update`, so that every method is atomic.
     """
 
@@ -73,15 +73,15 @@ class DistributedDict(MutableMapping[str, Any]):
         return self._kv.count(*self._range)
 
     def items(self) -> ItemsView[str, Any]:
-        """A view; each iteration sees the items at one revision."""
+        """Return a view of the items.  Each iteration reads one revision."""
         return _Items(self)
 
     def values(self) -> ValuesView[Any]:
-        """A view; each iteration sees the values at one revision."""
+        """Return a view of the values.  Each iteration reads one revision."""
         return _Values(self)
 
     def copy(self) -> dict[str, Any]:
-        """All items at one revision, sorted by key."""
+        """Return all items at one revision, sorted by key."""
         found = self._scan()
         return dict(zip(map(self._name, found), self._values(found), strict=True))
 
@@ -90,7 +90,7 @@ class DistributedDict(MutableMapping[str, Any]):
         self._kv.delete(*self._range)
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        """Store `default` if the key is absent, and return the key's value.  Of concurrent callers one wins."""
+        """Store `default` if the key is absent, and return the key's value.  Only one concurrent caller stores it."""
         name = self._key(key)
         try:
             done = self._writer().txn([compare(name, "MOD", "EQUAL", 0)], [put(name, encoded(default))], [get(name)])
@@ -101,7 +101,7 @@ class DistributedDict(MutableMapping[str, Any]):
         return default if done.succeeded else self._value(done.responses[0][0])
 
     def pop(self, key: str, default: Any = _MISSING) -> Any:
-        """Delete a key and return its value.  Of concurrent callers one gets it."""
+        """Delete a key and return its value.  Only one concurrent caller gets it."""
         while found := self._find(key):
             value = self._value(found)  # First, so that a value which cannot be decoded stays.
             if self._if_unchanged(found, delete(found.key)):
@@ -157,12 +157,12 @@ class DistributedDict(MutableMapping[str, Any]):
                 txns = [txn for txn, answer in zip(txns, answers, strict=True) if answer is None]
 
     def update_with(self, key: str, function: Callable[[Any], Any], default: Any = None) -> Any:
-        """Replace a value by `function(value)`, and return that.  No concurrent change is lost.
+        """Atomically replace a value with `function(value)`, and return the new value.
 
         Args:
-            key: text.
-            function: gets the value; it may be called again, with a newer one.
-            default: the value if there is none.
+            key: the key to update.
+            function: computes the new value; it is called again after a concurrent change.
+            default: passed to `function` if the key is missing.
         """
         while True:
             found = self._find(key)

@@ -30,14 +30,14 @@ class KVError(ValueError):
     """A request was refused; nothing was changed.
 
     Attributes:
-        code: of gRPC.
+        code: the gRPC status code.
     """
 
     code: ClassVar[int] = 3
 
 
 class InvalidRequest(KVError):
-    """The request is wrong, whatever the state."""
+    """The request is invalid, regardless of the state."""
 
 
 class LeaseNotFound(KVError):
@@ -50,7 +50,7 @@ class LeaseNotFound(KVError):
 
 
 class LeaseExists(KVError):
-    """There is a lease with this id already."""
+    """A lease with this id already exists."""
 
     code = 9
 

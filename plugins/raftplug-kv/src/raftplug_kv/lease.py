@@ -13,8 +13,8 @@ class Lease:
     """A lease.  Its client renews it until it is stopped, revoked or lost, also if this object is discarded.
 
     Attributes:
-        id: for `put`.
-        ttl: seconds.
+        id: the lease id, to pass to `put`.
+        ttl: the time to live, in seconds.
         lost: a future that completes if a renewed lease was revoked by another client, could not be renewed for 90 %
             of its TTL, or its client was closed.  Renewal then stops; grant a new lease.
     """
@@ -28,10 +28,10 @@ class Lease:
         self.lost: Future[None] = self._hold.lost
 
     def used_with(self, client: Client) -> None:
-        """Note a client that acts on this lease.
+        """Check that a client may act on this lease.
 
         Raises:
-            InvalidArgument: a forked child has inherited both, so it would end or prolong its parent's lease by chance.
+            InvalidArgument: a forked child inherited both, and would revoke or renew its parent's lease.
         """
         if client in self._clients:
             self._hold.require_own("this lease")

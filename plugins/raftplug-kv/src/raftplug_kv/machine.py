@@ -53,7 +53,7 @@ _ASKS: Final = {op: sys.intern(f"_ask_{op}") for op in QUERIES}
 
 
 class Machine(StateMachine):
-    """Keys of text with plain values, and keys of bytes with revisions: docs/kv.md lists the requests."""
+    """The state machine "kv": byte keys with revisions, and text keys with plain data.  See docs/kv.md."""
 
     version = 2
 
@@ -83,7 +83,7 @@ class Machine(StateMachine):
         """Apply a transition.
 
         Raises:
-            ValueError: it is none of this machine's, or does not fit the state; nothing was changed.
+            ValueError: the transition is invalid, or conflicts with the state; nothing was changed.
         """
         if not at.wall_us and not at.time_us and at.client:  # Logged without time, so by a release with text keys only.
             _op(transition, frozenset(values.CHANGES))
@@ -258,7 +258,7 @@ class Machine(StateMachine):
         return due if grace is None else grace if due is None else min(due, grace)
 
     def tick(self, at: ApplyContext) -> None:
-        """End the leases that are due, and remove their keys, each lease's at one revision."""
+        """Expire the leases that are due, and delete the keys of each in one revision."""
         if self._grace_ends is not None and self._grace_ends <= at.time_us:
             self._grace_ends = None
             self._forget(at)
@@ -362,7 +362,7 @@ class Machine(StateMachine):
         """Answer a query.
 
         Raises:
-            ValueError: it is none of this machine's, or asks for what is not there.
+            ValueError: the query is invalid, or names something that does not exist.
         """
         op = _op(request, QUERIES)
         return self._values.get(request) if op == "get" else getattr(self, _ASKS[op])(complete(request))
@@ -462,25 +462,25 @@ class Machine(StateMachine):
     # -- snapshots and digests -------------------------------------------------------------------------------------
 
     def digest(self) -> bytes:
-        """Return 16 bytes that are the same wherever the items are."""
+        """Return a 16-byte hash of the state."""
         return digest_of(self._values.sum.value(), self._store.sum, self._store.revision, self._formats.digest)
 
     def size(self) -> int:
-        """The bytes that count towards the quota: present keys and values, and leases; no history."""
+        """Return the bytes that count towards the quota: current keys, values and leases, without history."""
         return self._values.size + self._store.size + self._formats.size + quota.LEASE_BYTES * len(self._leases)
 
     def state_sizes(self) -> dict[str, int]:
-        """The bytes of the present state and of the history."""
+        """Return the sizes of the current state and of the history."""
         return {"state": self.size(), "history": self._store.history}
 
     def create_snapshot(self, last_included_index: int, last_included_term: int) -> Snapshot:
         return Snapshot(last_included_index, last_included_term, snapshots.to_plain(self._capture()))
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
-        """Take over the state of a snapshot.
+        """Replace the state with that of a snapshot.
 
         Raises:
-            ValueError: it is none of this machine's; nothing was changed.
+            ValueError: the snapshot is invalid; nothing was changed.
         """
         self._adopt(snapshots.from_plain(snapshot.data))
 
@@ -488,10 +488,10 @@ class Machine(StateMachine):
         return snapshots.to_stream(self._capture())
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterator[bytes]) -> None:
-        """Take over the state that `stream_snapshot` gave.
+        """Replace the state with the output of `stream_snapshot`.
 
         Raises:
-            ValueError: it is none of this machine's; what was there before is gone all the same, to make room.
+            ValueError: the snapshot is invalid.  The previous state is discarded first, to save memory.
         """
         self.__init__()  # type: ignore[misc]
         try:
@@ -531,7 +531,7 @@ class Machine(StateMachine):
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
     def example_transition(self, random: Random) -> Any:
-        """A transition that fits the state, more often than not."""
+        """Return a random transition for the contract kit; most are valid in the current state."""
         if random.random() < 0.2:
             name, value = random.choice("abcdef"), random.choice([None, 1, 0.5, "text", b"bytes", [1, [2]], {"a": [3]}])
             op = random.choice(values.CHANGES)
@@ -567,7 +567,7 @@ class Machine(StateMachine):
         )
 
     def example_query(self, random: Random) -> Any:
-        """A query whose answer depends on the state, more often than not."""
+        """Return a random query for the contract kit; most depend on the state."""
         key, end = random.choice((b"a", b"b", b"ba", b"c")), random.choice((b"", b"c", ALL))
         watch = {"op": "watch", "key": key, "range_end": end}
         return random.choice(

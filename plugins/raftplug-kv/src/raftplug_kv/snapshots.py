@@ -42,7 +42,7 @@ def from_plain(data: Any) -> State:
     if type(data) is list and data and type(data[0]) is dict:
         header, data = _checked(data[0]), data[-1]
     if type(data) is not dict or any(type(key) is not str for key in data):
-        raise ValueError("this is no snapshot of a kv machine")
+        raise ValueError("this is not a snapshot of a kv machine")
     match data:
         case {"values": dict(), "leases": [int(), list()], "store": [[int(), int(), int(), int()], *_]}:
             return State(header, dict(data["values"]), data["leases"], map(list, data["store"]))

@@ -23,7 +23,7 @@ from raftplug_kv.records import HASH, HEAD, OVERHEAD, cost, costs, leases, numbe
 from raftplug_kv.traces import Traces
 
 ALL: Final = b"\0"
-"""As the end of a range: it has no end."""
+"""As `range_end`, selects all keys from `key` on."""
 _PART_BYTES: Final = 32 << 10
 _FEW: Final = 32  # Revisions that are quicker to visit than to select.
 _MANY: Final = 1_000  # Keys of a revision that are quicker to bisect than to visit.
@@ -454,7 +454,7 @@ def limit_of(key: bytes, end: bytes) -> bytes | None:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The end of the range of all keys that begin with `prefix`."""
+    """Return the `range_end` that selects all keys beginning with `prefix`."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else ALL
 

@@ -27,16 +27,16 @@ _POLL_S: Final = 0.5
 class LeaderOnly:
     """Pauses a scheduler while this process does not lead an election, and resumes it when it does.
 
-    It contends for the election, in a thread, from the start of the scheduler to its shutdown.  The schedulers should
-    have one job store together, in which the next leader finds what is due.  Make it before the start::
+    It campaigns in a thread while the scheduler runs.  The schedulers should share one job store, so that the next
+    leader finds the jobs that are due.  Create it before you start the scheduler::
 
         scheduler = BackgroundScheduler()
         LeaderOnly(scheduler, Election(client, "scheduler"))
         scheduler.start()
 
     Args:
-        scheduler: of any kind that APScheduler 3 has.
-        election: for this scheduler alone.
+        scheduler: any scheduler of APScheduler 3.
+        election: an `Election` object that nothing else uses.
     """
 
     def __init__(self, scheduler: BaseScheduler, election: Election) -> None:

@@ -18,19 +18,19 @@ class _Gate(Items):
     """A barrier.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the barrier.
-        timeout: of `create` and `remove`; None is no limit.
+        client: a client of a group that runs the state machine "primitives".
+        name: the barrier's name.
+        timeout: the timeout of `create` and `remove`, in seconds; None means no limit.
     """
 
     _kind = "barrier"
 
     def _create(self) -> Steps[bool]:
-        """Have clients wait from now on.  Returns False if the barrier was there.  Raises as `Map.put`."""
+        """Create the barrier, so that `wait` blocks.  Return False if it existed.  Raises the errors of `Map.put`."""
         return (yield from self._store({"": None}, expect=[[""]]))[0]
 
     def _remove(self) -> Steps[bool]:
-        """Let all clients go on.  Returns False if there was no barrier.  Raises as `Map.put`."""
+        """Remove the barrier, releasing all waiters.  Return False if it did not exist.  Raises as `create` does."""
         return bool((yield from self._store(remove=[""]))[1])
 
     def _wait(self, timeout: float | None = None) -> Steps[bool]:
@@ -40,7 +40,7 @@ class _Gate(Items):
             timeout: seconds; None waits without limit.
 
         Returns:
-            False if the time is over.
+            False on timeout.
         """
         until, query = end_of(seconds_of(timeout)), {"op": "map", "name": self._place}
         return (yield from _wait_for(self._client, query, lambda items: not items, until, limit_of(until)))
@@ -71,17 +71,17 @@ class _Meeting(Contender):
     """A barrier.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the barrier.
+        client: a client of a group that runs the state machine "primitives".
+        name: the barrier's name.
         count: how many clients enter and leave together; the same for all.
-        options: as `Lock` takes them; a client that dies has left when its `ttl` is over.
+        options: those of `Lock`.  A client that dies leaves when its `ttl` expires.
     """
 
     _kind = "barrier"
 
     def __init__(self, client: Client, name: str, count: int, **options: Any) -> None:
         if type(count) is not int or count < 1:
-            raise InvalidArgument(f"count must be a whole number from 1 on, not {count!r}")
+            raise InvalidArgument(f"count must be a positive integer, not {count!r}")
         super().__init__(client, name, **options)
         self._limit = count
 
@@ -92,7 +92,7 @@ class _Meeting(Contender):
             timeout: seconds; None waits without limit.
 
         Returns:
-            False if the time is over; this client does not count then.
+            False on timeout; this client then no longer counts.
         """
         return (yield from self._acquire(seconds_of(timeout)))
 
@@ -103,7 +103,7 @@ class _Meeting(Contender):
             timeout: seconds; None waits without limit.
 
         Returns:
-            False if the time is over; this client has left all the same.
+            False on timeout; this client has left anyway.
 
         Raises:
             NotHeld: this object has not entered.

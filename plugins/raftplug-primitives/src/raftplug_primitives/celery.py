@@ -90,7 +90,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
                 return 0.0
             delay: float = max(0.0, super().tick(*arguments, **options))  # Celery subtracts a drift of 10 ms.
         except RaftplugError as error:
-            _logger.warning("Celery beat waits for its raftplug group: %s", error)
+            _logger.warning("Celery beat is waiting for its raftplug group: %s", error)
         except OperationalError as error:
             _logger.warning("Celery beat is a standby until it can reach its broker: %s", error)
             self._resign()

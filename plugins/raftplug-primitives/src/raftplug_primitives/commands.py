@@ -117,7 +117,7 @@ def run(
             code = conflict_exit_code
             if code:
                 conflict = click.ClickException(str(error))
-                conflict.exit_code = code
+                conflict.exit_code = code  # type: ignore[misc]
                 raise conflict from None
     raise click.exceptions.Exit(code)
 

@@ -72,13 +72,13 @@ class Contender:
     A ticket in the resource's queue has a lease of `ttl` seconds, which the client renews in its own thread.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the resource.
-        ttl: seconds, 1 to 86,400: how long the resource stays held after this process has died.
+        client: a client of a group that runs the state machine "primitives".
+        name: the resource's name.
+        ttl: how long the resource stays held after this process dies; 1 to 86,400 seconds.
         timeout: seconds that `with` waits at most; None waits without limit, 0 only tries.  It also limits
             requests that do not wait, such as `locked`; these get at least a second, and 10 with None.
-        renew: False: the resource is lost when the TTL is over, unless `extend` is called.
-        holder: the text that others see; None is host and process id.
+        renew: if False, the resource is lost when the TTL expires, unless `extend` is called.
+        holder: the name that others see; by default the host and process id.
         value: plain data that others see.
 
     Raises:
@@ -121,7 +121,7 @@ class Contender:
     # -- without I/O -----------------------------------------------------------------------------------------------
 
     def is_held(self) -> bool:
-        """Whether this object holds the resource for certain.  It sends no request."""
+        """Whether this object certainly holds the resource.  It sends no request."""
         hold = self._hold
         return hold is not None and hold.is_held()
 
@@ -136,7 +136,7 @@ class Contender:
 
     @property
     def lost(self) -> Future[None]:
-        """A future that ends once the resource is lost; not if it is released.
+        """A future that completes when the resource is lost, but not when it is released.
 
         Raises:
             NotHeld: the resource was not acquired, or was released.
@@ -144,9 +144,9 @@ class Contender:
         return self._held().lost
 
     def cancel(self) -> None:
-        """End the wait of another thread: its `acquire` returns False, and so does each later one of this object.
+        """Cancel another thread's wait.  Its `acquire` returns False, and so do later calls on this object.
 
-        What this object holds, it keeps.
+        A resource that is already held is not released.
         """
         self._is_cancelled = True
         for hold in self._waiting.copy():

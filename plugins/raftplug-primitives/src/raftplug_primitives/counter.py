@@ -14,11 +14,11 @@ class _Calls:
     """A counter.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the counter.
+        client: a client of a group that runs the state machine "primitives".
+        name: the counter's name.
         default: its value before the first change.  An int makes a counter of ints, from -2^63 to 2^64 - 1, and a float
             one of floats.
-        timeout: of each request; None is no limit.
+        timeout: the timeout of each request, in seconds; None means no limit.
     """
 
     def __init__(
@@ -36,18 +36,18 @@ class _Calls:
         Raises:
             InvalidArgument: the amount has another type than the counter, or the sum is out of range; nothing changed.
             Unavailable, Overloaded: the group cannot be reached; nothing changed.
-            OutcomeUnknown: the amount may have been added, or not.
+            OutcomeUnknown: the amount may or may not have been added.
         """
         _, after = yield from self._propose("counter_add", amount=amount)
         return after  # type: ignore[no-any-return]
 
     def _value(self) -> Steps[int | float]:
-        """The value, with every change that was acknowledged before the call."""
+        """Return the value, by a linearizable read."""
         value = yield from read(self._client, {"op": "counter", "name": self.name}, self._request_s)
         return self._default if value is None else value
 
     def _compare_and_set(self, expect: int | float, value: int | float) -> Steps[bool]:
-        """Store `value` if the counter has the value `expect`.  Returns whether it had.  Raises as `add`."""
+        """Store `value` if the counter equals `expect`, and return whether it did.  Raises the errors of `add`."""
         return (yield from self._propose("counter_set", expect=expect, value=value))  # type: ignore[no-any-return]
 
     def _propose(self, op: str, **fields: Any) -> Steps[Any]:
@@ -56,7 +56,7 @@ class _Calls:
 
 
 class Counter(_Calls):
-    """A counter::
+    """A counter that all clients share::
 
     hits = Counter(client, "hits")
     hits.add(5)

@@ -35,16 +35,16 @@ class _Candidate(_Public):
     _kind = "election"
 
     def is_leader(self) -> bool:
-        """Whether this object leads for certain.  It asks nobody."""
+        """Whether this object is certainly the leader.  It sends no request."""
         return self.is_held()
 
     def _leader(self) -> Steps[Holder | None]:
-        """The leader; None if there is none."""
+        """Return the leader, or None if there is none."""
         return _first((yield from self._holders()))
 
 
 class Election(_Candidate, Lock):
-    """An election.  Candidates lead in their order, each until it resigns or its lease ends; otherwise as `Lock`.
+    """An election.  Candidates lead in order of arrival, each until it resigns or its lease ends; otherwise as `Lock`.
 
     ::
 
@@ -63,12 +63,12 @@ class Election(_Candidate, Lock):
             return function(*args, **kwargs)
 
     def observe(self, timeout: float | None = None) -> Iterator[Holder | None]:
-        """Iterate over the leaders: first the present one, or None, then each change.
+        """Iterate over the leaders: first the current one, or None, then each change.
 
-        Leaders that follow each other at once may be left out, but not the last one.
+        Short-lived leaders may be skipped, but never the latest.
 
         Args:
-            timeout: seconds without a change after which the iteration ends; None is no limit.
+            timeout: seconds without a change after which the iteration ends; None means no limit.
         """
         return Observer(self._client, self._query(), timeout, lambda found: _first(holders_of(found))).started()
 
@@ -110,12 +110,12 @@ class Group(_Member, Lock):
     members = sync(Contender._holders)
 
     def observe(self, timeout: float | None = None) -> Iterator[list[Holder]]:
-        """Iterate over the members in the order in which they joined: first the present ones, then after each change.
+        """Iterate over the members in the order in which they joined: first the current ones, then after each change.
 
-        Changes that follow each other at once may come together.
+        Rapid changes may be coalesced.
 
         Args:
-            timeout: seconds without a change after which the iteration ends; None is no limit.
+            timeout: seconds without a change after which the iteration ends; None means no limit.
         """
         return Observer(self._client, self._query(), timeout, holders_of).started()
 

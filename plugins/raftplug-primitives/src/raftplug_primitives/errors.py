@@ -11,8 +11,8 @@ class NotAcquired(RaftplugError):
     """The resource was not granted in time.
 
     Attributes:
-        name: of the lock, semaphore or election.
-        holder: who holds it; None if `cancel` ended the wait.
+        name: the name of the lock, semaphore or election.
+        holder: the current holder's name; None if `cancel` ended the wait.
         since: the leader's wall clock when it was granted, µs since 1970.
     """
 
@@ -33,7 +33,7 @@ class LockLost(RaftplugError):
     """The lease ended while the resource was held: another client may hold it now.
 
     Attributes:
-        name: of the lock, semaphore or election.
+        name: the name of the lock, semaphore or election.
         token: the fencing token that this client had.
     """
 
@@ -50,7 +50,7 @@ class NotHeld(RaftplugError, RuntimeError):
     """This object does not hold the resource.
 
     Attributes:
-        name: of the lock, semaphore or election.
+        name: the name of the lock, semaphore or election.
     """
 
     def __init__(self, name: str) -> None:

@@ -20,11 +20,11 @@ class _Lease:
     """A lease.  While it lasts, other holders are refused, also those of a `Lock` of the same name.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the lease.
-        ttl: seconds, 1 to 86,400, that it lasts after each `obtain`.
-        holder: who asks: objects and processes with the same text share the lease.  None is host and process id.
-        timeout: of each request; None is no limit.
+        client: a client of a group that runs the state machine "primitives".
+        name: the lease's name.
+        ttl: how long it lasts after each `obtain`; 1 to 86,400 seconds.
+        holder: the holder's name, by default the host and process id.  Objects with the same name share the lease.
+        timeout: the timeout of each request, in seconds; None means no limit.
 
     Raises:
         InvalidArgument: an argument is invalid.
@@ -58,7 +58,7 @@ class _Lease:
         return lease_ticket(self.name, self._holder)
 
     def is_held(self) -> bool:
-        """Whether the holder has the lease for certain.  It sends no request."""
+        """Whether the holder certainly has the lease.  It sends no request."""
         return bool(self._token) and clock() < self._deadline and os.getpid() == self._pid
 
     @property
@@ -73,7 +73,7 @@ class _Lease:
         return self._token
 
     def _obtain(self) -> Steps[bool]:
-        """Obtain the lease, or let it begin again if this holder has it.  It does not wait for another holder.
+        """Obtain the lease, or renew it if this holder has it.  It does not wait for another holder.
 
         Raises:
             ClusterError: the group cannot be reached.
@@ -112,10 +112,10 @@ class _Lease:
         return self.is_held()
 
     def _release(self) -> Steps[bool]:
-        """End the lease.  Returns False if this holder did not have it any more.
+        """Release the lease.  Return False if this holder no longer had it.
 
         Raises:
-            ClusterError: the group cannot be reached; the lease ends when the TTL is over.
+            ClusterError: the group cannot be reached; the lease expires after its TTL.
         """
         if self._token and self._pid != os.getpid():  # It was obtained before a fork, and is the parent's.
             return False
@@ -124,7 +124,7 @@ class _Lease:
 
 
 class Lease(_Lease):
-    """A lease::
+    """A named lease that is not renewed in the background::
 
     lease = Lease(client, "cleanup", ttl=3600)
     if lease.obtain():

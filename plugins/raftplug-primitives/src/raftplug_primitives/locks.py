@@ -19,7 +19,7 @@ class Lock(Contender):
         with Lock(client, "report") as lock:
             write(report, fence=lock.token)
 
-    Clients get it in the order in which they asked.  `with` raises NotAcquired if the lock was not granted in time, and
+    It is granted in order of arrival.  `with` raises NotAcquired if the lock was not granted in time, and
     LockLost at its end if it was lost meanwhile.
     """
 
@@ -67,7 +67,7 @@ class AsyncLock(Contender):
 
 
 class RLock(Reentrant, Lock):
-    """A lock that its owning thread may acquire again; the last release gives it back."""
+    """A reentrant lock: its owning thread may acquire it again, and the last release frees it."""
 
 
 class AsyncRLock(Reentrant, AsyncLock):
@@ -75,7 +75,7 @@ class AsyncRLock(Reentrant, AsyncLock):
 
 
 class WriteLock(Lock):
-    """The same as `Lock`: it excludes those who hold a `ReadLock` of this name."""
+    """An exclusive lock, the same as `Lock`.  It excludes a `ReadLock` of the same name."""
 
 
 class AsyncWriteLock(AsyncLock):
@@ -83,9 +83,9 @@ class AsyncWriteLock(AsyncLock):
 
 
 class ReadLock(Lock):
-    """A lock that many hold together, and that excludes a `WriteLock` or `Lock` of the same name.
+    """A shared lock, which excludes a `WriteLock` or `Lock` of the same name.
 
-    One that waits for the write lock is not overtaken by later readers.
+    A waiting writer is not overtaken by later readers.
     """
 
     _limit = 0
@@ -101,14 +101,14 @@ class _Slots(Contender):
     """As `Contender`.
 
     Args:
-        limit: how many may hold the semaphore; the same for all who use it at a time.
+        limit: the maximum number of holders; all concurrent users must give the same value.
     """
 
     _kind = "semaphore"
 
     def __init__(self, client: Client, name: str, limit: int, *arguments: Any, **options: Any) -> None:
         if type(limit) is not int or limit < 1:
-            raise InvalidArgument(f"limit must be a whole number from 1 on, not {limit!r}")
+            raise InvalidArgument(f"limit must be a positive integer, not {limit!r}")
         super().__init__(client, name, *arguments, **options)
         self._limit = limit
 

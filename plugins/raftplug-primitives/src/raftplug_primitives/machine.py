@@ -167,7 +167,7 @@ class Primitives(StateMachine):
         """Apply a transition.
 
         Raises:
-            ValueError: it is none of this machine's, or does not fit the state; nothing was changed.
+            ValueError: the transition is invalid, or conflicts with the state; nothing was changed.
             QuotaExceeded: it would grow the state beyond `at.max_state_bytes`; nothing was changed.
         """
         self._index = at.index
@@ -386,7 +386,7 @@ class Primitives(StateMachine):
         """Answer a query.
 
         Raises:
-            ValueError: it is none of this machine's.
+            ValueError: the query is invalid.
         """
         fields = QUERIES.parse(request)
         op = fields.pop("op")
@@ -534,15 +534,14 @@ class Primitives(StateMachine):
         self._sum.value()  # Now, rather than in the first digest.
 
     def digest(self) -> bytes:
-        """Return 16 bytes that are equal if the states are: the sum of the hashes of all tickets, items and counters.
+        """Return a 16-byte hash of all tickets, items and counters.
 
-        The times at which leases end are left out, since each renewal changes many: a difference there soon becomes one
-        of the tickets.
+        Expiry times are left out, since each renewal changes many; a difference in them soon shows in the tickets.
         """
         return digest_of(self._sum.value(), self._maps.sum())
 
     def size(self) -> int:
-        """The encoded bytes of all tickets, items and counters."""
+        """Return the encoded size of all tickets, items and counters."""
         return self._size + self._maps.size()
 
     def state_sizes(self) -> dict[str, int]:
@@ -560,7 +559,7 @@ class Primitives(StateMachine):
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
     def example_transition(self, random: Random) -> Any:
-        """A transition that fits the state, more often than not."""
+        """Return a random transition for the contract kit; most are valid in the current state."""
         name, ticket = random.choice("abc"), random.randrange(1, 1 << 40)
         tickets = [random.choice(list(self._tickets) or [ticket]) for _ in range(random.randrange(1, 4))]
         kind = random.choice(KINDS)
@@ -588,7 +587,7 @@ class Primitives(StateMachine):
         )
 
     def example_query(self, random: Random) -> Any:
-        """A query whose answer depends on the state, more often than not."""
+        """Return a random query for the contract kit; most depend on the state."""
         name, kind = random.choice("abc"), random.choice(KINDS)
         tokens = [each.token for each in self._queue(kind, name).holders.values()]
         return random.choice(

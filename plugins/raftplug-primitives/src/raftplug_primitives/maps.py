@@ -68,16 +68,16 @@ class Items:
                 raise
 
     def _clear(self) -> Steps[None]:
-        """Remove all items.  Raises as `put`."""
+        """Remove all items.  Raises the errors of `put`."""
         fields: dict[str, Any] = {"expect": [], "put": [], "remove": None, "owner": None}
         yield from proposed(self._client, {"op": "store", "name": self._place, **fields}, self._request_s)
 
     def _size(self) -> Steps[int]:
-        """How many items there are."""
+        """Return the number of items."""
         return (yield from read(self._client, {"op": "map_size", "name": self._place}, self._request_s))  # type: ignore[no-any-return]
 
     def _has(self, key: Key) -> Steps[bool]:
-        """Whether there is such a key, or member."""
+        """Whether the key or member exists."""
         return bool((yield from self._item(key)))
 
     def _item(self, key: Key) -> Steps[list[Any]]:
@@ -127,13 +127,13 @@ class _Map(Items):
     """A map from text, whole numbers or bytes to plain data.  Each call is one request, and atomic.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the map.
-        timeout: of each request; None is no limit.
+        client: a client of a group that runs the state machine "primitives".
+        name: the map's name.
+        timeout: the timeout of each request, in seconds; None means no limit.
     """
 
     def _get(self, key: Key, default: Any = None) -> Steps[Any]:
-        """The value of a key, or the default."""
+        """Return the value of a key, or the default."""
         found = yield from self._item(key)
         return found[0] if found else default
 
@@ -141,44 +141,44 @@ class _Map(Items):
         """Store a value.
 
         Args:
-            key: text, a whole number or bytes.
+            key: a str, int or bytes.
             value: plain data.
-            owner: what this client holds, such as a `Group`: when that is released or lost, the item is removed.
+            owner: a held resource, such as a `Group`.  The item is removed when that is released or lost.
 
         Raises:
-            InvalidArgument: the key is none of these.
+            InvalidArgument: the key has another type.
             QuotaExceeded: the group's state is full; nothing changed.
             NotHeld, LockLost: the owner holds nothing; nothing changed.
             Unavailable, Overloaded: the group cannot be reached; nothing changed.
-            OutcomeUnknown: the value may have been stored, or not.
+            OutcomeUnknown: the value may or may not have been stored.
         """
         yield from self._store({key: value}, owner=owner)
 
     def _update(self, items: Mapping[Key, Any], owner: Contender | None = None) -> Steps[None]:
-        """Store many values, all or none.  Otherwise as `put`."""
+        """Store several values atomically.  Otherwise like `put`."""
         yield from self._store_all(dict(items), owner)
 
     def _pop(self, key: Key, default: Any = None) -> Steps[Any]:
-        """Remove a key, and return its value or the default.  Raises as `put`."""
+        """Remove a key, and return its value or the default.  Raises the errors of `put`."""
         _, before = yield from self._store(remove=[key])
         return before.get(key, default)
 
     def _setdefault(self, key: Key, value: Any = None, owner: Contender | None = None) -> Steps[Any]:
-        """Store a value if there is no such key.  Returns the value that the key has then.  Raises as `put`."""
+        """Store a value if the key is missing, and return the key's value.  Raises the errors of `put`."""
         is_done, before = yield from self._store({key: value}, expect=[[key]], owner=owner)
         return value if is_done else before[key]
 
     def _compare_and_set(self, key: Key, expect: Any, value: Any) -> Steps[bool]:
-        """Store `value` if the key has the value `expect`.  For both, None is the absence of the key.
+        """Store `value` if the key has the value `expect`.  For both, None stands for a missing key.
 
-        Returns whether it had.  Raises as `put`.
+        Returns whether it was stored.  Raises the errors of `put`.
         """
         expected = [[key] if expect is None else [key, expect]]
         change: dict[str, Any] = {"remove": [key]} if value is None else {"put": {key: value}}
         return (yield from self._store(expect=expected, **change))[0]
 
     def _copy(self) -> Steps[dict[Key, Any]]:
-        """All items at one moment, in the order in which their keys were added."""
+        """Return a consistent copy of all items, in insertion order."""
         return (yield from self._all())
 
 
@@ -224,24 +224,24 @@ class Map(_Map, _Collection):
         return iter(self.copy())
 
     def keys(self) -> KeysView[Key]:
-        """Those of a copy."""
+        """Return the keys of a consistent copy."""
         return self.copy().keys()
 
     def values(self) -> ValuesView[Any]:
-        """Those of a copy."""
+        """Return the values of a consistent copy."""
         return self.copy().values()
 
     def items(self) -> ItemsView[Key, Any]:
-        """Those of a copy."""
+        """Return the items of a consistent copy."""
         return self.copy().items()
 
     def observe(self, timeout: float | None = None) -> Iterator[dict[Key, Any]]:
-        """Iterate over copies of the map: first the present one, then one after each change.
+        """Iterate over copies of the map: first the current one, then one after each change.
 
-        Changes that follow each other at once may come together, but the last one is not left out.
+        Rapid changes may be coalesced, but the latest state is always delivered.
 
         Args:
-            timeout: seconds without a change after which the iteration ends; None is no limit.
+            timeout: seconds without a change after which the iteration ends; None means no limit.
         """
         return Observer(self._client, self._query(), timeout, dict).started()
 
@@ -267,9 +267,9 @@ class _Set(Items):
     """A set of texts, whole numbers or bytes.  Each call is one request, and atomic.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the set.
-        timeout: of each request; None is no limit.
+        client: a client of a group that runs the state machine "primitives".
+        name: the set's name.
+        timeout: the timeout of each request, in seconds; None means no limit.
     """
 
     _kind = "set"
@@ -280,11 +280,11 @@ class _Set(Items):
         return not before
 
     def _update(self, members: Iterable[Key], owner: Contender | None = None) -> Steps[None]:
-        """Add many members, all or none.  Otherwise as `add`."""
+        """Add several members atomically.  Otherwise like `add`."""
         yield from self._store(dict.fromkeys(members), owner=owner)
 
     def _discard(self, member: Key) -> Steps[bool]:
-        """Remove a member.  Returns whether it was there.  Raises as `add`."""
+        """Remove a member.  Returns whether it was there.  Raises the errors of `add`."""
         _, before = yield from self._store(remove=[member])
         return bool(before)
 
@@ -298,7 +298,7 @@ class _Set(Items):
         return (yield from self._popitem())[0]
 
     def _copy(self) -> Steps[set[Key]]:
-        """All members at one moment."""
+        """Return a consistent copy of all members."""
         return set((yield from self._all()))
 
 
@@ -348,15 +348,15 @@ class _Value(Items):
     """A single value.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the value.
-        timeout: of each request; None is no limit.
+        client: a client of a group that runs the state machine "primitives".
+        name: the value's name.
+        timeout: the timeout of each request, in seconds; None means no limit.
     """
 
     _kind = "value"
 
     def _get(self) -> Steps[Any]:
-        """The value; None if there is none."""
+        """Return the value, or None if there is none."""
         return _only((yield from self._all()))
 
     def _set(self, value: Any, owner: Contender | None = None) -> Steps[None]:
@@ -365,7 +365,7 @@ class _Value(Items):
         yield from self._store(owner=owner, **change)
 
     def _compare_and_set(self, expect: Any, value: Any) -> Steps[bool]:
-        """Store `value` if the present one is `expect`.  For both, None is no value.  Returns whether it was."""
+        """Store `value` if the current one is `expect`, and return whether it was.  None stands for no value."""
         expected = [[""] if expect is None else ["", expect]]
         change: dict[str, Any] = {"remove": [""]} if value is None else {"put": {"": value}}
         return (yield from self._store(expect=expected, **change))[0]
@@ -383,7 +383,7 @@ class Value(_Value):
     compare_and_set = sync(_Value._compare_and_set)
 
     def observe(self, timeout: float | None = None) -> Iterator[Any]:
-        """Iterate over the values: first the present one, or None, then each change, as `Map.observe`."""
+        """Iterate over the values: first the current one, or None, then each change, as `Map.observe`."""
         return Observer(self._client, self._query(), timeout, lambda found: _only(dict(found))).started()
 
 

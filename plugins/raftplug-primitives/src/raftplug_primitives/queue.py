@@ -20,9 +20,9 @@ class _Calls:
     """A queue.  Any thread or task may use the same object.
 
     Args:
-        client: of a group that runs the state machine "primitives".
-        name: of the queue.
-        timeout: of every call except `get`, and of removing an item that `get` was granted; None is no limit.
+        client: a client of a group that runs the state machine "primitives".
+        name: the queue's name.
+        timeout: seconds for each request, except the wait in `get`; None means no limit.
     """
 
     _empty_error: type[Exception] = Empty
@@ -38,22 +38,22 @@ class _Calls:
 
         Args:
             value: plain data.
-            priority: from 0 on; the lowest comes first, and among equal ones the oldest.
+            priority: 0 or more.  The lowest number comes first, and among equals the oldest item.
 
         Raises:
             InvalidArgument, InvalidTransition: an argument is invalid.
             Unavailable, Overloaded: the group cannot be reached; the item is not in the queue.
-            OutcomeUnknown: the item may be in the queue, or not.
+            OutcomeUnknown: the item may or may not be in the queue.
         """
         yield from self._put_all([value], priority)
 
     def _put_all(self, values: Iterable[Any], priority: int = 100) -> Steps[None]:
-        """Put items into the queue, all or none.  Otherwise as `put`."""
+        """Put several items into the queue atomically.  Otherwise like `put`."""
         transition = {"op": "put", "name": self.name, "values": list(values), "priority": priority}
         yield from proposed(self._client, transition, self._request_s)
 
     def _size(self) -> Steps[int]:
-        """How many items the queue has, with those that clients hold."""
+        """Return the number of items, including those that clients hold."""
         return (yield from read(self._client, {"op": "size", "name": self.name}, self._request_s))  # type: ignore[no-any-return]
 
     def _empty(self) -> Steps[bool]:
@@ -106,7 +106,7 @@ class _LockedItem(Contender, _Calls):
             block: if given, as in `queue.Queue.get`: False only tries, and no item raises `queue.Empty`.
 
         Returns:
-            the item; None if the time is over.
+            the item; None on timeout.
         """
         own = self._own(self._granted)
         if own is not None and own.is_held():
@@ -118,10 +118,10 @@ class _LockedItem(Contender, _Calls):
         """Remove the item that this object holds.
 
         Returns:
-            False if it was lost, so that another client gets it.
+            False if the hold was lost; another client then gets the item.
         """
         if sum(not each.is_inherited() for each in self._granted.copy()) > 1 and self._own(self._granted) is None:
-            raise InvalidArgument(f"several items of {self.name!r} are held: consume in the thread or task of the get")
+            raise InvalidArgument(f"several items of {self.name!r} are held: call consume where you called get")
         return (yield from self._give(self._hold, "consume"))
 
 
@@ -167,11 +167,11 @@ class _Items(_Calls):
             block: if given, as in `queue.Queue.get`: False only tries, and no item raises `queue.Empty`.
 
         Returns:
-            the item; None if the time is over.
+            the item; None on timeout.
 
         Raises:
             Unavailable, Overloaded: the group cannot be reached; the item stays in the queue.
-            OutcomeUnknown: the item may have been removed, or not.
+            OutcomeUnknown: the item may or may not have been removed.
         """
         until = end_of(0 if block is False else seconds_of(timeout))
         one = _LockedItem(self._client, self.name)
@@ -183,7 +183,7 @@ class _Items(_Calls):
 
 
 class Queue(_Items, _Shared):
-    """A queue::
+    """A queue that all clients share::
 
     jobs = Queue(client, "jobs")
     jobs.put("first")

@@ -114,7 +114,7 @@ class Job(_Job):
     """A reserved job.  A `with` block keeps it reserved, deletes it on success, and releases it on an exception.
 
     Attributes:
-        id, body, tube, priority: as it was put.
+        id, body, tube, priority: the job's id, and the values that it was put with.
         attempt: 1 at the first delivery since it was put or kicked.
     """
 

@@ -186,11 +186,11 @@ class Jobs(_Jobs):
     """A tube of a group that runs the state machine `queue`.  Any thread may use it.
 
     Args:
-        client: of the group.
-        tube: its name.
-        ttl: the jobs of a process that dies are ready again after at most so many seconds.
-        retry_delay: for a job that a `with` block releases.
-        timeout: of each request.
+        client: a client of the group.
+        tube: the tube's name.
+        ttl: the seconds after which the jobs of a dead process become ready again.
+        retry_delay: the delay of a job that a `with` block releases.
+        timeout: the timeout of each request, in seconds.
     """
 
     put, peek, stats, tubes = sync(_Jobs._put), sync(_Jobs._peek), sync(_Jobs._stats), sync(_Jobs._tubes)

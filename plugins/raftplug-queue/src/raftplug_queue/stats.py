@@ -19,7 +19,7 @@ def _until(wall_us: int) -> float:
 
 @dataclass(frozen=True)
 class JobInfo:
-    """A job at one moment.  `time_left` is that of its delay or reservation; `attempts` is its limit, or 0."""
+    """The state of a job.  `time_left` is the rest of its delay or reservation; `attempts` is its limit, or 0."""
 
     id: int
     tube: str

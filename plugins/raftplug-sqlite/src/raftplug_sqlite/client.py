@@ -88,13 +88,13 @@ def _plain(parameters: Any) -> Any:
 class _Calls:
     """Args:
     target: a client, which renews a transaction's lease; or a node, where only `execute` renews it.
-    group: of a node.
+    group: the group's name, if `target` is a node.
     timeout: seconds for each request, and for the wait behind other transactions.
-    steps: of SQLite's virtual machine that one call may take.
+    steps: the limit on SQLite's virtual machine steps per call.
 
     Attributes:
     last: set to [0, 0], it carries last_insert_rowid() and changes() from call to call, as a connection does.
-    foreign_keys: of the open transaction; its first write fixes them.
+    foreign_keys: whether the open transaction enforces foreign keys; fixed by its first write.
     """
 
     def __init__(
@@ -296,7 +296,7 @@ class _Calls:
 
 
 class Database(_Calls):
-    """Statements and their results as plain data.  It holds at most one transaction."""
+    """Runs lists of statements, and returns their results as plain data.  It has at most one open transaction."""
 
     execute, query, fetch = sync(_Calls._execute), sync(_Calls._query), sync(_Calls._fetch)
     begin, commit, rollback = sync(_Calls._begin), sync(_Calls._commit), sync(_Calls._rollback)

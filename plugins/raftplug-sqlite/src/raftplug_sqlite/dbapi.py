@@ -163,12 +163,12 @@ class Connection:
         group: ignored with a `Client`.
         autocommit: each statement outside BEGIN … COMMIT stands alone.
         serializable: if False, a transaction begins at its first write, and earlier reads wait for nobody.
-        foreign_keys: enforce them; `PRAGMA foreign_keys` sets this too.
+        foreign_keys: whether to enforce foreign keys; `PRAGMA foreign_keys` sets this too.
         timeout: seconds for each request, and for the wait behind other transactions.
-        steps: of SQLite's virtual machine that one statement may take.
+        steps: the limit on SQLite's virtual machine steps per statement.
         isolation_level: as in `sqlite3`, None means autocommit.
         check_same_thread: ignored; any thread may use the connection.
-        options: for `Client`, such as `key` and `prefix`.
+        options: passed to `Client`, such as `key` and `prefix`.
     """
 
     Warning, Error, InterfaceError, DatabaseError, DataError = Warning, Error, InterfaceError, DatabaseError, DataError
@@ -281,7 +281,7 @@ class Connection:
         return self.cursor().executescript(script)
 
     def close(self) -> None:
-        """Roll back what is not committed."""
+        """Roll back the open transaction, and close the connection."""
         if not self._closed:
             self.rollback()
             self._closed = True

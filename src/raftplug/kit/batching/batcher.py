@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Ended = Callable[[Any], object]
-"""Called with a result, or with an exception.  It must not block."""
+"""A callback that receives a result or an exception.  It must not block."""
 RETRY: Final = object()
 """The outcome of a request that its batch did not execute; it is sent again, alone."""
 _Queue = list[tuple[Any, Ended, int]]
@@ -37,14 +37,15 @@ _logger = logging.getLogger("raftplug")
 
 
 class Batcher:
-    """Sends concurrent requests as one, and gives each its own outcome.  A lone request is sent as it is.
+    """Combines concurrent requests into batches, and gives each its own outcome.  A lone request is sent unchanged.
 
     Args:
         send: sends a request, as `Node.propose` does; it may raise only if nothing was sent.
-        join: makes one request of a list.  Its result is a list with an item for each; any other result goes to all.
+        join: combines a list of requests into one.  Its result is a list with an item for each; any other result goes
+            to all.
         outcome: turns such an item into a result, an exception or RETRY.
-        client: with it any thread may use the batcher; without it, one asyncio event loop.
-        max_requests, max_bytes: of a batch.  A larger request is sent alone.
+        client: if given, any thread may use the batcher; otherwise only one asyncio event loop.
+        max_requests, max_bytes: the limits of a batch.  A larger request is sent alone.
         size_of: estimates the bytes of a request that has to wait; by default it is encoded to find out.
     """
 
@@ -104,7 +105,7 @@ class Batcher:
         return sent is None or sent.done()
 
     def submit(self, request: Any, ended: Ended, size: int) -> None:
-        """As `ask`, with a callback in place of the future."""
+        """Like `ask`, but call a callback instead of returning a future."""
         if not self._is_eager and self._bytes + size > self._max_bytes:
             self._flush(self._queue)
         with self._lock:
@@ -209,7 +210,7 @@ def _settle(future: Future, outcome: Any) -> None:
 
 
 def batches(items: Iterable[T], size: Callable[[T], int], most: int, most_bytes: int) -> Iterator[list[T]]:
-    """Lists of at most so many items, which have at most so many bytes together; a larger item is alone."""
+    """Split items into lists that are limited in count and in total bytes.  An oversized item gets its own list."""
     batch: list[T] = []
     left = most_bytes
     for item in items:

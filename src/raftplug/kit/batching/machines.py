@@ -21,18 +21,18 @@ _BATCH_S: Final = 0.02  # Of CPU time.  The rest of a batch is then asked one by
 
 
 def reads(node: Node, group: str) -> Batcher:
-    """Batch linearizable queries, or functions of the machine; the machine needs no support for it."""
+    """Return a batcher of linearizable queries or read functions.  It needs no support from the state machine."""
     return Batcher(partial(node.read_async, group=group), lambda queries: partial(_query_each, queries))
 
 
 def writes(node: Node, group: str, join: Callable[[list[Any]], Any] | None = None) -> Batcher:
-    """Batch transitions.
+    """Return a batcher of transitions.
 
     Args:
         node: a running node.
         group: the group's name.
-        join: makes one transition of a list, which the machine passes to `apply_each`.  Without it the machine needs no
-            support: the transitions are proposed together, each as its own log entry.
+        join: combines a list of transitions into one, which the machine passes to `apply_each`.  Without it the machine
+            needs no support: the transitions are proposed together, each as its own log entry.
     """
     propose = partial(node.propose, group=group)
     return Batcher(propose, list, max_requests=1) if join is None else Batcher(propose, join, _outcome)
@@ -43,7 +43,7 @@ def apply_each(
     transitions: Iterable[Any],
     refusals: tuple[type[Exception], ...] = (ValueError, QuotaExceeded),
 ) -> list[list[Any]]:
-    """In a state machine: apply a batch of `writes`.  A transition that raises one of `refusals` fails alone."""
+    """Apply a batch from `writes` in a state machine.  A transition that raises one of `refusals` fails alone."""
     outcomes = []
     for transition in transitions:
         try:

@@ -16,14 +16,14 @@ _NO_LEADER: Final = "no leader"  # etcd's clients compare this text.
 
 
 class Waits:
-    """Waits for changes of the state; equal queries share one, as those of many watches of a key.
+    """Runs blocking queries.  Identical queries, such as those of many watches of one key, share one wait.
 
     A node that is cut off applies nothing, which looks like an idle store.  So while any query waits, one periodic
     linearizable read checks that the node is still current.
 
     Args:
-        node: runs.
-        group: its name.
+        node: a running node.
+        group: the group's name.
     """
 
     probe_interval_s = 2.0
@@ -37,11 +37,11 @@ class Waits:
         self._probing: asyncio.Task[None] | None = None
 
     async def first(self, query: Any) -> Any:
-        """The first answer to a watch, which does not wait for a change.  Errors are those of `Node.read`."""
+        """Return the initial answer of a watch, without waiting for a change.  Raises the errors of `Node.read`."""
         return await self._node.read_async(query, group=self._group, timeout=self.probe_timeout_s)
 
     async def ask(self, query: Any) -> Any:
-        """The answer of `Node.wait_async`; None if there is none yet, after at most 15 s.
+        """Return the answer of `Node.wait_async`, or None if there is none within 15 s.
 
         Raises:
             Unavailable: the node is cut off.
@@ -92,4 +92,4 @@ class Waits:
 
 
 def nothing(machine: Any) -> None:
-    """A read that any state machine can answer."""
+    """A read function that does nothing, and so works with any state machine."""

@@ -15,7 +15,7 @@ from raftplug.errors import InvalidArgument
 
 
 class Right(IntEnum):
-    """What a request requires, or a token grants.  Each right includes the lower ones."""
+    """The access level that a request requires or a token grants.  Each level includes the lower ones."""
 
     NONE = 0
     READ = 1
@@ -39,7 +39,7 @@ class Tokens(Collection[str]):
         self._by_hash = {_hash(token): (token, right) for token, right in rights.items()}
 
     def right(self, token: str | bytes) -> Right:
-        """What a token grants.  If no tokens are configured, every client is ADMIN."""
+        """Return the right that a token grants.  If no tokens are configured, every client is ADMIN."""
         return self._by_hash.get(_hash(token), ("", Right.NONE))[1] if self._by_hash else Right.ADMIN
 
     def __contains__(self, token: object) -> bool:
@@ -57,7 +57,9 @@ def _hash(token: str | bytes) -> bytes:
 
 
 def token_of(authorization: bytes, *, basic: bool = False) -> bytes:
-    """The token in an Authorization header, or b"": `Bearer TOKEN`, a bare token, or with `basic` the password."""
+    """Return the token in an Authorization header, or b"": `Bearer TOKEN`, a bare token, or with `basic` the
+    password.
+    """
     *words, token = authorization.split() or [b""]
     scheme = b" ".join(words).lower()
     if basic and scheme == b"basic":
@@ -69,7 +71,7 @@ def token_of(authorization: bytes, *, basic: bool = False) -> bytes:
 
 
 def read_tokens(file: str) -> dict[str, Right]:
-    """The tokens in a file, each with its right.
+    """Read a token file, and return each token with its right.
 
     Raises:
         InvalidArgument: the file is unreadable, has no token, or has an invalid line.  No error quotes a token.

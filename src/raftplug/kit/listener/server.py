@@ -32,7 +32,7 @@ class Listener:
     """Validates the URL of a service and loads the files that it names; only `listen` and `serve` open a socket.
 
     Args:
-        url: with the options group, advertise, tokens, certificate, key, clients and insecure.
+        url: the service's URL, with the options group, advertise, tokens, certificate, key, clients and insecure.
         port: the default port; None if the URL must have one.
         options: the service's own options with their defaults, each a str, int or bool.
         tls_scheme: the scheme that selects TLS, such as "https"; by default `certificate=` selects it.
@@ -113,7 +113,7 @@ class Listener:
 
     @contextmanager
     def reloadable(self) -> Iterator[None]:
-        """Take part in `reload_all` during a block.  Only a server that opens its own socket needs to call this."""
+        """Register for `reload_all` during a block.  Only a server that opens its own socket needs this."""
         _serving.add(self)
         try:
             yield
@@ -132,7 +132,7 @@ class Listener:
                     asyncio.get_running_loop().remove_reader(listening)
 
     def connection(self, local: Any, peer: Any) -> Connection | None:
-        """The connection between two addresses, such as `server` and `client` of an ASGI scope; None if it is gone."""
+        """Look up a connection by its addresses, such as `server` and `client` of an ASGI scope; None if closed."""
         return self._connections.get((local[:2], peer[:2])) if local and peer else None
 
     async def serve(self, talk: Talk, *, connections: int = _CONNECTIONS, limit: int = 64 << 10) -> None:

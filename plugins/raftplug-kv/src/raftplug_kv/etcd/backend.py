@@ -24,7 +24,7 @@ from raftplug_kv.machine import QUERIES
 from raftplug_kv.together import outcome, several
 
 VERSION: Final = "3.4.31"
-"""Of etcd: clients choose by it what they ask.  Kubernetes requests watch progress from this one on."""
+"""The etcd version that is reported to clients.  Kubernetes requests watch progress from this version on."""
 _STATUS_S: Final = 1.0
 _NUMBER: Final = (1 << 63) - 1
 
@@ -62,28 +62,28 @@ class Backend:
             self._changes.follow(self._node.propose(request, group=self._group), ended)
 
     def outcome(self, op: str, request: Any, size: int = 0, is_stale: bool = False) -> asyncio.Future[Any]:
-        """As `submit`; the future's result is the answer or the error."""
+        """Like `submit`, but return a future whose result is the answer or the error."""
         future = asyncio.get_running_loop().create_future()
         self.submit(op, request, partial(settle, future), size=size, is_stale=is_stale)
         return future
 
     async def ask(self, request: Json, *, is_stale: bool = False) -> Any:
-        """The answer of the state machine."""
+        """Send a request, and return the state machine's answer."""
         return checked(await self.outcome(request["op"], request, is_stale=is_stale))
 
     async def response(self, revision: int, **fields: Any) -> Json:
-        """A message with a header."""
+        """Build a response message with a header."""
         return {"header": {**await self.header(), "revision": self.form.scalar(revision)}, **self.form.fields(fields)}
 
     async def header(self) -> Json:
-        """What each answer has beside its revision: the group, the node, and the term a moment ago."""
-        look = self.begin_to_look()
+        """Return the header fields other than the revision: the cluster id, the member id and a recent term."""
+        look = self.refresh_term()
         if look is not None:
             await asyncio.shield(look)
         return self.own
 
-    def begin_to_look(self) -> asyncio.Task[None] | None:
-        """Look at the term again, once a second.  Returns the task if a request must wait for it."""
+    def refresh_term(self) -> asyncio.Task[None] | None:
+        """Refresh the cached term, at most once per second.  Return the task if a request must wait for it."""
         age_s = time.monotonic() - self._looked_at
         if age_s <= _STATUS_S:
             return None
@@ -117,7 +117,7 @@ class Backend:
         }
 
     async def members(self, urls: Mapping[Any, str]) -> Json:
-        """The voters and learners, each with its URL if that is known."""
+        """Return the voters and learners, each with its URL if known."""
         header, learners = await self.header(), self._status.get("learners", ())
         members = [
             self.form.fields({"ID": _number(id), "name": str(id), "isLearner": id in learners})
@@ -127,7 +127,7 @@ class Backend:
         return {"header": header, "members": members}
 
     async def authenticate(self, password: Any, tokens: Collection[str]) -> Json:
-        """etcd's clients send a name and a password, and get the token for the requests that follow."""
+        """Answer etcd's Authenticate: exchange a password for the token of later requests."""
         if not tokens:
             raise AuthenticationOff("etcdserver: authentication is not enabled")
         if type(password) is not str or password not in tokens:
@@ -135,7 +135,7 @@ class Backend:
         return {"header": await self.header(), "token": password}
 
     async def status(self) -> Json:
-        """This node's own view, so it needs no leader."""
+        """Return this node's local status.  It needs no leader."""
         await self._refresh()
         found, status = await self.ask({"op": "status"}, is_stale=True), self._status
         sizes, leader = status["sizes"], status["leader"]
@@ -153,7 +153,7 @@ class Backend:
         ) | {"leader": self.form.scalar(0 if leader is None else _number(leader))}
 
     async def alarm(self, request: Json) -> Json:
-        """NOSPACE stands while the state is at its quota, and ends by itself; so disarming changes nothing."""
+        """Report NOSPACE while the state is at its quota.  The alarm clears by itself, so disarming has no effect."""
         if request.get("action") == "ACTIVATE":
             raise Unimplemented("alarms follow the setting max_state_bytes: see `raftplug status`")
         found = await self.ask({"op": "status"})
@@ -166,7 +166,7 @@ class Backend:
         return [{"memberID": self.own["member_id"], "alarm": "NOSPACE"}] if is_full else []
 
     async def hash(self, revision: int | None = None) -> Json:
-        """A number that is the same on all nodes that have applied the same; with `revision`, as HashKV."""
+        """Return a hash of the state that is comparable between nodes; with `revision`, as HashKV."""
         digest, found = await self._node.read_async(
             lambda machine: [machine.digest(), machine.query({"op": "status"})], group=self._group
         )
@@ -177,7 +177,7 @@ class Backend:
 
 
 def settle(waiter: asyncio.Future[Any], value: Any) -> None:
-    """End a future, unless the task that waits for it was cancelled."""
+    """Complete a future, unless it was cancelled."""
     if not waiter.done():
         waiter.set_result(value)
 

@@ -24,11 +24,12 @@ class TooManyRequests(KVError):
 
 
 class Budget:
-    """Refuses large requests, and delays large answers, beyond a budget.
+    """A memory budget: beyond it, large requests are refused and large responses wait.
 
     Attributes:
         most_bytes: the budget of each direction.
-        patience_s, least_rate: while answers wait, a reader has this time, plus that of its bytes at this rate.
+        patience_s, least_rate: while responses wait, a reader is disconnected if it falls `patience_s` behind
+            `least_rate`.
         received, unsent: the bytes in use.
     """
 
@@ -51,7 +52,7 @@ class Budget:
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
-        """Wait for room to make one large piece of an answer, which is to be sent right after the block."""
+        """Wait for room to build one large chunk of a response, which must be sent right after the block."""
         async with self._turn:
             await asyncio.sleep(0)  # Small requests go first.
             while self.unsent >= self.most_bytes:
@@ -82,7 +83,7 @@ class Budget:
 
 
 def is_large(answer: Any) -> bool:
-    """Whether an answer of the state machine exceeds about `SMALL_BYTES`; it looks at no more than that."""
+    """Whether an answer of the state machine exceeds about `SMALL_BYTES`.  It stops counting at that size."""
     left, pending = SMALL_BYTES, [answer]
     for each in pending:
         kind = type(each)

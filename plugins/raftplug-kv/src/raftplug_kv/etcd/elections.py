@@ -22,7 +22,7 @@ class NotHeld(KVError):
 
 
 class Elections:
-    """Each public method answers the request of the same name."""
+    """etcd's lock and election services.  Each public method answers the request of the same name."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -55,14 +55,14 @@ class Elections:
         return await self._backend.response(found["revision"])
 
     async def leader(self, request: Json) -> Json:
-        """The leader's key and value."""
+        """Return the leader's key and value."""
         found = await self._first(_contenders(request))
         if not found["kvs"]:
             raise NotHeld("election: no leader")
         return await self._backend.response(found["revision"], kv=self._backend.form.kv(found["kvs"][0]))
 
     def observe(self, request: Json) -> AsyncIterator[Json]:
-        """The current leader, then each new leader and value."""
+        """Yield the current leader, then each new leader and value."""
         return self._leaders(_contenders(request))
 
     async def _leaders(self, keys: Json) -> AsyncIterator[Json]:

@@ -24,7 +24,9 @@ def has_pages(request: Json) -> bool:
 
 
 def small_answer(request: Json, machine: Any) -> Json | KVError | None:
-    """The outcome of a range; None if it is large.  It runs in the machine's thread, so large ones never queue up."""
+    """Return the outcome of a range, or None if it is large.  Run it in the machine's thread, so that large answers do
+    not accumulate.
+    """
     is_cut = has_pages(request) and not 0 < request.get("limit", 0) <= FIRST_KEYS
     query = {**request, "limit": FIRST_KEYS} if is_cut else request
     try:
@@ -35,7 +37,7 @@ def small_answer(request: Json, machine: Any) -> Json | KVError | None:
 
 
 class Pages:
-    """Reads from one group of a node."""
+    """Reads large ranges in pages from one group of a node."""
 
     def __init__(self, node: Node, group: str, buffers: Budget) -> None:
         self._node = node
@@ -43,12 +45,12 @@ class Pages:
         self._buffers = buffers
 
     async def read(self, query: Json, consistency: Consistency = "stale") -> Json:
-        """Ask this node, whose state is at least as new as in any of its earlier answers."""
+        """Query this node's local state, which is at least as new as in its earlier answers."""
         found: Json = await self._node.read_async(query, group=self._group, consistency=consistency)
         return found
 
     async def pages(self, request: Json, consistency: Consistency = "stale") -> AsyncIterator[Json]:
-        """The answer without keys, then `kvs` of each page, then `more` if only the pages could show it."""
+        """Yield the response without keys, then `kvs` of each page, then `more` if it was not known before."""
         unfiltered: Json = {name: value for name, value in request.items() if name not in REVISIONS}
         found = await self.read({**unfiltered, "count_only": True}, consistency)
         left = 0 if request.get("count_only") else found["count"]

@@ -159,7 +159,7 @@ _IN_STREAM: Final[dict[str, dict[str, _Read]]] = {
 
 
 def read(op: str, request: Any, depth: int = 0) -> Json:
-    """A request for the state machine; `depth` is the number of txns around it.
+    """Translate an etcd request for the state machine; `depth` is the number of enclosing txns.
 
     Raises:
         InvalidRequest: a field is unknown, or has a wrong value.
@@ -178,7 +178,7 @@ def read(op: str, request: Any, depth: int = 0) -> Json:
 
 
 def read_watch(request: Any) -> Json:
-    """A request of a watch stream; its op is create, cancel, progress or empty.  Errors are those of `read`."""
+    """Translate a watch request; its op is create, cancel, progress or empty.  Raises the errors of `read`."""
     for given, fields in request.items() if type(request) is dict else ():
         if (name := _snake(given)) in _IN_STREAM and fields is not None:
             return {"op": name.removesuffix("_request"), **_fields(fields, _IN_STREAM[name], "watch")}

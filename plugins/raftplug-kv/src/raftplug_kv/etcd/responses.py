@@ -36,28 +36,28 @@ class AuthenticationOff(KVError):
 
 
 class Responses:
-    """Makes messages as dicts; `scalar` gives bytes and 64-bit numbers the form that the encoding needs."""
+    """Builds etcd's messages as dicts; `scalar` converts bytes and 64-bit numbers for the encoding."""
 
     def __init__(self, scalar: Callable[[Any], Any]) -> None:
         self.scalar = scalar
 
     def fields(self, fields: Json) -> Json:
-        """A message, without what is zero, empty or false."""
+        """Build a message, omitting fields that are zero, empty or false."""
         scalar = self.scalar
         return {name: scalar(value) for name, value in fields.items() if value}
 
     def kv(self, found: list[Any]) -> Json:
-        """A key with its version."""
+        """Build a KeyValue message."""
         return self.fields(dict(zip(_KV_FIELDS, found, strict=True)))
 
     def event(self, found: list[Any], has_before: bool) -> Json:
-        """An event of a watch."""
+        """Build an Event message."""
         now, before = found
         more = {"prev_kv": self.kv(before)} if has_before and before is not None else {}
         return {"kv": self.kv(now), **more} if now[4] else {"type": "DELETE", "kv": self.kv(now), **more}
 
     def write(self, op: str, answer: Json, header: Json) -> Json:
-        """The response for the state machine's answer to `op`; `header` lacks the revision."""
+        """Build the response from the state machine's answer to `op`; `header` lacks the revision."""
         return {
             "header": {**header, "revision": self.scalar(answer["revision"])},
             **self.fields(self._body(op, answer)),
@@ -90,7 +90,7 @@ class Responses:
 
 
 def status_of(error: Exception) -> tuple[str, int]:
-    """etcd's text and gRPC code for an error.  Its clients recognize errors by the exact text."""
+    """Return etcd's text and gRPC code for an error.  Its clients recognize errors by the exact text."""
     match error:
         case QuotaExceeded():
             return "etcdserver: mvcc: database space exceeded", 8
@@ -110,5 +110,5 @@ def status_of(error: Exception) -> tuple[str, int]:
 
 
 def code_of(error: TransitionFailed | QueryFailed) -> int:
-    """The code of an error of the state machine."""
+    """Return the gRPC status code for an error of the state machine."""
     return _CODES.get(error.kind, InvalidRequest.code)

@@ -46,7 +46,7 @@ class Watches:
         self._ticker: asyncio.Task[None] | None = None
 
     async def responses(self, requests: AsyncIterator[Json]) -> AsyncGenerator[tuple[Json, bool]]:
-        """Each response, and whether it is only a part, which the caller must join with the next one."""
+        """Yield each response, and whether it is partial and must be joined with the next."""
         reader = self._start(partial(self._read, requests))
         try:
             while self._watches or not reader.done() or not self._out.empty():

@@ -462,7 +462,7 @@ class WorkQueue(StateMachine):
         return True
 
     def restored(self, at: ApplyContext) -> None:
-        """Skip the ids that clients may remember, and end all leases: their holders have moved on since the backup."""
+        """Skip the job ids that clients may remember, and revoke all leases, which are stale after a restore."""
         self.last_id = max(self.last_id, at.serial)
         for lease in list(self.holders.leases):
             self.holders.leases.revoke(lease)

@@ -50,7 +50,7 @@ def dump(
     )
     if name == "-":
         if kind != "sql" and sys.stdout.isatty():
-            raise InvalidArgument("a SQLite file is not printed on a terminal: give a FILE")
+            raise InvalidArgument("refusing to write a SQLite file to a terminal: give a FILE")
         write(sys.stdout.buffer)
         sys.stdout.buffer.flush()
         return None
