@@ -63,6 +63,8 @@ def defined(module: str) -> dict[str, Definition]:
 
 def home_of(module: str, name: str) -> str:
     """The module that defines a name, found by following the imports of `module`."""
+    if (module, name) == ("raftplug", "Future"):  # Its imports lead to a type stub.
+        return ".".join(next(SOURCES[0].rglob("future.py")).relative_to(SOURCES[0]).with_suffix("").parts)
     for statement in parsed(module):
         for each in statement.body if isinstance(statement, ast.If) else [statement]:
             if isinstance(each, ast.ImportFrom) and {name, "*"} & {alias.name for alias in each.names}:
@@ -113,6 +115,9 @@ def signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> st
 def described(public: str, module: str, name: str) -> Iterator[str]:
     node = defined(module).get(name)
     if node is None:
+        value = getattr(importlib.import_module(public), name)
+        if getattr(value, "__qualname__", None) == name and str(value.__module__).startswith("raftplug"):
+            raise click.ClickException(f"cannot find the definition of {public}.{name}")
         if text := dict(attributes(parsed(module))).get(name):
             yield f"### {public}.{name}\n\n{paragraph(text)}"
         return
