@@ -69,12 +69,12 @@ def extensions() -> list[Extension]:
         return []
     from Cython.Build import cythonize
 
-    source = runpy.run_path(str(PACKAGE / "core/_source.py"))
+    manifest = runpy.run_path(str(PACKAGE / "core/manifest.py"))
     extension = Extension(
         "raftplug._core",
         [str(PACKAGE / "_core.pyx")],
-        define_macros=[("RAFTPLUG_SOURCE_HASH", f'"{source["source_hash"](PACKAGE)}"')],
-        depends=[str(PACKAGE / name) for name in source["SOURCES"] if (PACKAGE / name).exists()],
+        define_macros=[("RAFTPLUG_SOURCE_HASH", f'"{manifest["source_hash"](PACKAGE)}"')],
+        depends=[str(PACKAGE / name) for name in manifest["SOURCES"] if (PACKAGE / name).exists()],
         extra_compile_args=compile_arguments(),
     )
     return cythonize([extension], build_dir="build/cython")

@@ -38,7 +38,7 @@ from figures import write
 from raftplug import codec, core
 from raftplug._util.threads import run_here
 from raftplug.bench.member import Counter, transition_of
-from raftplug.client.loop import ClientLoop
+from raftplug.client.assembly import make_loop
 from raftplug.constants import LEADER, LINEARIZABLE
 from raftplug.core import Future
 from raftplug.ids import NO_CLUSTER, names_digest
@@ -105,7 +105,7 @@ class Trio:
             )
             storage.begin()
             self.nodes.append(loop)
-        self.client = ClientLoop(
+        self.client = make_loop(
             cluster=clusters.open_cluster(url, own_id="~bench", cluster=NO_CLUSTER, settings=settings),
             own_id="~bench",
             group="bench",

@@ -18,7 +18,7 @@ _LIBRARY: Final = frozenset({"abc", "raftplug", "raftplug_http", "raftplug_kv", 
 # By earlier module: the present modules of its names.  "old=new" is a name that changed as well.
 MOVED: Final = {
     "backup": {"client.backup": "Backup Progress Writer", "client.restore": "Restored fill restore restored_cluster"},
-    "client": {"client.client": "Client", "client.loop": "ClientLoop", "client.status": "merge_status"},
+    "client": {"client.client": "Client", "client.assembly": "ClientLoop=make_loop", "client.status": "merge_status"},
     "cluster": {
         "ids": "Id is_client",
         "transport.cluster": "Cluster",

@@ -17,15 +17,12 @@ each object, also for one made by `__new__` alone: it leaves a state in which ev
 from __future__ import annotations
 
 cimport cython
-from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
-from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_CheckExact
 from cpython.mem cimport PyMem_RawFree, PyMem_RawRealloc
-from cpython.object cimport PyObject
-from libc.string cimport memcmp, memcpy, memmove, memset
+from cpython.object cimport PyObject_GenericSetAttr
+from libc.string cimport memcpy, memmove, memset
 
-from hashlib import blake2b
 from time import monotonic_ns as any_monotonic_ns
 
 from raftplug.core import error_texts as refusals
@@ -39,7 +36,7 @@ cdef int PROBE, REPLICATE, INSTALL
 cdef int ENTRY_HEADER_BYTES, OK, FAILED
 cdef int REQUEST, REPLY
 cdef long long HIGHEST, NEVER, FAST_US, SLOW_US, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US
-from raftplug.constants import DISPLACED, LAST_MESSAGE_KIND, NODE_HEARTBEAT, PROBE, RENEW
+from raftplug.constants import LAST_MESSAGE_KIND, PROBE
 
 cdef extern from *:
     """
@@ -808,6 +805,16 @@ def end_of_block(bytes block not None, first, checksum, lowest, highest):
     return index - 1, before, entry.term
 
 
+cdef object field_number(object name, object value):
+    """Return `value` as an int of 64 bits, for an assignment from Python; methods check the range when they use it."""
+    cdef int overflow = 0
+    number = refusals.place(name, value)
+    PyLong_AsLongLongAndOverflow(number, &overflow)
+    if overflow:
+        refusals.whole(name, number)
+    return number
+
+
 @cython.final
 @cython.trashcan(True)  # A chain of them, however long, is freed without recursion.
 cdef class Progress:
@@ -879,6 +886,14 @@ cdef class Progress:
             self._first = 0
         return self._count
 
+    def __setattr__(self, name, value):
+        if name in refusals.PROGRESS_FIELDS and name not in ("peer", "paused"):
+            value = field_number(name, value)
+        PyObject_GenericSetAttr(self, name, value)
+
+    def __delattr__(self, name):
+        raise refusals.deleted(name)
+
     def __repr__(self):
         return refusals.describe(self, refusals.PROGRESS_FIELDS)
 
@@ -894,7 +909,7 @@ cdef class Message:
 
     cdef public long long kind, term, index, log_term, commit, context, hint
     cdef public bint flag
-    cdef public bytes data
+    cdef readonly bytes data  # `__setattr__` assigns it: Cython's setter would accept None.
     cdef readonly object peer
 
     def __cinit__(self):
@@ -938,6 +953,17 @@ cdef class Message:
                 self.kind, self.term, self.index, self.log_term, self.commit, self.context, self.hint
             )
         return 0
+
+    def __setattr__(self, name, value):
+        if name != "data":
+            PyObject_GenericSetAttr(self, name, field_number(name, value) if name in refusals.MESSAGE_FIELDS else value)
+        elif type(value) is bytes:
+            self.data = value
+        else:
+            raise refusals.not_bytes(name, value)
+
+    def __delattr__(self, name):
+        raise refusals.deleted(name)
 
     def __repr__(self):
         return refusals.describe(self, (*refusals.MESSAGE_FIELDS, "flag", "data", "peer"))
@@ -1117,174 +1143,4 @@ cdef inline Ready new_ready():
     return Ready.__new__(Ready)
 
 
-# Public attributes get setters that check the value: those of Cython accept None for bytes, raise OverflowError, and
-# turn `del` into None.  The getters stay.
-
-cdef extern from *:
-    """
-    static int raftplug_guard(PyTypeObject *owner, const char *name, setter guard) {
-        PyObject *old = PyDict_GetItemString(owner->tp_dict, name);
-        PyGetSetDef *changed;
-        PyObject *descriptor;
-        int failed;
-        if (old == NULL || Py_TYPE(old) != &PyGetSetDescr_Type) {
-            PyErr_Format(PyExc_SystemError, "%s has no attribute %s", owner->tp_name, name);
-            return -1;
-        }
-        changed = (PyGetSetDef *)PyMem_RawCalloc(1, sizeof(PyGetSetDef));  // It stays as long as the type.
-        if (changed == NULL) {
-            PyErr_NoMemory();
-            return -1;
-        }
-        *changed = *((PyGetSetDescrObject *)old)->d_getset;
-        changed->closure = ((PyGetSetDescrObject *)old)->d_getset;  // What it was, for the new setter.
-        changed->set = guard;
-        descriptor = PyDescr_NewGetSet(owner, changed);
-        if (descriptor == NULL) return -1;
-        failed = PyDict_SetItemString(owner->tp_dict, name, descriptor);
-        Py_DECREF(descriptor);
-        PyType_Modified(owner);
-        return failed;
-    }
-    """
-    ctypedef int (*setter)(object, PyObject *, void *) except -1
-    ctypedef struct PyGetSetDef:
-        const char *name
-        setter set
-    int guard "raftplug_guard"(type owner, const char *name, setter guard) except -1
-
-
-cdef int set_number(object self, PyObject *value, void *closure) except -1:
-    """Set an int of 64 bits; methods check the range of a field when they use it."""
-    cdef PyGetSetDef *was = <PyGetSetDef *>closure
-    cdef str name = was.name.decode()
-    cdef int overflow = 0
-    if value == NULL:
-        raise refusals.deleted(name)
-    number = refusals.place(name, <object>value)
-    PyLong_AsLongLongAndOverflow(number, &overflow)
-    if overflow:
-        refusals.whole(name, number)
-    return was.set(self, <PyObject *>number, NULL)
-
-
-cdef int set_bytes(object self, PyObject *value, void *closure) except -1:
-    """Set bytes."""
-    cdef PyGetSetDef *was = <PyGetSetDef *>closure
-    if value == NULL:
-        raise refusals.deleted(was.name.decode())
-    if type(<object>value) is not bytes:
-        raise refusals.not_bytes(was.name.decode(), <object>value)
-    return was.set(self, value, NULL)
-
-
-cdef int set_any(object self, PyObject *value, void *closure) except -1:
-    """Set any object, for example as a truth value."""
-    cdef PyGetSetDef *was = <PyGetSetDef *>closure
-    if value == NULL:
-        raise refusals.deleted(was.name.decode())
-    return was.set(self, value, NULL)
-
-
-cdef void guard_attributes() except *:
-    for name in refusals.MESSAGE_FIELDS:
-        guard(Message, name.encode(), set_number)
-    for name in refusals.PROGRESS_FIELDS:
-        guard(Progress, name.encode(), set_any if name in ("peer", "paused") else set_number)
-    guard(Message, "flag", set_any)
-    guard(Message, "data", set_bytes)
-    guard(Calls, "sleeping", set_any)
-    guard(Calls, "closed", set_any)
-
-
-include "wire/framing.pxi"
-include "transport/redis/channel.pxi"
-include "storage/commit_record.pxi"
-include "storage/tail.pxi"
-include "core/plain.pxi"
-include "core/configuration.py"
-include "core/raft.py"
-include "core/future.py"
-include "core/sessions.py"
-include "core/requester.py"
-include "core/pipeline.py"
-include "core/notices.py"
-include "wire/signing.py"
-include "wire/outbox.py"
-include "core/durations.py"
-include "transport/redis/fast_path.py"
-include "node/admission.py"
-
-# The hot classes of a replica, the turn, and a client's loop: `replica/compiled.py` chooses them.
-
-include "storage/outcomes.py"
-include "replica/checksums.pxi"
-include "replica/pace.py"
-include "replica/applier.py"
-include "replica/transition_states.py"
-include "replica/job.py"
-include "replica/leadership.py"
-include "replica/versions.py"
-include "replica/ticks.py"
-include "wire/remote_caller.py"
-include "replica/proposals.py"
-include "replica/reads.py"
-include "replica/execution.py"
-include "replica/requests.py"
-include "replica/stuck.py"
-include "replica/quiescence.py"
-include "replica/driver.py"
-include "node/deadlines.py"
-include "node/gathering.py"
-include "node/group_commit.py"
-include "node/turn.py"
-include "client/loop.py"
-include "client/loan.py"
-
-
-def import_interpreted():
-    """Import what they use of modules that import the core themselves, and so cannot be loaded before it."""
-    global Compaction, Context, DirectoryIds, Divergences, Installer, LocalCaller, Membership, PLAIN, REMEDY
-    global Repair, STREAM, SnapshotInstall, Snapshots, Stage, Upgrades, WITNESS, Waits, Write
-    global chosen_core, describe, encoded, encoded_exception, encoded_failure, failure, NO_OTHERS, WaitingClient
-    global handled, inspect, is_exhausted, local, no_state, recover, results, rules, snapshots, status, stops
-    global OutcomeFile, Replay, SKIPPED, Skips, checksum_of_error
-    from raftplug import core as chosen_core
-    from raftplug.replica import results, snapshots
-    from raftplug.replica.checksums import SKIPPED, checksum_of_error
-    from raftplug.replica.compaction import Compaction
-    from raftplug.replica.directory_ids import DirectoryIds
-    from raftplug.replica.environment import Context
-    from raftplug.replica.install import Installer, SnapshotInstall, Stage
-    from raftplug.replica.membership import Membership, describe, no_state
-    from raftplug.replica.replay import Replay
-    from raftplug.replica.results import (
-        encoded, encoded_exception, encoded_failure, failure, handled, is_exhausted, local, stops,
-    )
-    from raftplug.replica.skips import Skips
-    from raftplug.replica.snapshots import PLAIN, STREAM, Snapshots, WITNESS
-    from raftplug.replica.startup import recover, rules
-    from raftplug.replica.state_digests import Divergences
-    from raftplug.replica.status import REMEDY, inspect, status
-    from raftplug.replica.upgrades import Upgrades
-    from raftplug.replica.waits import LocalCaller, WaitingClient, Waits
-    from raftplug.storage.interface import NO_OTHERS, Repair, Write
-    from raftplug.storage.outcome_file import OutcomeFile
-
-
-def import_for_client():
-    """The same for a client's loop, whose modules a node does not need."""
-    global Discovery, Lanes, Releases, StatusRequest, Subscriber, Waiting, boot_to_use, decode_frame, info_in, trust
-    from raftplug.client.discovery import Discovery
-    from raftplug.client.status import info_in
-    from raftplug.client.status_request import StatusRequest
-    from raftplug.client.waiting import Waiting
-    from raftplug.wire.leader_news import Subscriber
-    from raftplug.wire.releases import Releases
-    from raftplug.wire.lanes import Lanes
-    from raftplug.transport.cluster import trust
-    from raftplug.wire.frames import decode_frame
-    from raftplug.wire.renewal import boot_to_use
-
-
-guard_attributes()
+include "_includes.pxi"

@@ -22,10 +22,10 @@ from raftplug.client.groups import served_groups
 from raftplug.client.restore import restore
 from raftplug.errors import Unavailable
 from raftplug.ids import names_digest
-from raftplug.replica.snapshots import Reader
 from raftplug.settings import Settings
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.records import MemoryStorage
+from raftplug.storage.snapshot_format import Reader
 from support.backups import DATA, written
 from support.processes import PEERS, Cluster, cluster, invoke, raftplug, refused, server, succeeded
 from support.waiting import wait_until

@@ -17,6 +17,7 @@ import raftplug
 from raftplug import Client, Node, StateMachine, codec
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
+from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import (
     InvalidArgument,
     InvalidTransition,
@@ -29,7 +30,6 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.facade import Steps
-from raftplug.replica.bulk import Request, gather, proposals
 from raftplug.settings import Settings
 from support.fake_node import FakeNode, connect, hub, node
 from support.world import World

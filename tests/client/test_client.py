@@ -16,10 +16,9 @@ import pytest
 
 import raftplug
 from raftplug import codec, errors
-from raftplug import core as chosen_core
 from raftplug.cli.status import headline
+from raftplug.client.assembly import make_loop
 from raftplug.client.client import Client
-from raftplug.client.loop import ClientLoop
 from raftplug.client.status import merge_status, own_problems
 from raftplug.constants import OK, REQUEST
 from raftplug.core import Future, Sessions
@@ -34,7 +33,6 @@ from raftplug.errors import (
 )
 from raftplug.plugins import default
 from raftplug.problems import Problem, columns
-from raftplug.replica.compiled import on_core
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -60,7 +58,7 @@ class World:
         self.now = 0
         self.nodes = [self.node(id) for id in ids]
         self.cluster = MemoryCluster(self.hub, "~c")
-        self.loop = on_core(chosen_core, ClientLoop)(
+        self.loop = make_loop(
             cluster=self.cluster,
             own_id="~c",
             group=GROUP,

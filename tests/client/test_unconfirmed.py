@@ -6,9 +6,9 @@ import pytest
 
 from raftplug import Future, Settings
 from raftplug.constants import OK, UNKNOWN
+from raftplug.core.bulk import gather
 from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable, Unconfirmed
 from raftplug.facade import sync
-from raftplug.replica.bulk import gather
 from support import fake_node
 from support.fake_node import connect
 from support.fake_node import hub as hub

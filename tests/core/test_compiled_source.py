@@ -3,12 +3,12 @@
 import ast
 import re
 from collections import defaultdict
-from importlib import import_module
 from pathlib import Path
 
 import pytest
 
-from raftplug.core._source import SOURCES
+from raftplug.core import manifest
+from raftplug.core.manifest import SOURCES
 
 PACKAGE = Path(__file__).parents[2] / "src" / "raftplug"
 
@@ -21,40 +21,46 @@ def public(names):
     return {name for name in names if not name.startswith("_")}
 
 
-def test_the_source_hash_lists_the_included_files():
-    included = re.findall(r'^include "(.*)"', (PACKAGE / "_core.pyx").read_text(), re.MULTILINE)
-    assert sorted(SOURCES) == sorted(["_core.pyx", *included])
+def test_the_generated_files_follow_the_manifest():
+    found = {path: (PACKAGE / path).read_text() for path in manifest.generated()}
+    assert found == manifest.generated(), "run: python src/raftplug/core/manifest.py"
+    assert re.findall(r'^include "(.*)"', (PACKAGE / "_core.pyx").read_text(), re.MULTILINE) == ["_includes.pxi"]
 
 
-def test_the_stub_declares_every_public_class_with_its_members(both_cores):
-    module = import_module("raftplug._core")
-    compiled = {
-        name: value
-        for name in public(vars(module))
-        if callable(value := getattr(module, name)) and getattr(value, "__module__", "") == module.__name__
-    }
-    declared = set()
-    for node in parse("_core.pyi").body:
-        if isinstance(node, ast.ImportFrom) and node.names[0].asname:
-            name = node.names[0].name
-            declared.add(name)
-            source = getattr(import_module(node.module), name)
-            if isinstance(source, type):
-                assert public(dir(compiled[name])) <= {*dir(source), *source.__annotations__}, name
-        elif isinstance(node, ast.FunctionDef):
-            declared.add(node.name)
-        elif isinstance(node, ast.ClassDef):
-            declared.add(node.name)
+def test_both_cores_have_each_attribute_of_the_manifest_with_the_same_members(both_cores):
+    python, compiled = both_cores
+    for name, module in manifest.PYTHON_MODULES.items():
+        source, built = getattr(python, name), getattr(compiled, name)
+        assert (source.__module__, built.__module__) == (module, "raftplug._core")
+        if isinstance(source, type):
+            assert public(dir(built)) <= {*dir(source), *source.__annotations__}, name
+
+
+def test_the_stub_declares_what_is_only_compiled(both_cores):
+    python, compiled = both_cores
+    declared = [node for node in parse("_core.pyi").body if isinstance(node, ast.FunctionDef | ast.ClassDef)]
+    assert {node.name for node in declared} == set(manifest.COMPILED_ONLY)
+    for node in declared:
+        assert getattr(python, node.name) is None
+        if isinstance(node, ast.ClassDef):
             members = [each.name if isinstance(each, ast.FunctionDef) else each.target.id for each in node.body]
-            assert public(members) == public(dir(compiled[node.name])), node.name
-    assert declared == compiled.keys()
+            assert public(members) == public(dir(getattr(compiled, node.name))), node.name
+
+
+@pytest.mark.parametrize("file", SOURCES)
+def test_compiled_code_imports_nothing_of_raftplug_inside_a_function(file):
+    text = (PACKAGE / file).read_text()
+    if file.endswith(".py"):
+        functions = [node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.FunctionDef)]
+        inside = [each for node in functions for each in ast.walk(node) if type(each) in (ast.Import, ast.ImportFrom)]
+        assert not [line for line in map(ast.unparse, inside) if "raftplug" in line]
+    else:
+        assert not re.findall(r"^ +(?:from \S+ )?import .*", text, re.MULTILINE)
 
 
 def test_a_name_means_the_same_in_all_included_files():
     """They share one namespace, in which the last definition would win without a warning."""
-    late = (PACKAGE / "_core.pyx").read_text().split("def import_interpreted():")[1]
     bodies = {name: parse(name).body for name in SOURCES if name.endswith(".py")}
-    bodies["_core.pyx"] = ast.parse(f"def late():{late}").body[0].body
     meanings = defaultdict(set)
     for file, body in bodies.items():
         for node in body:

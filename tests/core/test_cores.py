@@ -22,7 +22,7 @@ import raftplug
 from raftplug import codec, constants
 from raftplug import core as cores
 from raftplug.constants import LIMIT, EntryKind, ItemKind, MessageKind, ProgressState, ReplyCode, Role
-from raftplug.core import _source, raft
+from raftplug.core import manifest, raft
 from raftplug.core.log import Log
 from raftplug.errors import InvalidArgument
 
@@ -378,7 +378,7 @@ def test_a_compiled_process_never_loads_the_python_core(both_cores: tuple[Any, A
     everything = """
 import importlib, pkgutil, raftplug
 interpreted = ['raftplug.core.' + name for name in
-    ('raft', 'configuration', 'future', 'pipeline', 'log', 'notices', 'outbox', 'durations')]
+    ('raft', 'configuration', 'future', 'pipeline', 'log', 'notices', 'durations')]
 for module in pkgutil.walk_packages(raftplug.__path__, 'raftplug.'):
     if module.name not in [*interpreted, 'raftplug.__main__']:
         try:
@@ -430,7 +430,7 @@ def test_the_extension_knows_its_source_and_a_stale_one_is_not_used(
         pytest.skip("no source tree: an installed package cannot be stale")
     from raftplug import _core
 
-    assert _source.source_hash(here) == _core.SOURCE_HASH
+    assert manifest.source_hash(here) == _core.SOURCE_HASH
     monkeypatch.setattr(cores, "source_hash", lambda directory: "another")
     monkeypatch.delenv("RAFTPLUG_CORE", raising=False)
     with pytest.warns(RuntimeWarning, match="older than its source"):
@@ -441,12 +441,12 @@ def test_the_extension_knows_its_source_and_a_stale_one_is_not_used(
 
 
 def test_the_source_hash_covers_every_included_file(tmp_path: Path) -> None:
-    hashes = {_source.source_hash(tmp_path)}
-    for name in _source.SOURCES:
-        (tmp_path / name).parent.mkdir(exist_ok=True)
+    hashes = {manifest.source_hash(tmp_path)}
+    for name in manifest.SOURCES:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("changed")
-        hashes.add(_source.source_hash(tmp_path))
-    assert len(hashes) == 1 + len(_source.SOURCES)
+        hashes.add(manifest.source_hash(tmp_path))
+    assert len(hashes) == 1 + len(manifest.SOURCES)
 
 
 def test_optimised_bytecode_changes_no_refusal(core: SimpleNamespace) -> None:

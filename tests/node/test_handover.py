@@ -14,7 +14,8 @@ import pytest
 
 from raftplug import codec, core
 from raftplug._util.threads import run_here
-from raftplug.client.client import ClientLoop
+from raftplug.client.assembly import make_loop
+from raftplug.client.loop import ClientLoop
 from raftplug.constants import REPLY
 from raftplug.core import Future
 from raftplug.errors import Unavailable
@@ -216,7 +217,7 @@ class Lone:
             core=core,
         )
         self.clients = [
-            ClientLoop(
+            make_loop(
                 cluster=MemoryCluster(hub, f"~{group}"),
                 own_id=f"~{group}",
                 group=group,

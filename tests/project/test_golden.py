@@ -20,21 +20,21 @@ import msgpack
 
 from raftplug import codec, constants, core
 from raftplug._util.threads import run_here
+from raftplug.client.assembly import make_loop
 from raftplug.client.backup import Writer
-from raftplug.client.loop import ClientLoop
 from raftplug.constants import LEADER, LIMIT, REPLY, REQUEST
 from raftplug.core import Future, Sessions, encode_open, encode_transition
 from raftplug.ids import group_number, incarnation, names_digest
 from raftplug.node.incarnations import Incarnations, incarnations_item
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.operations import operation_of
-from raftplug.replica import snapshots
 from raftplug.replica.cluster_identity import greeting
 from raftplug.replica.quiescence import Quiescence
-from raftplug.replica.snapshots import SnapshotBuilder, Snapshots
+from raftplug.replica.snapshots import Snapshots
 from raftplug.replica.state_digests import encode_digests
 from raftplug.settings import Settings
 from raftplug.state_machine import Snapshot, StateMachine
+from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import (
     Discarded,
     Identity,
@@ -49,6 +49,7 @@ from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows, Transactional
+from raftplug.storage.snapshot_format import SnapshotBuilder
 from raftplug.testing.simulation.files import Image, ReadFiles, RecordedFiles
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from raftplug.wire.cluster_key import Key
@@ -122,7 +123,9 @@ def snapshot_of(core: Any) -> tuple[StoredSnapshot, list[Piece]]:
     sessions.admit(3, 2, 1, 2_000)
     sessions.record(3, 2, constants.OK, codec.encode(5))
     machine = codec.encode_in_parts({"total": 5})
-    stream = snapshots.contents(core.Configuration(["n1"]).plain(), sessions.snapshot(), snapshots.PLAIN, machine)
+    stream = snapshot_format.contents(
+        core.Configuration(["n1"]).plain(), sessions.snapshot(), snapshot_format.PLAIN, machine
+    )
     making = SnapshotBuilder(4, 2, log_of(core).checksum_at(4), 1, stream, 40)
     pieces = [piece for piece in iter(making.next, None) if piece is not None]
     return making.made(), pieces
@@ -134,8 +137,8 @@ def items(core: Any) -> Named:
         assert getattr(constants, name) == kind
         yield name, core.Message(kind, 2, 3, 4, 5, 6, 7, True, b"data").encode()
     snapshot, pieces = snapshot_of(core)
-    yield "SNAPSHOT, data", snapshots.encode_offer(snapshot)
-    yield "PIECE_REQUEST", snapshots.encode_request(snapshot, 1)
+    yield "SNAPSHOT, data", snapshot_transfer.encode_offer(snapshot)
+    yield "PIECE_REQUEST", snapshot_transfer.encode_request(snapshot, 1)
     sent: dict[int, bytes] = {}
 
     def send(target: Any, kind: int, body: bytes) -> None:
@@ -143,7 +146,7 @@ def items(core: Any) -> Named:
 
     stored = StoredGroup(2, None, snapshot, [], 5)
     serving = Snapshots(stored=stored, settings=Settings(), send=send, read=lambda slot, number: pieces[number].data)
-    serving.on_request("n2", snapshots.encode_request(snapshot, 1), 0)
+    serving.on_request("n2", snapshot_transfer.encode_request(snapshot, 1), 0)
     yield "PIECE", sent[constants.PIECE]
     follower = SimpleNamespace(match=9, contact=10_000_000)
     raft = SimpleNamespace(role=LEADER, quiesced=False, is_idle=lambda: True, log=SimpleNamespace(last_index=9), term=2)
@@ -203,7 +206,7 @@ def requests(core: Any) -> Named:
         generator=random.Random(1),
         core=core,
     )
-    client = ClientLoop(
+    client = make_loop(
         cluster=MemoryCluster(hub, "~c"), own_id="~c", group="g", settings=settings, generator=random.Random(2)
     )
 

@@ -5,9 +5,14 @@ from __future__ import annotations
 import ast
 import functools
 import io
+import os
 import re
+import subprocess
+import sys
 import tokenize
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -79,6 +84,7 @@ def _imports(path: Path) -> set[str]:
                 found.update(f"raftplug.{alias.name}" for alias in node.names)
             else:
                 found.add(node.module)
+                found.update(f"{node.module}.{alias.name}" for alias in node.names)  # It may be a module.
         for child in ast.iter_child_nodes(node):
             visit(child)
 
@@ -103,12 +109,12 @@ def _rooms() -> dict[str, set[str]]:
     return {own: others for own, others in found.items() if own not in FACES}
 
 
-def _files(package: str) -> dict[str, set[str]]:
-    """Each file of a package, and the other files of it that it imports."""
+def _files() -> dict[str, set[str]]:
+    """Each module, and the other modules that it imports."""
     root = SOURCE.parent
     modules = {
         ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path
-        for path in (root / package.replace(".", "/")).rglob("*.py")
+        for path in SOURCE.rglob("*.py")
     }
     return {own: {each for each in _imports(path) if each in modules} - {own} for own, path in modules.items()}
 
@@ -133,9 +139,30 @@ def test_imports_point_down_only() -> None:
             assert place.get(room, -1) < place.get(own, 0), f"{own} imports {room}, which is not below it"
 
 
-@pytest.mark.parametrize("package", ["", *(each for each in PACKAGES if (SOURCE / each).is_dir())])
-def test_imports_go_in_no_circle(package: str) -> None:
-    left = _files(f"raftplug.{package}") if package else _rooms()
+def test_the_client_imports_nothing_of_a_node_or_a_replica() -> None:
+    """Neither directly nor through another module."""
+    files = _files()
+    reached = {module for module in files if module.startswith("raftplug.client.")}
+    while more := {each for module in reached for each in files[module]} - reached:
+        reached |= more
+    assert not {module for module in reached if _room(module) in ("node", "replica")}
+
+
+def test_a_client_process_loads_nothing_of_a_node_or_a_replica(core: Any) -> None:
+    code = """
+import sys, raftplug
+from raftplug.transport.memory import MemoryCluster, MemoryHub
+raftplug.Client(cluster=MemoryCluster(MemoryHub(), "~a", bytes(16)), id="~a").close()
+print([name for name in sys.modules if name.startswith(("raftplug.node", "raftplug.replica."))])
+"""
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "RAFTPLUG_CORE": core.name}
+    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
+    assert done.stdout == "[]\n", done.stderr
+
+
+@pytest.mark.parametrize("graph", [_rooms, _files])
+def test_imports_go_in_no_circle(graph: Callable[[], dict[str, set[str]]]) -> None:
+    left = graph()
     while True:  # Take away whatever imports nothing that is left, until nothing is.
         ground = [own for own, others in left.items() if not others & left.keys()]
         if not ground:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftplug import codec
+from raftplug import core as chosen_core
 from raftplug._util.threads import run_here
 from raftplug.constants import (
     ALREADY,
@@ -28,6 +29,7 @@ from raftplug.core import Future, Sessions, encode_open, encode_transition
 from raftplug.errors import Diverged, MachineFailed, Overloaded, Unavailable
 from raftplug.operations import ChangeMembers
 from raftplug.replica.applier import Applier
+from raftplug.replica.results import Results
 from raftplug.replica.state_digests import KEPT, Digests
 from raftplug.settings import Settings
 from raftplug.testing.simulation import Batching
@@ -100,7 +102,9 @@ def test_single_transitions_that_took_long_make_no_later_batch_smaller() -> None
     def clock() -> int:
         return 5_000 * len(machine.batches)
 
-    applying = Applier(group="g", machine=machine, settings=Settings(), clock=clock)
+    applying = Applier(
+        group="g", machine=machine, settings=Settings(), clock=clock, core=chosen_core, results=Results()
+    )
     for index in range(1, 11):
         applying.apply(index, [plainly(1)], FOREVER, tell=False)
     applying.apply(11, [plainly(1)] * 16, FOREVER, tell=False)

@@ -17,7 +17,6 @@ import pytest
 import raftplug
 from raftplug import core
 from raftplug.replica import pace
-from raftplug.replica.compiled import on_core
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
 from support.waiting import wait_until
@@ -91,7 +90,7 @@ def test_a_busy_host_and_a_busy_process_make_no_machine_slow(node: raftplug.Node
 def test_a_machine_that_computes_or_waits_gets_a_thread_and_comes_back_when_it_is_fast(
     node: raftplug.Node, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys.modules[on_core(core, pace.Pace).__module__], "BACK_US", 1_000_000)
+    monkeypatch.setattr(sys.modules[core.Pace.__module__], "BACK_US", 1_000_000)
     for _ in range(2):
         node.propose(how, timeout=PATIENCE_S).result()
         wait_until(lambda: node.status()["apply"] == "thread", "it has a thread of its own")

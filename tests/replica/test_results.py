@@ -33,6 +33,7 @@ from raftplug.node import node as node_module
 from raftplug.node.events import Event
 from raftplug.replica import results
 from raftplug.replica.applier import Applier
+from raftplug.replica.results import Results
 from raftplug.settings import Settings
 from raftplug.state_machine import Snapshot, StateMachine, abilities
 from raftplug.storage.records import MemoryStorage
@@ -165,7 +166,7 @@ WAYS = {
 
 
 def applier(machine: Any, core: Any) -> Applier:
-    return Applier(group="g", machine=machine, settings=Settings(), clock=lambda: 0, core=core)
+    return Applier(group="g", machine=machine, settings=Settings(), clock=lambda: 0, core=core, results=Results())
 
 
 def outcome_of(core: Any, way: str, name: str) -> Any:

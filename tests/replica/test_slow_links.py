@@ -10,9 +10,9 @@ from raftplug import codec
 from raftplug.constants import FRAGMENT, OK, RECEIPT, REPLY
 from raftplug.core import Future
 from raftplug.errors import MalformedMessage
-from raftplug.replica.snapshots import SnapshotDownload
 from raftplug.settings import Settings
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_transfer import SnapshotDownload
 from raftplug.testing.simulation.network import Bandwidth
 from raftplug.wire import lanes
 from support.world import IDS, Counter, World

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftplug import codec
+from raftplug import core as chosen_core
 from raftplug._util.threads import run_here
 from raftplug.client.download import Download
 from raftplug.client.loop import ClientLoop
@@ -20,9 +21,12 @@ from raftplug.errors import InvalidTransition, MalformedMessage, OutcomeUnknown,
 from raftplug.operations import ChangeMembers, MakeSnapshot, Operation, ReadIndex
 from raftplug.replica import snapshots
 from raftplug.replica.applier import Applier
-from raftplug.replica.snapshots import PLAIN, STREAM, Reader, SnapshotBuilder, SnapshotDownload
+from raftplug.replica.results import Results
 from raftplug.settings import Settings
+from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import StoredGroup, StoredSnapshot
+from raftplug.storage.snapshot_format import PLAIN, STREAM, Reader, SnapshotBuilder
+from raftplug.storage.snapshot_transfer import SnapshotDownload
 from support.world import GROUP, IDS, Counter, World
 
 PIECE_BYTES = 50
@@ -64,7 +68,7 @@ def test_what_is_no_plain_data_is_refused_in_parts_too(value: Any) -> None:
 def test_a_snapshot_is_read_as_it_was_made_however_it_was_cut(data: Any, parts: list[bytes], piece_bytes: int) -> None:
     configuration, sessions = [["n1"], [], [], [], {}], [0, [], []]
     for kind, machine in ((PLAIN, codec.encode_in_parts(data)), (STREAM, iter(parts))):
-        stream = snapshots.contents(configuration, sessions, kind, machine)
+        stream = snapshot_format.contents(configuration, sessions, kind, machine)
         making = SnapshotBuilder(7, 2, 99, 0, stream, piece_bytes)
         pieces = []
         while (piece := making.next()) is not None:
@@ -72,7 +76,7 @@ def test_a_snapshot_is_read_as_it_was_made_however_it_was_cut(data: Any, parts: 
             pieces.append(piece.data)
         snapshot = making.made()
         assert {len(piece) for piece in pieces[:-1]} <= {piece_bytes}
-        assert list(snapshots.verify(snapshot, pieces)) == [None] * snapshot.count
+        assert list(snapshot_format.verify(snapshot, pieces)) == [None] * snapshot.count
         reader = Reader(snapshot, pieces.__getitem__)
         assert (reader.kind, reader.configuration) == (kind, configuration)
         assert reader.sessions.snapshot() == sessions
@@ -99,7 +103,7 @@ def test_other_bytes_have_another_digest(damage: str) -> None:
     else:
         pieces[0], pieces[1] = pieces[1], pieces[0]
     with pytest.raises(MalformedMessage, match="digest of the snapshot at index 7 is wrong"):
-        list(snapshots.verify(snapshot, pieces))
+        list(snapshot_format.verify(snapshot, pieces))
 
 
 @pytest.mark.parametrize(
@@ -117,15 +121,15 @@ def test_other_bytes_have_another_digest(damage: str) -> None:
 )
 def test_an_offer_that_cannot_be_is_refused(change: dict[str, Any]) -> None:
     good = {"index": 7, "term": 2, "checksum": 99, "size": 50, "count": 5, "digest": bytes(32)}
-    snapshots.checked(StoredSnapshot(**good))
+    snapshot_format.checked(StoredSnapshot(**good))
     with pytest.raises(MalformedMessage):
-        snapshots.checked(StoredSnapshot(**{**good, **change}))
+        snapshot_format.checked(StoredSnapshot(**{**good, **change}))
 
 
 @given(st.binary(max_size=80))
 def test_bytes_that_are_no_piece_are_refused(body: bytes) -> None:
     with pytest.raises(MalformedMessage):
-        snapshots.decode_piece(body)
+        snapshot_transfer.decode_piece(body)
 
 
 # ------------------------------------------------------------------------------------------------------------ the fetch
@@ -192,10 +196,10 @@ def test_no_snapshot_is_made_while_the_one_before_and_the_current_one_are_fetche
     kept = snapshots.Snapshots(
         stored=stored, settings=SMALL, send=lambda target, kind, body: None, read=lambda slot, number: b"ab"
     )
-    kept.on_request("n2", snapshots.encode_request(first, 0), 1)
+    kept.on_request("n2", snapshot_transfer.encode_request(first, 0), 1)
     assert kept.may_make(2)
     kept.adopt(second, 3)
-    kept.on_request("n3", snapshots.encode_request(second, 0), 4)
+    kept.on_request("n3", snapshot_transfer.encode_request(second, 0), 4)
     assert not kept.may_make(5)
     later = kept.deadline()
     kept.tick(later)
@@ -264,12 +268,12 @@ def snapshots_of(world: World, id: str) -> snapshots.Snapshots:
     return found
 
 
-def download_of(world: World, id: str) -> snapshots.SnapshotDownload | None:
-    found: snapshots.SnapshotDownload | None = world.nodes[id].drivers[GROUP].installer.download
+def download_of(world: World, id: str) -> snapshot_transfer.SnapshotDownload | None:
+    found: snapshot_transfer.SnapshotDownload | None = world.nodes[id].drivers[GROUP].installer.download
     return found
 
 
-def in_the_middle(world: World, id: str) -> snapshots.SnapshotDownload:
+def in_the_middle(world: World, id: str) -> snapshot_transfer.SnapshotDownload:
     """Go on until `id` has fetched some pieces, and not all."""
 
     def some() -> bool:
@@ -336,11 +340,11 @@ def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -
     def change(source: str, kind: int, body: bytes) -> bytes:
         if kind != PIECE or forged:
             return body
-        found, number, data = snapshots.decode_piece(body)
+        found, number, data = snapshot_transfer.decode_piece(body)
         if number != 7 or data is None:
             return body
         forged.append(number)
-        return snapshots.encode_piece(found, number, bytes(len(data)))
+        return snapshot_transfer.encode_piece(found, number, bytes(len(data)))
 
     traffic.change = change
     before = list(world.machines[lagging].executed)
@@ -587,19 +591,19 @@ def test_any_number_may_fetch_at_once_each_at_its_own_pace(core: Any) -> None:
     def say(target: Any, kind: int, body: bytes) -> None:
         if target in answers:
             assert kind == PIECE
-            found, number, data = snapshots.decode_piece(body)
+            found, number, data = snapshot_transfer.decode_piece(body)
             assert (found, number) == (snapshot.digest, len(answers[target])) and data is not None
             answers[target].append(data)
 
     driver.tap(sent=lambda send: say)
     for number in range(snapshot.count):
-        driver.receive("~quick", 1, PIECE_REQUEST, snapshots.encode_request(snapshot, number))
+        driver.receive("~quick", 1, PIECE_REQUEST, snapshot_transfer.encode_request(snapshot, number))
         if number % 3 == 0:
-            driver.receive("~slow", 1, PIECE_REQUEST, snapshots.encode_request(snapshot, number // 3))
-    list(snapshots.verify(snapshot, answers["~quick"]))
+            driver.receive("~slow", 1, PIECE_REQUEST, snapshot_transfer.encode_request(snapshot, number // 3))
+    list(snapshot_format.verify(snapshot, answers["~quick"]))
     assert answers["~slow"] == answers["~quick"][: len(answers["~slow"])]
     with pytest.raises(MalformedMessage, match="a request for piece"):
-        driver.receive("~quick", 1, PIECE_REQUEST, snapshots.encode_request(snapshot, snapshot.count))
+        driver.receive("~quick", 1, PIECE_REQUEST, snapshot_transfer.encode_request(snapshot, snapshot.count))
 
 
 def back_up(world: World, client: ClientLoop, node: str) -> Download:
@@ -613,14 +617,14 @@ def back_up(world: World, client: ClientLoop, node: str) -> Download:
     index, fields = ask(ReadIndex(False)), None
     while fields is None:
         index, fields = ask(MakeSnapshot(index), node)
-    snapshot = snapshots.from_fields(fields)
+    snapshot = snapshot_transfer.from_fields(fields)
     download = Download(node, snapshot, world.settings)
     client.begin(download)
     pieces: list[bytes] = []
     while sum(map(len, pieces)) < snapshot.size:
         download.read(future := Future(), world.now + 60_000_000)
         pieces.append(world.result(future))
-    list(snapshots.verify(snapshot, pieces))
+    list(snapshot_format.verify(snapshot, pieces))
     return download
 
 
@@ -721,7 +725,7 @@ def test_an_offer_to_a_machine_that_takes_no_snapshots_changes_nothing(core: Any
     driver = world.nodes[lagging].drivers[GROUP]
     current = snapshots_of(world, leader).current
     assert current is not None
-    for data in (b"", b"x" * 44, snapshots.encode_offer(current)[:-1]):
+    for data in (b"", b"x" * 44, snapshot_transfer.encode_offer(current)[:-1]):
         message = core.Message(SNAPSHOT, driver.raft.term, index=9, log_term=1, hint=5, data=data)
         with pytest.raises(MalformedMessage):
             driver.receive(leader, 1, SNAPSHOT, message.encode())
@@ -880,7 +884,9 @@ def test_a_transition_that_a_machine_on_disk_has_is_not_executed_again_for_who_r
 def test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read() -> None:
     machine = OnDisk()
     machine.disk["index"] = 3
-    applying = Applier(group="g", machine=machine, settings=Settings(), clock=lambda: 0)
+    applying = Applier(
+        group="g", machine=machine, settings=Settings(), clock=lambda: 0, core=chosen_core, results=Results()
+    )
     applying.start(3)
 
     def once(sequence: int) -> tuple[int, int, bytes]:

@@ -12,9 +12,9 @@ from raftplug.errors import LocalFailure, MachineFailed, MalformedMessage
 from raftplug.operations import CloseSession, MakeSnapshot, OpenSession
 from raftplug.protocol import Protocol, new_epoch
 from raftplug.replica import results
-from raftplug.replica.snapshots import Reader
 from raftplug.state_machine import Snapshot
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_format import Reader
 from support.world import GROUP, IDS, World
 
 

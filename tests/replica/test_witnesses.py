@@ -17,8 +17,8 @@ from raftplug.core import Future
 from raftplug.errors import InvalidArgument, Removed, WrongDirectory
 from raftplug.node.recovery import recover
 from raftplug.operations import ChangeMembers
-from raftplug.replica import snapshots
 from raftplug.settings import Settings
+from raftplug.storage import snapshot_format
 from support.processes import PEERS, Cluster, invoke, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
@@ -86,7 +86,7 @@ def test_a_witness_executes_nothing_and_its_log_is_compacted(world: World) -> No
     machine = world.machines["n3"]
     assert (machine.value, machine.executed) == (0, [])
     current = driver(world).snapshots.current
-    assert snapshots.Reader(current, driver(world).snapshots.reader(current)).kind == snapshots.WITNESS
+    assert snapshot_format.Reader(current, driver(world).snapshots.reader(current)).kind == snapshot_format.WITNESS
     world.boot("n3")  # From that snapshot.
     world.until(lambda: driver(world).applied == driver(world, world.elect()).applied)
     assert driver(world).is_witness and not world.machines["n3"].executed

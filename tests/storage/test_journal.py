@@ -81,7 +81,7 @@ def test_whichever_call_fails_what_was_acknowledged_is_there(code: int) -> None:
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_the_short_way_of_usual_commits_writes_the_same_bytes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    if core.tail is None:
+    if core.Tail is None:
         pytest.skip("only the compiled core has it")
     images, short = [], 0
     write_tail = Journal.write_tail
@@ -92,8 +92,8 @@ def test_the_short_way_of_usual_commits_writes_the_same_bytes(seed: int, monkeyp
         write_tail(journal, encoded)
 
     monkeypatch.setattr(Journal, "write_tail", count)
-    for tail in (core.tail, None):
-        monkeypatch.setattr(core, "tail", tail)
+    for tail in (core.Tail, None):
+        monkeypatch.setattr(core, "Tail", tail)
         trace = disk_states.Trace(RecordedFiles(), seed)
         trace.start(bootstrap=True)
         for _ in range(300):

@@ -8,9 +8,9 @@ from typing import Any
 from raftplug import codec, core
 from raftplug.client.backup import Writer
 from raftplug.core import Sessions
-from raftplug.replica import snapshots
-from raftplug.replica.snapshots import PLAIN, SnapshotBuilder
+from raftplug.storage import snapshot_format
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_format import PLAIN, SnapshotBuilder
 
 DATA = {"a": 1, "b": ["two", {"three": 3.0}], "long": "x" * 2_000_000}
 
@@ -20,7 +20,7 @@ def written(path: Path, data: Any = DATA, group: str = "g") -> StoredSnapshot:
     sessions = Sessions()
     sessions.open(3, 1_000, "named")
     configuration = core.Configuration(["old1", "old2"]).plain()
-    stream = snapshots.contents(configuration, sessions.snapshot(), PLAIN, codec.encode_in_parts(data))
+    stream = snapshot_format.contents(configuration, sessions.snapshot(), PLAIN, codec.encode_in_parts(data))
     making = SnapshotBuilder(9, 4, 1234, 0, stream, 100_000)
     pieces = []
     while (piece := making.next()) is not None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftplug import codec
+from raftplug import core as chosen_core
 from raftplug.constants import (
     SESSION_TRANSITION,
     TRANSITION,
@@ -14,6 +15,7 @@ from raftplug.constants import (
 from raftplug.core import encode_transition
 from raftplug.errors import TransitionFailed
 from raftplug.replica.applier import Applier
+from raftplug.replica.results import Results
 from raftplug.settings import Settings
 from raftplug.state_machine import StateMachine
 from raftplug.testing.simulation import Batching
@@ -51,7 +53,9 @@ class Batcher(Batching, Adder):
 
 
 def applier(machine: Any, **limits: Any) -> Applier:
-    return Applier(group="g", machine=machine, settings=Settings(**limits), clock=lambda: 0)
+    return Applier(
+        group="g", machine=machine, settings=Settings(**limits), clock=lambda: 0, core=chosen_core, results=Results()
+    )
 
 
 def once(session: int, sequence: int, transition: Any, below: int = 0, time_us: int = 0) -> Entry:

@@ -7,13 +7,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftplug import codec
-from raftplug import core as chosen_core
+from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
 from raftplug.constants import LEADER, LINEARIZABLE
 from raftplug.core import Future
 from raftplug.ids import names_digest
 from raftplug.node.loop import Executors, NodeLoop
-from raftplug.replica.compiled import on_core
 from raftplug.replica.driver import Driver
 from raftplug.settings import Settings
 from raftplug.state_machine import Snapshot, StateMachine
@@ -149,7 +148,7 @@ class World:
 
     def client(self, id: str = "~client", **options: Any) -> ClientLoop:
         """A client, which is the only one that has turns from now on."""
-        client = on_core(chosen_core, ClientLoop)(
+        client = make_loop(
             cluster=MemoryCluster(self.hub, id),
             own_id=id,
             group=self.names[0],

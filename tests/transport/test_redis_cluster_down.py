@@ -16,7 +16,7 @@ def test_a_refused_read_of_the_directory_is_repeated_over_a_connection_that_is_o
     with shapes.Cluster(tmp_path) as shape, closing(RedisStreams(shape.url, own_id="~c", cluster=bytes(16))) as client:
         wait_until(lambda: client.directory() or client.wait(0.01) or client.directory_is_complete(), "it is read")
         directory, later = client._directory, client._clock() + 1
-        link = client._writer(directory.key)
+        link = client._connections.writer(directory.key)
         directory._ask(link, later)
         link.expected.clear()  # As `_read` has done when it finds the error.
         client._refused(link, Reply.LISTED, directory.key, "CLUSTERDOWN The cluster is down", later)

@@ -546,7 +546,7 @@ def test_a_large_frame_gets_time_to_cross_a_slow_link(valkey_server, open_stream
     ahead = 0
     node = open_streams(valkey_server.url, "n1", idle_s=1000, clock=lambda: time.monotonic() + ahead)
     flow(node, node, "n1")
-    wait_until(lambda: not node.problems() and not node._only[0].expected, "no reply is owed", pump(node))
+    wait_until(lambda: not node.problems() and not node._connections.only[0].expected, "no reply is owed", pump(node))
     valkey_server.pause()  # To the sender, this is a frame in the buffers of the network.
     try:
         node.send_message("n1", bytes(900_000))

@@ -62,7 +62,7 @@ def _of_backup(path: str) -> dict[str, Any]:
 
 def _of_directory(data_dir: Path) -> dict[str, Any]:
     from raftplug import core
-    from raftplug.replica import snapshots
+    from raftplug.storage import snapshot_format
     from raftplug.storage.disk import DirectoryStorage
 
     problems: list[str] = []
@@ -88,7 +88,7 @@ def _of_directory(data_dir: Path) -> dict[str, Any]:
                 base = stored.snapshot
                 if base is not None:
                     pieces = (storage.piece(group, base.slot, number) for number in range(base.count))
-                    for _ in snapshots.verify(base, pieces):
+                    for _ in snapshot_format.verify(base, pieces):
                         pass
                 log = stored.log(core)
                 groups.append({"group": group, "term": stored.term, "snapshot": log.base_index, "last": log.last_index})

@@ -26,10 +26,10 @@ from raftplug import codec
 from raftplug._util.foreign import short
 from raftplug._util.syncs import sync_all
 from raftplug.errors import InvalidArgument, MalformedMessage
-from raftplug.replica import snapshots
-from raftplug.replica.snapshots import Reader
+from raftplug.storage import snapshot_format
 from raftplug.storage.directory import create, os_errors, path_of, room, sync
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_format import Reader
 
 __all__ = ["Archive"]
 
@@ -142,7 +142,7 @@ class StreamWriter:
     def begin_group(self, group: str, snapshot: StoredSnapshot, following: int) -> None:
         """Write the head of a group after which so many others follow."""
         self._snapshot, self.written = snapshot, 0
-        self._hasher = snapshots.digest(snapshot.index, snapshot.term, snapshot.checksum)
+        self._hasher = snapshot_format.digest(snapshot.index, snapshot.term, snapshot.checksum)
         head = {
             "group": group,
             "index": snapshot.index,
@@ -302,7 +302,7 @@ class Backup:
         if previous is not None and self.following != previous.following - 1:
             raise MalformedMessage(f"{self.path} is damaged: a group is missing after {previous.group!r}")
         count = -(-head["size"] // _PART_BYTES)
-        self.snapshot = snapshots.checked(
+        self.snapshot = snapshot_format.checked(
             StoredSnapshot(head["index"], head["term"], head["check"], head["size"], count, head["digest"])
         )
 
@@ -326,7 +326,7 @@ class Backup:
         """
         parts = map(self.part, range(self.snapshot.count))
         try:
-            for number, _ in enumerate(snapshots.verify(self.snapshot, parts), 1):
+            for number, _ in enumerate(snapshot_format.verify(self.snapshot, parts), 1):
                 progress(min(number * _PART_BYTES, self.snapshot.size), self.snapshot.size)
         except MalformedMessage as error:
             raise MalformedMessage(f"{self.path} is damaged in group {self.group!r}: {error}") from None

@@ -5,51 +5,35 @@ Its `Connection` opens the transport and runs a `ClientLoop` in a thread.
 
 from __future__ import annotations
 
-import math
 import random
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftplug._util import forks, threads
 from raftplug._util.foreign import short
 from raftplug.arguments import check_consistency, seconds
-from raftplug.client.backup import Archive, File, describe
+from raftplug.client.admin import Admin
+from raftplug.client.backup import Archive, File
 from raftplug.client.connection import Connection, Parameters, Runner
-from raftplug.client.download import Download
 from raftplug.client.loop import ClientLoop
 from raftplug.client.pipeline import Pipeline
 from raftplug.client.watch import Watch
-from raftplug.constants import LIMIT, LINEARIZABLE, Consistency
+from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, Requester, encode, ends_at, now_us
-from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, Unavailable, Unconfirmed
+from raftplug.core.bulk import Request, gather, proposals
+from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.ids import Id, as_known, check_group, check_id, is_client
-from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
-from raftplug.outcomes import may_take_effect, unconfirmed
-from raftplug.protocol import CLOSES_SESSIONS
-from raftplug.replica.bulk import Request, gather, proposals
-from raftplug.replica.membership import Members
-from raftplug.replica.snapshots import from_fields
+from raftplug.ids import Id, check_group, check_id, is_client
 from raftplug.settings import Settings, settings_of
-from raftplug.storage.interface import StoredSnapshot
 from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
 from raftplug.transport.key_policy import require_key
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 
 if TYPE_CHECKING:
     from raftplug.plugins import Plugins
-
-_POLL_S: Final = 0.05
-"""The pause before a request is repeated that was refused, or whose effect is not there yet."""
-_TRANSFER_AGAIN_S: Final = 1.0
-"""The first pause between attempts to transfer the leadership."""
-_CHANGES_NOTHING: Final = ("list", "known")
-_MEMBERS_NOTE: Final = "the change may have been made, or may still be: look at the members"
 
 _T = TypeVar("_T")
 
@@ -375,20 +359,10 @@ class Client(forks.OfOneProcess):
             Unconfirmed: a member is too old, or was not heard in time; the group may still log the protocol.
         """
         self._may_wait()
-        until = _until(timeout)
-        try:
-            while not self._is_upgraded:
-                with suppress(InvalidArgument):  # An old leader does not know the request.
-                    # The leader logs a protocol when a request first needs it.  No session has this id.
-                    self._submit(self._loop.ask, _left(until), CloseSession(LIMIT - 1)).result()
-                if (self.info(_left(until))["protocol"] or 1) >= CLOSES_SESSIONS:
-                    self._is_upgraded = True
-                else:
-                    time.sleep(min(_POLL_S, _left(until)))
-        except Unavailable as error:
-            raise Unconfirmed(
-                f"this call needs raftplug 0.2.0 or later on every member of the group ({error})"
-            ) from None
+        seconds(timeout)
+        if not self._is_upgraded:
+            self._admin().upgrade_protocol(timeout)
+            self._is_upgraded = True
 
     def members(self, timeout: float | None = 10.0) -> dict[str, list[Id]]:
         """The ids of the members: {"voters", "outgoing", "learners", "joining", "witnesses"}.
@@ -416,40 +390,7 @@ class Client(forks.OfOneProcess):
             Unavailable: no leader answered in time, and nothing was changed.
             Unconfirmed: the change was not confirmed in time, but may still be made: look at `members`.
         """
-        self._may_wait()
-        if type(action) is not str:
-            raise InvalidArgument(f"action must be one of the texts that `change_members` names, not {short(action)}")
-        ids = tuple(check_id(id, "member") for id in ids)
-        until = _until(timeout)
-        if action == "replace":
-            return self._replace(ids, until)
-        members, index = self._list_members(until)
-        ids = self._known_ids(ids, members)
-        with nullcontext() if action in _CHANGES_NOTHING else may_take_effect(_MEMBERS_NOTE):
-            while action != "list":
-                try:
-                    members, _ = self._ask_members(action, ids, index, until)
-                    break
-                except ChangeRefused:  # The members have changed since they were listed, perhaps by an earlier attempt.
-                    time.sleep(_POLL_S)
-                    members, index = self._list_members(until)
-        return members
-
-    def _known_ids(self, ids: tuple[Id, ...], members: dict[str, list[Id]]) -> tuple[Id, ...]:
-        """The ids as the members, or else the running nodes, have them: 1 or "1"."""
-        listed = [id for kind in members.values() for id in kind]
-        return tuple(as_known(self._loop.known_id(id), listed) for id in ids)
-
-    def _list_members(self, until: float) -> tuple[dict[str, list[Id]], int]:
-        """The members, and the index of their configuration."""
-        return self._ask_members("list", (), 0, until)
-
-    def _ask_members(
-        self, action: str, ids: tuple[Id, ...], index: int, until: float
-    ) -> tuple[dict[str, list[Id]], int]:
-        answer = self._submit(self._loop.ask, _left(until), ChangeMembers(action, list(ids), index)).result()
-        *members, index = answer
-        return Members(*members)._asdict(), index
+        return self._admin().change_members(action, *ids, timeout=timeout)
 
     def wait_for_voter(self, id: Id, timeout: float | None = 60.0) -> dict[str, list[Id]]:
         """Wait until a node that was added, or is to be promoted, has caught up and votes; return the members.
@@ -457,34 +398,7 @@ class Client(forks.OfOneProcess):
         Raises:
             Unconfirmed: the node does not vote yet; it becomes a voter once it has caught up.
         """
-        until = _until(timeout)
-        check_id(id)
-        while True:
-            with may_take_effect(f"{id} may still become a voter"):
-                members = self.members(timeout=max(_POLL_S, _left(until)))
-            if as_known(id, members["voters"]) in members["voters"] and not members["outgoing"]:
-                return members
-            if time.monotonic() >= until:
-                raise Unconfirmed(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
-            time.sleep(_POLL_S)
-
-    def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
-        if len(ids) != 2:
-            raise InvalidArgument("to replace takes two members: who leaves, and who comes")
-        if str(ids[0]) == str(ids[1]):
-            members = self.change_members("renew", ids[0], timeout=_left(until))
-            is_joining = as_known(ids[0], members["joining"]) in members["joining"]
-            return self.wait_for_voter(ids[0], _left(until)) if is_joining else members
-        before = self.members(timeout=_left(until))
-        old, new = self._known_ids(ids, before)
-        if old not in before["voters"]:
-            if new in before["voters"] and old not in before["learners"]:
-                return before  # An earlier call replaced it.
-            raise InvalidArgument(f"{old!r} is no voter, so nobody can take its place")
-        self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=_left(until))
-        self.wait_for_voter(new, _left(until))
-        with may_take_effect(f"{new} votes, but {old} is not removed yet: repeat the call"):
-            return self.change_members("remove", old, timeout=_left(until))
+        return self._admin().wait_for_voter(id, timeout)
 
     def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:
         """Transfer the leadership to `to`, or to the most suitable voter; return its id once it leads.
@@ -497,31 +411,7 @@ class Client(forks.OfOneProcess):
             Unavailable: no leader answered in time, and no transfer was requested.
             Unconfirmed: the voter did not take over in time; it still may.
         """
-        self._may_wait()
-        until = _until(timeout)
-        if to is not None:
-            (to,) = self._known_ids((check_id(to, "to"),), self._list_members(until)[0])
-        first = target = None
-        again_at, pause_s, is_requested = 0.0, _TRANSFER_AGAIN_S, False
-        try:
-            while True:
-                shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
-                leader: Id = shown
-                first = leader if first is None else first
-                if leader == to or (to is None and leader != first):
-                    return leader
-                if time.monotonic() >= again_at:
-                    with suppress(ChangeRefused):  # Another transfer is under way, or has ended just now.
-                        transfer, is_requested = TransferLeadership(to, term, transfers), True
-                        target = self._submit(self._loop.ask, _left(until), transfer).result()
-                        again_at, pause_s = time.monotonic() + pause_s, 2 * pause_s
-                time.sleep(min(_POLL_S, _left(until)))
-        except (Unavailable, Overloaded) as error:
-            if not is_requested:
-                raise
-            if target is None or _left(until) or isinstance(error, Overloaded):
-                raise unconfirmed(error, "the leadership may still move") from None
-            raise Unconfirmed(f"{target} did not take over from {leader} in time") from None
+        return self._admin().transfer_leadership(to, timeout)
 
     def snapshot(self, id: Id | None = None, timeout: float | None = 60.0) -> dict[str, Any]:
         """Have a node make a snapshot of its state now, and wait until it is durable there.
@@ -537,15 +427,7 @@ class Client(forks.OfOneProcess):
             Unavailable: no node was found in time.
             Unconfirmed: the snapshot was not made in time, but may still be.
         """
-        self._may_wait()
-        until = _until(timeout)
-        if id is not None:
-            check_id(id)
-        node = self._node(id, until)
-        with may_take_effect("the snapshot may still be made"):
-            node, snapshot = self._snapshot_at(node, None, until)
-        digest = snapshot.digest.hex()
-        return {"id": node, "index": snapshot.index, "term": snapshot.term, "bytes": snapshot.size, "digest": digest}
+        return self._admin().snapshot(id, timeout)
 
     def backup(
         self,
@@ -573,55 +455,7 @@ class Client(forks.OfOneProcess):
             Unavailable: the backup did not end in time.
             StorageFailed, DiskFull: the file cannot be written.
         """
-        self._may_wait()
-        until = _until(timeout)
-        if not isinstance(file, Archive):
-            with Archive(file, overwrite=overwrite) as archive:
-                return self.backup(archive, id=id, timeout=timeout, progress=progress)
-        if progress is not None and not callable(progress):
-            raise InvalidArgument(f"progress must be a function of two numbers, not {short(progress)}")
-        if id is not None:
-            check_id(id)
-        node = self._node(id, until)
-        index = self._submit(self._loop.ask, _left(until), ReadIndex(False)).result()
-        node, snapshot = self._snapshot_at(node, index, until)
-        writer = file.begin(self._group, snapshot)
-        download = Download(node, snapshot, self._settings)
-        try:
-            self._runner.call(self._loop.begin, download)
-            while writer.written < snapshot.size:
-                writer.write(self._submit(download.read, _left(until)).result())
-                if progress is not None:
-                    progress(writer.written, snapshot.size)
-            return describe(file.name, self._group, snapshot)
-        finally:
-            self._runner.call(download.close)
-
-    def _node(self, id: Id | None, until: float) -> Id:
-        """`id`, or the leader's id if it is None.
-
-        Raises:
-            Unavailable: no node, or no leader, answered in time.
-        """
-        if id is None:
-            leader: Id = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()[0]
-            return leader
-        if not self._loop.knows_nodes():
-            self.info(_left(until))
-        return self._loop.known_id(id)
-
-    def _snapshot_at(self, node: Id, index: int | None, until: float) -> tuple[Id, StoredSnapshot]:
-        """The id as `node` has it, 1 or "1", and its snapshot at `index` or later, once that is durable there."""
-        while True:
-            begun = index is not None
-            index, fields = self._submit(self._loop.ask, _left(until), MakeSnapshot(index), node).result()
-            if fields is not None:
-                return self._loop.known_id(node), from_fields(fields)
-            if not begun:
-                continue
-            if time.monotonic() >= until:
-                raise Unavailable(f"{node} did not make a snapshot in time")
-            time.sleep(_POLL_S)
+        return self._admin().backup(file, id=id, overwrite=overwrite, timeout=timeout, progress=progress)
 
     def forked(self) -> None:
         """In a forked child: leave the parent's thread and connection alone, and open new ones at the first use."""
@@ -655,6 +489,11 @@ class Client(forks.OfOneProcess):
         else:  # A forked child, whose asyncio loop may be the parent's.
             self.close()
 
+    def _admin(self) -> Admin:
+        """Return the administration for one call, which may wait.  It is not kept: it refers to this client."""
+        self._may_wait()
+        return Admin(self._group, self._settings, self._runner, self._submit)
+
     def _submit(self, function: Callable[..., None], timeout: float | None, *arguments: Any) -> Future:
         """Have the loop call `function([first argument,] future, deadline[, other arguments])`; return the future."""
         self._runner.loan.end()
@@ -685,12 +524,3 @@ class Client(forks.OfOneProcess):
     def _may_wait(self) -> None:
         """Refuse to wait in the thread of a loop or a state machine, before a request is sent."""
         threads.require_waiting("this method of a client", "propose_async or read_async")
-
-
-def _until(timeout: float | None) -> float:
-    limit = seconds(timeout)
-    return math.inf if limit is None else time.monotonic() + limit
-
-
-def _left(until: float) -> float:
-    return max(0.0, until - time.monotonic())

@@ -13,15 +13,14 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftplug import core, urls
+from raftplug import urls
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, log_raised
-from raftplug.client.loan import Loan
+from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
-from raftplug.core import now_us
+from raftplug.core import Loan, now_us
 from raftplug.errors import RaftplugError
 from raftplug.ids import NO_CLUSTER
-from raftplug.replica.compiled import on_core
 from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster, with_defaults
 from raftplug.transport.memory import MemoryCluster, MemoryHub
@@ -132,7 +131,7 @@ class Connection:
 
     def _assemble(self, cluster: Cluster, own_id: str) -> Runner:
         parameters = self._parameters
-        loop = on_core(core, ClientLoop)(
+        loop = make_loop(
             cluster=cluster,
             own_id=own_id,
             group=parameters.group,
@@ -178,7 +177,7 @@ class Runner:
         self._stopping = False
         self._ended = False
         self.callbacks = threads.Worker(f"raftplug-callbacks-{group}")
-        self.loan = on_core(core, Loan)(loop, self.callbacks)
+        self.loan = Loan(loop, self.callbacks)
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
         self.loop.call(function, *arguments)

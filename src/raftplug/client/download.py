@@ -6,9 +6,9 @@ from raftplug.constants import NEVER
 from raftplug.core import Future
 from raftplug.errors import MalformedMessage, RaftplugError, Unavailable
 from raftplug.ids import Id
-from raftplug.replica.snapshots import SnapshotDownload, decode_piece, encode_end, encode_request
 from raftplug.settings import Settings
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_transfer import SnapshotDownload, decode_piece, encode_end, encode_request
 
 
 class Download:

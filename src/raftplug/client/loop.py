@@ -5,7 +5,6 @@ It has no thread and no clock of its own: `Client` runs it in a thread, a test o
 
 import heapq
 import logging
-import random
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
@@ -34,24 +33,21 @@ from raftplug.settings import Settings
 if not cython.compiled:
     from raftplug.client.discovery import Discovery
     from raftplug.client.download import Download
-    from raftplug.client.status import info_in
     from raftplug.client.status_request import StatusRequest
     from raftplug.client.waiting import Waiting
     from raftplug.core import Future, Outbox, Requester, decode
     from raftplug.core import Future as AnyFuture
-    from raftplug.replica.bulk import Request
-    from raftplug.transport.cluster import Cluster, trust
+    from raftplug.core.bulk import Request
+    from raftplug.transport.cluster import Cluster
     from raftplug.wire.cluster_key import Key
-    from raftplug.wire.frames import Frame, Sender, address, decode_frame
+    from raftplug.wire.frames import Frame, Sender, address
     from raftplug.wire.lanes import Lanes
     from raftplug.wire.leader_news import Subscriber
     from raftplug.wire.releases import Releases
     from raftplug.wire.remote_caller import decode_reply
-    from raftplug.wire.renewal import boot_to_use
 
 _logger = logging.getLogger("raftplug")
 
-_CLIENT_FRAME_BYTES: Final = 256 << 10
 _SEARCH_US: Final = 20_000
 """How often the directory is read while a request waits and no cluster is found."""
 _LOOK_US: Final = 1_000_000
@@ -87,14 +83,11 @@ class ClientLoop:
     microseconds of the clock that `turn` is given.
 
     Args:
-        cluster: the transport, open under `own_id`.
-        own_id: of this client: "~" and a text that no other client uses.
-        group: the group's name.
-        settings: the election timeout, after which requests are repeated, and the bounds.
-        generator: the source of randomness.
-        session: the name of a session that outlives this process; see `Client`.
-        keys: of the cluster: the first signs, all verify; none for frames without a signature.
-        wall_ms: wall-clock time in milliseconds, to tell how old a record of the directory is.
+        cluster, own_id, group, settings, keys, wall_ms: see `assembly.make_loop`, which makes the loop and its parts.
+        sender, outbox: number and collect its frames.
+        discovery: finds the group's nodes.
+        decode_frame, boot_to_use, info_in: read a frame, a RENEW item, and a node's status.
+        new_wait, new_status_request: make a request that takes several round trips.
 
     Attributes:
         sleeping: True while the thread waits in the transport, so that `call` must wake it; see `threads.sleep`.
@@ -136,6 +129,11 @@ class ClientLoop:
     _sleeps: list[Any]
     _slept: cython.longlong
     _subscriber: Subscriber
+    _decode_frame: Callable[[bytes, Sequence[Key]], Frame]
+    _boot_to_use: Callable[[bytes, Sender], int]
+    _info_in: Callable[[Any], dict[str, Any]]
+    _new_wait: Callable[..., Waiting]
+    _new_status_request: Callable[..., StatusRequest]
 
     def __init__(
         self,
@@ -144,24 +142,28 @@ class ClientLoop:
         own_id: Id,
         group: Name,
         settings: Settings,
-        generator: random.Random,
-        session: Name | None = None,
-        keys: Sequence[Key] = (),
-        wall_ms: Callable[[], int] = lambda: 0,
+        keys: Sequence[Key],
+        wall_ms: Callable[[], int],
+        sender: Sender,
+        outbox: Outbox,
+        discovery: Discovery,
+        decode_frame: Callable[[bytes, Sequence[Key]], Frame],
+        boot_to_use: Callable[[bytes, Sender], int],
+        info_in: Callable[[Any], dict[str, Any]],
+        new_wait: Callable[..., Waiting],
+        new_status_request: Callable[..., StatusRequest],
     ) -> None:
         self.cluster = cluster
         self.sleeping = False
-        trust(cluster, keys)
-        cluster.on_peer_gone(self.report_gone)
         self._wall_ms = wall_ms
         self._own_id = own_id
         self._group = group
         self._number = group_number(group)
         self._settings = settings
         self._keys = keys
-        self._sender = Sender(own_id, NO_CLUSTER, bytes(16), 0, generator.getrandbits(63), keys[0] if keys else None)
-        self._outbox = Outbox(cluster, self._sender, _CLIENT_FRAME_BYTES)
-        self._discovery = Discovery(group, keys)
+        self._sender, self._outbox, self._discovery = sender, outbox, discovery
+        self._decode_frame, self._boot_to_use, self._info_in = decode_frame, boot_to_use, info_in
+        self._new_wait, self._new_status_request = new_wait, new_status_request
         self._nodes = []
         self._hint = None  # The leader that the directory named last.
         self._refused = None  # Why the newest frame was refused.
@@ -172,27 +174,17 @@ class ClientLoop:
         self._gone_since = None
         self.now = 0
         self.patience_us = 1000 * settings.election_timeout_ms
-        self._releases = Releases(own_id, lambda id: self._nonces.get(id, 0), self._send_release)
         self._greeted = set()  # The nonces of the nodes that were asked anything since the last look.
-        self.lanes = Lanes(
-            self._outbox,
-            self._sender.nonce,
-            self.patience_us,
-            lambda: self.now,
-            self._releases.protocol_of,
-            self._on_progress,
-        )
         self._calls = deque()
         self._status_requests = []
         self._downloads = []
         self._sleeps = []  # A heap: when, a number, and what ends then.
         self._slept = 0
         self.waiting = 0
-        self.requester = Requester(
-            settings=settings, generator=generator, send=self._queue, name=session, explain=self._explain
-        )
-        self._subscriber = Subscriber(group, self._releases.send_note, self.requester.set_leader)
-        self._releases.on_note = self._subscriber.receive
+
+    def attach(self, *, requester: Requester, releases: Releases, lanes: Lanes, subscriber: Subscriber) -> None:
+        """Take the parts that are made after the loop, because they call it.  Call it once, before anything else."""
+        self.requester, self._releases, self.lanes, self._subscriber = requester, releases, lanes, subscriber
 
     # -- requests --------------------------------------------------------------------------------------------------
 
@@ -237,12 +229,12 @@ class ClientLoop:
 
     def info(self, future: AnyFuture, deadline_us: int) -> None:
         """Ask one node, the leader if it is known; the future gets what `Client.info` returns."""
-        self.ask(ShowStatus(), _converting(info_in, future), deadline_us)
+        self.ask(ShowStatus(), _converting(self._info_in, future), deadline_us)
 
     def wait(self, query: bytes, future: AnyFuture, deadline_us: int) -> None:
         """Ask until the answer is more than "not yet"; the future gets it, or the answer as it is at the deadline."""
         if not self._refuses(future):
-            Waiting(self, query, future, deadline_us).ask()
+            self._new_wait(self, query, future, deadline_us).ask()
 
     def ask(self, operation: Operation, future: AnyFuture, deadline_us: int, to: Id | None = None) -> None:
         """Send the leader, or `to`, a request that may be executed twice; see `Requester.ask`."""
@@ -253,7 +245,7 @@ class ClientLoop:
         """Ask every node of the group for its status; the future gets what `Client.status` returns, or Unavailable."""
         if not self._refuses(future):
             timeout_us = 1000 * self._settings.election_timeout_ms
-            self._status_requests.append(StatusRequest(self._group, future, deadline_us, timeout_us))
+            self._status_requests.append(self._new_status_request(self._group, future, deadline_us, timeout_us))
 
     def sleep(self, future: AnyFuture, deadline_us: int) -> None:
         """End the future at its deadline, with None."""
@@ -328,7 +320,7 @@ class ClientLoop:
         if self._status_requests:
             self._look(now)
         for request in self._status_requests:
-            request.step(now, self._nodes, self.requester, self._explain, self._ages_ms, self.cluster.problems)
+            request.step(now, self._nodes, self.requester, self.explain, self._ages_ms, self.cluster.problems)
         self._status_requests = [request for request in self._status_requests if not request.future.done()]
         for download in self._downloads:
             for body in download.step(now):
@@ -461,7 +453,7 @@ class ClientLoop:
         future.set_exception(InvalidArgument(self._discovery.conflict))
         return True
 
-    def _explain(self) -> str:
+    def explain(self) -> str:
         """Why no node may have answered; empty if nothing is known."""
         problems = self.cluster.problems()
         if problems:
@@ -480,7 +472,7 @@ class ClientLoop:
     def _receive(self, data: bytes) -> None:
         """Take the answers out of a frame; one that is damaged, late or not for this client changes nothing."""
         try:
-            frame = decode_frame(data, self._keys)
+            frame = self._decode_frame(data, self._keys)
         except MalformedMessage as error:
             _logger.debug("%s: refused %s", self._own_id, error)
             self._refused = str(error)
@@ -507,7 +499,7 @@ class ClientLoop:
             except MalformedMessage:
                 return  # The request is repeated.
         if kind == RENEW:
-            self._sender.boot = boot_to_use(body, self._sender)
+            self._sender.boot = self._boot_to_use(body, self._sender)
         elif kind == NODE_HEARTBEAT:
             self._releases.receive(frame.source, frame.nonce, body)
         elif kind == REPLY and group == self._number:
@@ -516,13 +508,19 @@ class ClientLoop:
             for download in self._downloads:
                 download.take(frame.source, body, self.now)
 
-    def _on_progress(self, node: Id, group: int, kind: int) -> None:
+    def on_progress(self, node: Id, group: int, kind: int) -> None:
+        """A fragment of a large item has arrived from a node."""
         self.requester.on_progress(node)
         if kind == PIECE:
             for download in self._downloads:
                 download.on_progress(node, self.now)
 
-    def _send_release(self, node: Id, body: bytes) -> None:
+    def nonce_of(self, node: Id) -> int:
+        """Return the nonce of a node's process; 0 if it is not known."""
+        return self._nonces.get(node, 0)
+
+    def send_release(self, node: Id, body: bytes) -> None:
+        """Queue an item of `Releases`."""
         self._outbox.add(node, NO_GROUP, NODE_HEARTBEAT, body)
 
     @cython.cfunc
@@ -542,7 +540,7 @@ class ClientLoop:
                 self._served_until = self.now + self.patience_us // 4
             self.requester.on_reply(frame.source, counter, code, value)
 
-    def _queue(self, target: Id, body: bytes) -> bool:
+    def queue(self, target: Id, body: bytes) -> bool:
         """Add a request to the outbox.  Returns: whether only the target's present process can take it."""
         if target not in self._nonces:
             target = self.known_id(target)

@@ -9,10 +9,10 @@ from raftplug.arguments import check_consistency
 from raftplug.client.loop import ClientLoop
 from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, encode
+from raftplug.core.bulk import Request, gather
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.ids import Id, check_id
-from raftplug.replica.bulk import Request, gather
 from raftplug.settings import Settings
 
 __all__ = ["Pipeline"]

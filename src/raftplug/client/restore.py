@@ -23,14 +23,14 @@ from raftplug.client.backup import Backup, File, Progress, ignore, name_of, veri
 from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, check_id, check_ids, listed
 from raftplug.protocol import HAS_EPOCHS, Protocol
-from raftplug.replica import snapshots
-from raftplug.replica.snapshots import Reader, SnapshotBuilder
 from raftplug.settings import Settings, settings_of
+from raftplug.storage import snapshot_format
 from raftplug.storage.directory import Directory, missing, os_errors, path_of, remove_empty, room, sync
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Piece, StoredSnapshot, Write
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import RecordStorage
+from raftplug.storage.snapshot_format import Reader, SnapshotBuilder
 
 _SLOT: Final = 0
 _TERMS_FROM_S: Final = 1_767_225_600
@@ -201,14 +201,14 @@ def fill(
     """
     version, epoch, _ = reader.sessions.protocol
     reader.sessions.protocol = Protocol(max(version, HAS_EPOCHS), epoch, restoring=True)
-    stream = snapshots.contents(configuration, reader.sessions.snapshot(), reader.kind, reader.stream())
+    stream = snapshot_format.contents(configuration, reader.sessions.snapshot(), reader.kind, reader.stream())
     making = SnapshotBuilder(snapshot.index, snapshot.term, snapshot.checksum, _SLOT, stream, piece_bytes)
     for pieces in _batches(making):
         storage.commit([Write(group, 0, None, pieces=pieces)])
     made = making.made()
     storage.commit([Write(group, made.term, None, snapshot=made, snapshot_resets_log=True)])
     pieces_there = (storage.piece(group, _SLOT, number) for number in range(made.count))
-    for number, _ in enumerate(snapshots.verify(made, pieces_there), 1):
+    for number, _ in enumerate(snapshot_format.verify(made, pieces_there), 1):
         progress(made.size * number // made.count, made.size)
     return made
 
@@ -218,7 +218,7 @@ def _batches(making: SnapshotBuilder) -> Iterator[list[Piece]]:
     held: list[Piece] = []
     while (piece := making.next()) is not None:
         held.append(piece)
-        if sum(len(each.data) for each in held) >= 4 * snapshots.LARGEST_PIECE:
+        if sum(len(each.data) for each in held) >= 4 * snapshot_format.LARGEST_PIECE:
             yield held
             held = []
     yield held

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftplug.constants import ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT
-from raftplug.errors import InvariantViolated, MalformedBlock, MalformedMessage, TooLarge
+from raftplug.errors import InvalidArgument, InvariantViolated, MalformedBlock, MalformedMessage, TooLarge
+from raftplug.ids import Id
 
 LARGEST_INDEX: Final = LIMIT - 2
 """The next index, as an exclusive end, is then below LIMIT too."""
@@ -224,3 +225,15 @@ def result_too_large(size: bytes, executed: bool = True) -> TooLarge:
     many = size.decode("ascii", "replace")
     text = f"{what} has {many} bytes, more than can be delivered: let the state machine give it in parts"
     return TooLarge(text, executed)
+
+
+def no_state(witness: Id) -> InvalidArgument:
+    """The answer of a witness to a request for its state."""
+    text = "is a witness: it votes, and keeps no state machine that could be read or saved; ask another node"
+    return InvalidArgument(f"{witness} {text}")
+
+
+DIVERGED_REMEDY = (
+    "stop this node, remove its data directory, and let it join again, once its state machine is mended; if several "
+    "replicas have diverged, this one may be right: keep a copy of the directory"
+)

@@ -2,6 +2,7 @@
 
 - `node`: `Node`, which opens these and runs the loop in a thread.
 - `loop`: `NodeLoop`, its parts and `housekeeping`.  `turn`: receive, visit, commit, apply.  `loop_thread`: its thread.
+- `assembly`: makes the parts and the drivers.
 - `founding`, `joining`: whether a new directory founds a cluster or joins one, given the `records` of other nodes.
 - `admission`, `handshake`: which frames are delivered.
 - `group_commit`: one transaction for all groups.  `deadlines`: which group is due.

@@ -1,4 +1,4 @@
-"""The loop of a node, which puts its parts together and does the housekeeping; `Turn` runs each turn.
+"""The loop of a node, which does the housekeeping; `Turn` runs each turn, and `assembly` makes the parts.
 
 It has no thread and opens nothing: a test or the simulator gives it a clock, a transport, a storage and an executor.
 `LoopThread` says which parts of a turn may move to another thread.
@@ -6,14 +6,12 @@ It has no thread and opens nothing: a test or the simulator gives it a clock, a 
 
 from __future__ import annotations
 
-import functools
 import logging
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from raftplug import codec
 from raftplug import core as chosen_core
 from raftplug._util.foreign import described, type_name
 from raftplug._util.threads import Executor, run_here
@@ -28,47 +26,27 @@ from raftplug.constants import (
 from raftplug.core import Future
 from raftplug.errors import (
     DiskFull,
-    InvalidArgument,
     RaftplugError,
     Removed,
     StorageFailed,
 )
-from raftplug.ids import NO_CLUSTER, Id, group_number, is_client
-from raftplug.node.admission import Admission
-from raftplug.node.announcements import Announcements
-from raftplug.node.campaigns import Campaigns
-from raftplug.node.deadlines import Agenda
-from raftplug.node.group_commit import WAITING_FOR_SPACE, GroupCommit
-from raftplug.node.handshake import Handshake
-from raftplug.node.incarnations import Incarnations, incarnations_item
-from raftplug.node.joining import Claims, Joining
-from raftplug.node.measurements import Measurements
-from raftplug.node.peers import Peers
-from raftplug.node.probes import Probes
-from raftplug.node.refusals import Refusals
-from raftplug.node.succession import Succession
-from raftplug.node.turn import Turn
+from raftplug.ids import NO_CLUSTER, Id, is_client
+from raftplug.node.assembly import Parts
+from raftplug.node.group_commit import WAITING_FOR_SPACE
+from raftplug.node.incarnations import incarnations_item
 from raftplug.problems import Problem
-from raftplug.replica.cluster_identity import ClusterIdentity, greeting
-from raftplug.replica.compiled import on_core
+from raftplug.replica.cluster_identity import greeting
 from raftplug.replica.driver import Driver
-from raftplug.replica.environment import Environment, NodeView, ignore
+from raftplug.replica.environment import ignore
 from raftplug.replica.pace import Used
 from raftplug.settings import Settings
 from raftplug.storage.interface import Storage, Write
-from raftplug.storage.outcomes import Outcomes
-from raftplug.transport.cluster import Cluster, room_in_messages, trust
+from raftplug.transport.cluster import Cluster, trust
 from raftplug.version import VERSION
 from raftplug.wire.cluster_key import Key
-from raftplug.wire.lanes import Lanes
-from raftplug.wire.leader_news import Subscribers
-from raftplug.wire.releases import Releases
-from raftplug.wire.renewal import FRAMES_AHEAD
 
 _logger = logging.getLogger("raftplug")
-_FRAME_BYTES: Final = 512 << 10
 _VERIFY_US: Final = 500_000  # The time between two checks that the data directory's files are still there.
-_FEW_GROUPS: Final = 100  # More must quiesce despite long round trips, which their own heartbeats may cause.
 _DISK_FULL: Final = "disk full: this node acknowledges nothing until there is space"
 
 
@@ -155,13 +133,10 @@ class NodeLoop:
         is_watched: Callable[[], bool] = lambda: False,
         keys: Sequence[Key] = (),
     ) -> None:
-        identity = self._identity = storage.identity
-        self.id = identity.node
+        self._identity = storage.identity
+        self.id = self._identity.node
         self.cluster = cluster
         self.core = core or chosen_core
-        self._refusals = Refusals(self.id, lambda: self.now)
-        self.refused = self._refusals.counts
-        """How often frames were refused, by reason."""
         self.services: Callable[[str], list[dict[str, Any]]] = lambda group: []
         """The rows of a group's services, for `status`."""
         self.machine_names = {group: type_name(machine) for group, machine in machines.items()}
@@ -170,170 +145,24 @@ class NodeLoop:
         self._storage, self._executors = storage, executors
         self._clock, self._wall_ms = clock, wall_ms
         self._on_event = on_event or ignore
-        self._room = room_in_messages(cluster, settings)  # For one item.
         self._members_changed = True
         self._verify_at = 0 if storage.watched else NEVER  # NEVER also during a check.
-
-        timeout_us = 1000 * settings.election_timeout_ms
-        self._cluster_identity = ClusterIdentity(
-            identity.names_digest, identity.cluster_id, min(storage.groups(), default=""), identity.nonce
-        )
-        self._sender = self.core.Sender(
-            self.id, identity.cluster_id, identity.directory_id, identity.boot, identity.nonce, next(iter(keys), None)
-        )
-        self._outbox = self.core.Outbox(cluster, self._sender, _FRAME_BYTES)
-        self._measurements = Measurements(self.core, self._outbox.traffic)
-        self._incarnations = Incarnations(storage.heard)
         self.introduced: set[Id] = set()  # The nodes that were sent the incarnations of this directory.
-        self._nonces: dict[Id, int] = {}  # Of the last frame of each node and client.
-        self._peers = Peers(1000 * settings.heartbeat_ms, timeout_us, self._report_peer, self._wake)
-        self.releases = Releases(self.id, self._nonce_of, self._send_release)
-        trust(self.cluster, keys)
-        self.cluster.on_peer_gone(self.report_gone)
-        self._admission = self._make_admission(keys)
-        self._campaigns = Campaigns(timeout_us, len(machines), generator)
-        self._claims = Claims(timeout_us)
-        self._agenda = on_core(self.core, Agenda)()
-        self._commit = on_core(self.core, GroupCommit)(
-            storage,
-            self._incarnations,
-            self.core.Durations(),
-            clock=clock,
-            executor=executors.commit,
-            executor_here=executors.commit_here,
-            committed=lambda error: self.call(None, self._turn.committed, error, False),
-        )
-        self._announcements = Announcements(
-            cluster=cluster,
-            identity=self._cluster_identity,
-            sender=self._sender,
-            replaces=identity.replaced,
-            core=self.core.name,
-            keys=keys,
-            wall_ms=wall_ms,
-        )
-        self._turn: Turn = self._make_turn()
-        self.lanes = self._make_lanes(timeout_us)
-        self.calls, self.drivers = self._turn.calls, self._turn.drivers
-        self._prepare_failover(settings, timeout_us)
-        self._open_groups(machines, settings, generator, is_watched, wall_ms)
-        self.joining = self._make_joining(keys, timeout_us)
 
-    def _make_joining(self, keys: Sequence[Key], timeout_us: int) -> Joining:
-        return Joining(
-            storage=self._storage,
-            cluster=self.cluster,
-            identity=self._cluster_identity,
-            drivers=self.drivers,
-            keys=keys,
-            timeout_us=timeout_us,
-            mark_ready=self.mark_ready,
-            greet=lambda id: self._send_release(id, b""),
-        )
-
-    def _make_turn(self) -> Turn:
-        return on_core(self.core, Turn)(
-            self,
-            cluster=self.cluster,
-            clock=self._clock,
-            core=self.core,
-            sender=self._sender,
-            outbox=self._outbox,
-            admission=self._admission,
-            commit=self._commit,
-            agenda=self._agenda,
-            measurements=self._measurements,
-        )
-
-    def _prepare_failover(self, settings: Settings, timeout_us: int) -> None:
-        send = self.releases.send_note
-        self._probes = Probes(self._peers, timeout_us, self._sender.nonce, send, self._report_state)
-        self._succession = Succession(settings, self._probes, self.drivers, self.mark_ready)
-        self._subscribers = Subscribers(self.id, self._leaders, send)
-        self.releases.on_note = self._take_note
-
-    def _make_lanes(self, timeout_us: int) -> Lanes:
-        nonce, turn = self._sender.nonce, self._turn
-        return Lanes(self._outbox, nonce, timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress)
-
-    def _make_admission(self, keys: Sequence[Key]) -> Admission:
-        handshake = Handshake(
-            identity=self._identity,
-            cluster_identity=self._cluster_identity,
-            incarnations=self._incarnations,
-            releases=self.releases,
-            refusals=self._refusals,
-            sender=self._sender,
-            outbox=self._outbox,
-            keys=keys,
-        )
-        return on_core(self.core, Admission)(
-            handshake, self._peers, self._measurements.received, self._nonces, keys, FRAMES_AHEAD
-        )
-
-    def _open_groups(
-        self,
-        machines: Mapping[str, Any],
-        settings: Settings,
-        generator: random.Random,
-        is_watched: Callable[[], bool],
-        wall_ms: Callable[[], int],
-    ) -> None:
-        """Make the driver of each group from what is stored."""
-        storage, executors = self._storage, self._executors
-        self._outcomes = storage.outcomes(on_core(self.core, Outcomes))
-        view = NodeView(
-            directory_id=self._identity.directory_id,
-            cluster_identity=self._cluster_identity,
-            nonce_of=self._nonce_of,
-            heard_at=self._peers.heard_at,
-            is_lost=self._peers.lost.__contains__,
-            is_distant=lambda id: len(machines) <= _FEW_GROUPS and self._probes.is_distant(id),
-            election_spread_us=self._campaigns.spread_us,
-            protocol_of=self.releases.protocol_of,
-            alone_us=lambda id: self._claims.alone_us(id, self.now),
-            directory_of=self._incarnations.directory_of,
-            more_status=self._more_status,
-        )
-        make_driver = on_core(self.core, Driver)
-        initial: list[Write] = []
-        for group, machine in machines.items():
-            stored = storage.load(group, repair=settings.repair_log > 0)
-            if stored is None:
-                raise InvalidArgument(f"group {group!r} is not in this data directory")
-            driver = make_driver(
-                id=self.id,
-                group=group,
-                configuration=codec.decode(storage.configuration(group)),
-                machine=machine,
-                stored=stored,
-                read_piece=functools.partial(storage.piece, group),
-                settings=settings,
-                environment=Environment(
-                    clock=self._clock,
-                    generator=generator,
-                    send=self._turn.queue_for(group_number(group), self._room),
-                    nonce=self._identity.nonce,
-                    on_event=self._on_group_event,
-                    executor=self._turn.marking(group, executors.apply),
-                    own_thread=None if executors.own_thread is None else self._start_own_thread,
-                    snapshot_thread=executors.own_thread and functools.partial(self._start_own_thread, of=" snapshot"),
-                    used=executors.used,
-                    is_watched=is_watched,
-                    wall_us=lambda: 1000 * wall_ms(),
-                    call=functools.partial(self.call, None),
-                    outcomes=self._outcomes,
-                ),
-                node=view,
-                core=self.core,
-            )
-            if driver.initial_write is not None:
-                initial.append(driver.initial_write)
-            self._turn.add(driver)
-            self._campaigns.add(driver)
-        if initial:
-            storage.commit(initial)
-        self.call(None, self._outcomes.begin, self._identity.nonce)  # A start that is refused writes nothing.
+        parts = Parts(self, storage, settings, executors, clock, wall_ms, generator, keys, self._leaders)
+        self._refusals, self._cluster_identity = parts.refusals, parts.cluster_identity
+        self._sender, self._outbox, self._nonces = parts.sender, parts.outbox, parts.nonces
+        self._admission, self._incarnations, self._claims = parts.admission, parts.incarnations, parts.claims
+        self._peers, self._probes, self._succession = parts.peers, parts.probes, parts.succession
+        self._campaigns, self._agenda, self._commit = parts.campaigns, parts.agenda, parts.commit
+        self._announcements, self._subscribers = parts.announcements, parts.subscribers
+        self._turn, self._measurements = parts.turn, parts.measurements
+        self.releases, self.lanes = parts.releases, parts.lanes
+        self.calls, self.drivers = parts.turn.calls, parts.turn.drivers
+        self.refused = parts.refusals.counts
+        """How often frames were refused, by reason."""
+        self._outcomes = parts.open_groups(machines, is_watched)
+        self.joining = parts.make_joining()
 
     @property
     def cluster_id(self) -> bytes | None:
@@ -392,7 +221,7 @@ class NodeLoop:
         """Mark the driver ready for this turn.  Call it from the loop's thread, before touching the driver."""
         self._turn.mark_ready(driver)
 
-    def _start_own_thread(self, group: str, of: str = "") -> Executor:
+    def start_own_thread(self, group: str, of: str = "") -> Executor:
         """The executor of a slow state machine; the loop hears of the end of its jobs by `call`."""
         start = self._executors.own_thread
         assert start is not None
@@ -429,7 +258,8 @@ class NodeLoop:
                 self._campaigns.extend_quorum_check(driver, self.now)
                 self._subscribers.tell(driver.group, self.now)
 
-    def _on_group_event(self, name: str, **arguments: Any) -> None:
+    def on_group_event(self, name: str, **arguments: Any) -> None:
+        """Pass a driver's event on to the hooks."""
         if name == "raftplug_snapshot" and arguments["kind"] != "refused":
             self._measurements.snapshot_ms[arguments["group"]] = self._wall_ms()
         self._on_event(name, **arguments)
@@ -542,16 +372,19 @@ class NodeLoop:
             self._succession.on_report(id, self.now)
             self._turn.arm_timers(self._succession.due())
 
-    def _take_note(self, source: Id, note: object) -> None:
+    def take_note(self, source: Id, note: object) -> None:
+        """Pass on a note from a client or another node."""
         (self._subscribers if is_client(source) else self._probes).receive(source, note, self.now)
 
-    def _report_state(self, id: Id, state: str) -> None:
+    def report_state(self, id: Id, state: str) -> None:
+        """Tell the hooks that a peer is alive, suspect or dead."""
         self._on_event("raftplug_peer_state", node=self.id, peer=id, state=state)
 
-    def _report_peer(self, id: Id, reachable: bool) -> None:
+    def report_peer(self, id: Id, reachable: bool) -> None:
+        """Tell the hooks whether a peer is reachable."""
         self._on_event("raftplug_peer", node=self.id, peer=id, reachable=reachable)
 
-    def _wake(self, id: Id) -> None:
+    def wake(self, id: Id) -> None:
         """Unquiesce the groups that the node `id` leads, and those that are led here and have it as a member."""
         self._claims.interrupt(id)
         for driver in self.drivers.values():
@@ -575,7 +408,8 @@ class NodeLoop:
             if id not in self._outbox.items:
                 self._outbox.add(id, NO_GROUP, NODE_HEARTBEAT, b"")
 
-    def _send_release(self, id: Id, body: bytes) -> None:
+    def send_release(self, id: Id, body: bytes) -> None:
+        """Queue an item of `Releases`."""
         self._outbox.add(id, NO_GROUP, NODE_HEARTBEAT, body)
 
     def learn_cluster(self) -> bool:
@@ -626,7 +460,8 @@ class NodeLoop:
         """Judge a frame and hand over its items.  A damaged or foreign one is counted, and changes nothing."""
         self._turn.receive(data)
 
-    def _nonce_of(self, id: Id) -> int:
+    def nonce_of(self, id: Id) -> int:
+        """Return the nonce of the process that was last heard under an id; 0 if there was none."""
         if id == self.id:
             return int(self._sender.nonce)
         return self._nonces.get(id, 0)
@@ -642,7 +477,7 @@ class NodeLoop:
                 items.insert(0, (NO_GROUP, GREETING, greeting(self._nonces[target])))
         return None if knows_cluster else self._cluster_identity.id_for
 
-    def _more_status(self, group: str) -> dict[str, Any]:
+    def more_status(self, group: str) -> dict[str, Any]:
         """The fields of a group's `status` that describe the node."""
         now, lost = self._clock(), self._peers.lost
         problems = self._refusals.problems(now) + (

@@ -21,6 +21,7 @@ from raftplug.adapters import subject_of
 from raftplug.arguments import check_consistency, seconds
 from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, decode, encode, ends_at
+from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, RaftplugError, TooLarge, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.ids import Id, as_known, check_group, check_id, check_ids, listed
@@ -33,7 +34,6 @@ from raftplug.node.shutdown import LIMIT_US, Shutdown
 from raftplug.plugins import Plugins, default
 from raftplug.replica import results
 from raftplug.replica.applier import Query
-from raftplug.replica.bulk import Request, gather, proposals
 from raftplug.replica.driver import Driver
 from raftplug.replica.pace import used_by_thread
 from raftplug.settings import Settings, settings_of

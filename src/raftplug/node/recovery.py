@@ -21,8 +21,8 @@ from raftplug.constants import CONFIGURATION, HIGHEST, TICK
 from raftplug.errors import Corrupt, InvalidArgument, MalformedMessage
 from raftplug.ids import NO_CLUSTER, Id, cluster_id_of
 from raftplug.protocol import FENCE, new_epoch
-from raftplug.replica import snapshots
 from raftplug.replica.replay import tie_to_log
+from raftplug.storage import snapshot_format
 from raftplug.storage.directory import path_of
 from raftplug.storage.disk import DirectoryStorage, is_new
 from raftplug.storage.interface import Identity, StoredGroup, Write
@@ -121,7 +121,7 @@ def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> 
     except MalformedMessage as error:
         raise Corrupt(f"group {group!r}: the stored log: {error}") from None
     before, kind = _members(storage, group, stored, log)
-    if id in before.witnesses or kind == snapshots.WITNESS:
+    if id in before.witnesses or kind == snapshot_format.WITNESS:
         raise InvalidArgument(f"{id} is a witness of group {group!r}: it has no state; take another node's directory")
     term, last = max(stored.term, log.last_term), log.last_index
     acknowledged = last if stored.repair is None else max(last, stored.repair.bound)
@@ -149,10 +149,10 @@ def _load(storage: RecordStorage, group: str) -> StoredGroup:
 
 def _members(storage: RecordStorage, group: str, stored: StoredGroup, log: Any) -> tuple[Any, int]:
     """The last configuration in the log, or before it, and the kind of the snapshot."""
-    members, kind = codec.decode(storage.configuration(group)), snapshots.PLAIN
+    members, kind = codec.decode(storage.configuration(group)), snapshot_format.PLAIN
     if stored.snapshot is not None:
         slot = stored.snapshot.slot
-        reader = snapshots.Reader(stored.snapshot, lambda number: storage.piece(group, slot, number))
+        reader = snapshot_format.Reader(stored.snapshot, lambda number: storage.piece(group, slot, number))
         members, kind = reader.configuration, reader.kind
     found = core.Configuration.from_plain(members)
     at = log.find(CONFIGURATION, log.base_index + 1)

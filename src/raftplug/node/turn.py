@@ -23,7 +23,6 @@ if not cython.compiled:
     from raftplug.node.group_commit import COLLECTING, IDLE, GroupCommit
     from raftplug.node.housekeeping import Housekeeping
     from raftplug.node.measurements import Measurements
-    from raftplug.replica import results
     from raftplug.replica.driver import Driver
     from raftplug.replica.environment import Send
     from raftplug.transport.cluster import Cluster
@@ -115,12 +114,15 @@ class Turn:
         del self.drivers[driver.group], self._by_number[group_number(driver.group)]
         self.ready.pop(driver.group, None)
 
-    def queue_for(self, number: object, room: cython.longlong) -> Send:
-        """The function by which the driver of a group sends; the transport has `room` bytes for one item."""
+    def queue_for(self, number: object, room: cython.longlong, undeliverable: Callable[[bytes], bytes]) -> Send:
+        """The function by which the driver of a group sends; the transport has `room` bytes for one item.
+
+        `undeliverable` makes the reply that replaces a larger one.
+        """
 
         def queue_item(target: Id, kind: cython.longlong, body: bytes) -> None:
             if kind == REPLY and len(body) - _REPLY_BYTES > room:
-                body = results.undeliverable(body)
+                body = undeliverable(body)
             if target == self._sender.source:
                 self.to_self.append((number, kind, body))
             else:

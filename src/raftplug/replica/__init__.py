@@ -16,8 +16,8 @@ reads from its storage, `status` what it shows.
 * `snapshots` are those on this disk, `compaction` makes them and shortens the log, `install` fetches a leader's.
 * `state_digests` finds replicas that have diverged, `stuck` a leader that makes no progress, `quiescence` idle groups.
 * `cluster_identity` judges to which cluster a frame belongs.
-* `waits` parks queries until the state changes; `bulk` hands over many requests in batches.
-* `compiled` chooses the compiled form of the driver and its hot parts.
+* `waits` parks queries until the state changes.
+* `assembly` makes the driver and its parts.
 * `little_raft` is the API of little-raft.
 """
 

@@ -39,24 +39,14 @@ from raftplug.ids import Name
 from raftplug.protocol import FENCE, FENCED, SUPPORTED, Protocol, StateLimits
 from raftplug.settings import Settings
 from raftplug.state_machine import Abilities, Snapshot, TransitionState, abilities
+from raftplug.storage.interface import PLAIN, STREAM, WITNESS
 
 if not cython.compiled:
-    from raftplug import core as chosen_core
     from raftplug.core import Sessions, as_reply, decode, decode_bounds, decode_open, decode_transition, encode
-    from raftplug.replica.checksums import SKIPPED, checksum_of, checksum_of_error
+    from raftplug.replica.checksums import checksum_of
     from raftplug.replica.pace import Pace
-    from raftplug.replica.results import (
-        Encoded,
-        encoded,
-        encoded_exception,
-        encoded_failure,
-        failure,
-        handled,
-        is_exhausted,
-        local,
-        stops,
-    )
-    from raftplug.replica.snapshots import PLAIN, STREAM, WITNESS, Reader
+    from raftplug.replica.results import Encoded, Results
+    from raftplug.storage.snapshot_format import Reader
 
 _logger = logging.getLogger("raftplug")
 _RUN_ENTRIES: Final = 1_024
@@ -91,7 +81,8 @@ class Applier:
         settings: the limits.
         clock: monotonic time in µs.
         noop_transition: transition that the machine gets for a leader's no-op; None: it gets none.
-        core: the namespace of one of the two cores; None is the one that was chosen for this process.
+        core: the namespace of one of the two cores.
+        results: makes a result of what the machine returns or raises.
         pace: measures what the machine does.
 
     Attributes:
@@ -145,6 +136,7 @@ class Applier:
     _first: cython.longlong
     _context: ApplyContext
     _outside: BaseException | None
+    _results: Results
     _encoders: tuple[Callable[..., Encoded], Callable[..., Encoded]]
     _wanted: cython.bint
 
@@ -155,13 +147,14 @@ class Applier:
         machine: Any,
         settings: Settings,
         clock: Callable[[], int],
+        core: Any,
+        results: Results,
         noop_transition: Any = None,
-        core: Any = None,
         pace: Pace | None = None,
     ) -> None:
         self.abilities = abilities(machine)
         self.machine = attached(machine)
-        core = core or chosen_core
+        self._results = results
         self.sessions = core.Sessions()
         self.applied = 0
         self.digests = []
@@ -192,7 +185,7 @@ class Applier:
         self._context = ApplyContext()
         self._outside = None  # The exception that is handled around the job.
         # They make the result that is kept, from a value and from an exception.
-        self._encoders = encoded, encoded_exception
+        self._encoders = results.encoded, results.encoded_exception
         self._wanted = True  # Whether a caller waits for the results of this job.
         self.checksums = array("I")
         self.loaded = self.skipped = 0
@@ -230,7 +223,8 @@ class Applier:
         """
         outcomes = self._outcomes = []
         self._first, self._wanted = first, wanted
-        outside = self._outside = handled()
+        results = self._results
+        outside = self._outside = results.handled()
         abilities = self.abilities
         machine = self._apply_one
         self._transition = self.machine.apply_at if self._has_time else self.machine.apply_transition
@@ -239,11 +233,15 @@ class Applier:
         self._checksums = None if abilities.on_disk else [0] * len(entries)
         kept = failed = None
         if outside is None:  # The usual case.
-            kept, failed = local if wanted else None, failure
-            self._encoders = encoded, encoded_exception
+            kept, failed = results.local if wanted else None, results.failure
+            self._encoders = results.encoded, results.encoded_exception
         else:
-            kept, failed = partial(local, outside=outside) if wanted else None, partial(failure, outside=outside)
-            self._encoders = partial(encoded, outside=outside), partial(encoded_exception, outside=outside)
+            kept = partial(results.local, outside=outside) if wanted else None
+            failed = partial(results.failure, outside=outside)
+            self._encoders = (
+                partial(results.encoded, outside=outside),
+                partial(results.encoded_exception, outside=outside),
+            )
         began: cython.longlong = self._clock()
         done: cython.longlong = 0
         end: cython.longlong
@@ -285,7 +283,7 @@ class Applier:
         while self._raised:
             at = self._raised.pop()
             failed = outcomes[at][1]
-            checksums[at] ^= checksum_of_error(failed[0] if type(failed) is list else failed.kind)
+            checksums[at] ^= self._results.checksum_of_error(failed[0] if type(failed) is list else failed.kind)
         del checksums[len(outcomes) :]
         self.checksums = array("I", checksums)
 
@@ -476,7 +474,7 @@ class Applier:
         """An entry that the group has decided to skip: it fails, and the machine does not see it."""
         once = None
         if self._checksums is not None:
-            self._checksums[0] = SKIPPED
+            self._checksums[0] = self._results.SKIPPED
         if kind == SESSION_TRANSITION:
             time_us, session, sequence, below, _ = decode_transition(payload)
             known, once = self.sessions.admit(session, sequence, below, time_us), (session, sequence)
@@ -504,14 +502,14 @@ class Applier:
             transition = decode(encoded)
         except MalformedMessage as raised:
             self._execute_run()  # Results are recorded in the order of the log.
-            return self._settle_failed(once, failure(raised, self._outside))
+            return self._settle_failed(once, self._results.failure(raised, self._outside))
         if self.abilities.batches:
             self._run.append((len(self._outcomes), transition, once))
             return _UNDECIDED
         try:
             value = self._apply_one(transition)
         except Exception as raised:
-            return self._settle_failed(once, failure(raised, self._outside))
+            return self._settle_failed(once, self._results.failure(raised, self._outside))
         return self._settle(once, value)
 
     def _execute_run(self) -> None:
@@ -529,7 +527,7 @@ class Applier:
                 has_raised = issubclass(type(result), BaseException)
                 self._note(at, result, has_raised)
                 if has_raised:
-                    self._outcomes[at] = self._settle_failed(once, failure(result, self._outside))
+                    self._outcomes[at] = self._settle_failed(once, self._results.failure(result, self._outside))
                 else:
                     self._outcomes[at] = self._settle(once, result)
             self._batch = None
@@ -544,7 +542,7 @@ class Applier:
             else:
                 results = self.machine.apply_batch(transitions)
         except Exception as raised:
-            if stops(raised, self._outside):
+            if self._results.stops(raised, self._outside):
                 raise
             raise MachineFailed(
                 f"group {self._group}: {method} of {name} raised {type_name(raised)}: {text_of(raised)}; how "
@@ -561,12 +559,12 @@ class Applier:
     def _settle(self, once: tuple[int, int] | None, value: Any) -> Outcome:
         """An entry was executed and gave `value`."""
         if once is None:
-            return local(value, self._outside) if self._wanted else _DONE
-        return self._keep(once, encoded(value, self._outside))
+            return self._results.local(value, self._outside) if self._wanted else _DONE
+        return self._keep(once, self._results.encoded(value, self._outside))
 
     def _settle_failed(self, once: tuple[int, int] | None, failed: TransitionFailed) -> Outcome:
         """An entry was executed, and the machine raised."""
-        return (FAILED, failed) if once is None else self._keep(once, encoded_failure(failed))
+        return (FAILED, failed) if once is None else self._keep(once, self._results.encoded_failure(failed))
 
     def _keep(self, once: tuple[int, int], result: Encoded) -> Outcome:
         """The result of a session's entry is kept, so that it is never executed again."""
@@ -734,7 +732,7 @@ class Applier:
             if type(digest) is not bytes or len(digest) > _MACHINE_DIGEST_BYTES:
                 raise ValueError(f"digest must return at most {_MACHINE_DIGEST_BYTES} bytes")
         except Exception as raised:
-            if is_exhausted(raised):
+            if self._results.is_exhausted(raised):
                 raise
             self._digest_entries = 0
             self.problem = f"the state machine has no digest: {type_name(raised)}: {text_of(raised)}"

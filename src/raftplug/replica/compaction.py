@@ -10,16 +10,18 @@ from typing import Any, Final
 from raftplug._util.foreign import described
 from raftplug.constants import NEVER
 from raftplug.errors import ChangeRefused, InvalidArgument
-from raftplug.replica import results, snapshots
+from raftplug.replica import results
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 from raftplug.replica.install import Installer
 from raftplug.replica.job import MachineJob
 from raftplug.replica.replay import Replay
 from raftplug.replica.snapshot_steps import SnapshotSteps
-from raftplug.replica.snapshots import SnapshotBuilder, Snapshots, SnapshotWrites
+from raftplug.replica.snapshots import Snapshots, SnapshotWrites
 from raftplug.settings import DefaultEntries
+from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_format import SnapshotBuilder
 
 _logger = logging.getLogger("raftplug")
 _HELD_BYTES: Final = 64 << 20  # Of log kept for replicas that fetch a snapshot; its size, if that is larger.
@@ -126,7 +128,7 @@ class Compaction:
             raise ChangeRefused("this replica has applied nothing yet")
         current = self._store.current
         if current is not None and current.index >= least:
-            return [least, [*snapshots.fields_of(current)]]
+            return [least, [*snapshot_transfer.fields_of(current)]]
         if index is not None and least <= self._raft.commit:
             self.want(least)
         return [least, None]
@@ -156,10 +158,10 @@ class Compaction:
 
         def capture() -> Iterator[bytes] | Exception:
             try:
-                kind, machine = snapshots.WITNESS, iter(list[bytes]())
+                kind, machine = snapshot_format.WITNESS, iter(list[bytes]())
                 if not is_witness:
                     kind, machine = applier.capture(index, term)
-                stream = snapshots.contents(configuration, applier.sessions.snapshot(), kind, machine)
+                stream = snapshot_format.contents(configuration, applier.sessions.snapshot(), kind, machine)
             except Exception as error:
                 if results.is_exhausted(error):
                     raise

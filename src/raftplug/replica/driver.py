@@ -32,6 +32,7 @@ from raftplug.constants import (
     VOTE_RESPONSE,
 )
 from raftplug.core import _cy as cython
+from raftplug.core.error_texts import DIVERGED_REMEDY, no_state
 from raftplug.errors import (
     Diverged,
     MalformedMessage,
@@ -43,38 +44,35 @@ from raftplug.errors import (
 from raftplug.ids import Id, Name
 from raftplug.settings import Settings
 from raftplug.state_machine import Abilities
+from raftplug.storage.interface import NO_OTHERS, Repair, Write
 
 if not cython.compiled:
-    from raftplug import core as chosen_core
     from raftplug.core import Configuration, Future, Message, Notices, Raft, Ready, Requester, Sessions
     from raftplug.core import Future as AnyFuture
     from raftplug.replica.applier import Applier, Query
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.directory_ids import DirectoryIds
-    from raftplug.replica.environment import Context, Environment, NodeView, Send
+    from raftplug.replica.environment import Environment, NodeView, Send
     from raftplug.replica.execution import Execution
     from raftplug.replica.install import Installer
     from raftplug.replica.job import MachineJob
     from raftplug.replica.leadership import Leadership
-    from raftplug.replica.membership import Membership, describe, no_state
-    from raftplug.replica.pace import Pace
+    from raftplug.replica.membership import Membership
     from raftplug.replica.proposals import Proposals
     from raftplug.replica.quiescence import Quiescence
     from raftplug.replica.reads import Reads
     from raftplug.replica.replay import Replay
     from raftplug.replica.requests import Requests
     from raftplug.replica.skips import Skips
-    from raftplug.replica.snapshots import ReadPiece, Snapshots
-    from raftplug.replica.startup import recover, rules
+    from raftplug.replica.snapshots import Snapshots
     from raftplug.replica.state_digests import Divergence, Divergences
-    from raftplug.replica.status import REMEDY, DriverView, inspect, status
+    from raftplug.replica.status import DriverView
     from raftplug.replica.stuck import Stuck
     from raftplug.replica.ticks import Ticks
     from raftplug.replica.transition_states import TransitionStates
     from raftplug.replica.upgrades import Upgrades
     from raftplug.replica.versions import Versions
-    from raftplug.replica.waits import LocalCaller, Waits
-    from raftplug.storage.interface import NO_OTHERS, Repair, StoredGroup, Write
+    from raftplug.replica.waits import Waits
     from raftplug.wire.frames import address
     from raftplug.wire.remote_caller import decode_reply
 
@@ -91,24 +89,15 @@ Receive = Callable[..., None]
 @cython.cclass
 @cython.infer_types(True)
 class Driver:
-    """Drives one replica of one group.
+    """Drives one replica of one group.  `assembly.make_driver` makes it and its parts.
 
     Args:
         id: this replica.
         group: its group's name, for messages to people and to hooks.
-        configuration: plain data of the bootstrap configuration; a stored snapshot's wins.
-        machine: the state machine.
-        stored: the group's content in the storage.
-        read_piece: gives a durable piece of a snapshot.
         settings: the limits.
         environment: the process.
         node: its knowledge of itself and of other nodes.
-        noop_transition: transition that the machine gets for a leader's no-op; None: it gets none.
-        core: the namespace of one of the two cores; None is the one that was chosen for this process.
-
-    Raises:
-        Corrupt: the stored log or snapshot is damaged.
-        WrongDirectory: the directory is a witness's, and the group knows this member as none, or the reverse.
+        core: the namespace of one of the two cores.
     """
 
     core: Any = cython.declare(object, visibility="readonly")
@@ -162,24 +151,14 @@ class Driver:
     _decode: Callable[[bytes], Message]
     _role_term: tuple[int, int]
     _repairing: cython.longlong
+    _status_of: Callable[[Any], dict[str, Any]]
+    _view_of: Callable[[Any], DriverView]
     _configuration: Configuration | None
 
     def __init__(
-        self,
-        *,
-        id: Id,
-        group: Name,
-        configuration: list[Any],
-        machine: Any,
-        stored: StoredGroup,
-        read_piece: ReadPiece,
-        settings: Settings,
-        environment: Environment,
-        node: NodeView,
-        noop_transition: Any = None,
-        core: Any = None,
+        self, *, id: Id, group: Name, settings: Settings, environment: Environment, node: NodeView, core: Any
     ) -> None:
-        self.core = core or chosen_core
+        self.core = core
         self.id = id
         self.group = group
         self.settings = settings
@@ -205,90 +184,73 @@ class Driver:
         self._repairing = 0
         self._round_end = 0  # The last index at the last turn.
         self._configuration = None
-        self.applier = Applier(
-            group=group,
-            machine=machine,
-            settings=settings,
-            clock=environment.clock,
-            noop_transition=noop_transition,
-            core=core,
-            pace=Pace(environment.clock, 500 * settings.heartbeat_ms, environment.used),
-        )
-        self.abilities = self.applier.abilities
-        self.snapshots = Snapshots(stored=stored, settings=settings, send=self._send_item, read=read_piece)
-        joined = not configuration[0]
-        recovered = recover(group, configuration, stored, self.applier, self.snapshots, self.core)
-        self.initial_write = recovered.initial_write
-        """To be made durable before the first turn; None if there is nothing to write."""
-        self.raft = rules(id, group, recovered, stored, settings, environment, node, joined, self.core)
-        context = Context(
-            group=group,
-            core=self.core,
-            raft=self.raft,
-            settings=settings,
-            send=self._send_item,
-            on_event=self._event,
-            touch=self.touch,
-            environment=environment,
-            node=node,
-        )
-        self._make_parts(context, joined, stored)
-        self._notice_configuration()
-        self.execution.start(recovered.snapshot, self.replay, self.skips)
 
-    def _make_parts(self, context: Context, joined: bool, stored: StoredGroup) -> None:
-        raft, settings, applier, node = self.raft, self.settings, self.applier, context.node
-        generator = context.environment.generator
-        self.replay = Replay(context, applier, stored)
-        self.quiescence = Quiescence(raft, settings, self._send_item, node.heard_at, node.is_lost, node.is_distant)
-        self.requester = self.core.Requester(settings=settings, generator=generator, send=self._send_request)
-        self.stuck = Stuck(raft, settings)
-        self.notices = self.core.Notices(1000 * settings.heartbeat_ms, self._send_item)
-        self.divergences = Divergences(context)
-        self.states = TransitionStates(context, applier)
-        self.job = MachineJob(context, applier, self.states, self.replay.name_entry)
-        self.directory_ids = DirectoryIds(context, joined)
-        self.leadership = Leadership(context, applier, self.directory_ids, self.divergences)
-        self.membership = Membership(context)
-        self.versions = Versions(context, applier)
-        self.upgrades = Upgrades(context, applier)
-        self.ticks = None
-        if applier.abilities.has_time:
-            self.ticks = Ticks(context, applier, self.leadership, self.versions, self.upgrades)
-        self.proposals = Proposals(
-            context, self.states, self.divergences, lambda: self.execution.is_behind(), self.ticks
-        )
-        self.reads = Reads(context, self.requester, self.replay)
-        self.waits = Waits(context, self.reads, lambda: applier.applied)
-        self.installer = Installer(context, stored, self.snapshots, self.membership, self.directory_ids)
-        self.compaction = Compaction(context, applier, self.job, self.snapshots, self.installer, self.replay)
-        self.skips = Skips(context, applier, self.replay, self.compaction)
-        self.execution = Execution(
-            context,
-            applier=applier,
-            job=self.job,
-            membership=self.membership,
-            divergences=self.divergences,
-            states=self.states,
-            proposals=self.proposals,
-            reads=self.reads,
-            installer=self.installer,
-            compaction=self.compaction,
-            waits=self.waits,
-            refusal=self._refusal,
-        )
-        self.requests = Requests(
-            context,
-            leadership=self.leadership,
-            membership=self.membership,
-            proposals=self.proposals,
-            reads=self.reads,
-            execution=self.execution,
-            compaction=self.compaction,
-            waits=self.waits,
-            upgrades=self.upgrades,
-            status=self.status,
-        )
+    def attach(
+        self,
+        *,
+        applier: Applier,
+        snapshots: Snapshots,
+        raft: Raft,
+        quiescence: Quiescence,
+        requester: Requester,
+        stuck: Stuck,
+        notices: Notices,
+        divergences: Divergences,
+        states: TransitionStates,
+        job: MachineJob,
+        directory_ids: DirectoryIds,
+        leadership: Leadership,
+        membership: Membership,
+        versions: Versions,
+        upgrades: Upgrades,
+        ticks: Ticks | None,
+        proposals: Proposals,
+        reads: Reads,
+        waits: Waits,
+        installer: Installer,
+        compaction: Compaction,
+        execution: Execution,
+        requests: Requests,
+        replay: Replay,
+        skips: Skips,
+        initial_write: Write | None,
+        status_of: Callable[[Any], dict[str, Any]],
+        view_of: Callable[[Any], DriverView],
+    ) -> None:
+        """Take the parts, which are made after the driver because they call it.  Call it once, before anything else.
+
+        `initial_write`, unless it is None, must be durable before the first turn.  `status_of` and `view_of` compute
+        `status` and `inspect` from the driver.
+        """
+        self.applier = applier
+        self.snapshots = snapshots
+        self.raft = raft
+        self.quiescence = quiescence
+        self.requester = requester
+        self.stuck = stuck
+        self.notices = notices
+        self.divergences = divergences
+        self.states = states
+        self.job = job
+        self.directory_ids = directory_ids
+        self.leadership = leadership
+        self.membership = membership
+        self.versions = versions
+        self.upgrades = upgrades
+        self.ticks = ticks
+        self.proposals = proposals
+        self.reads = reads
+        self.waits = waits
+        self.installer = installer
+        self.compaction = compaction
+        self.execution = execution
+        self.requests = requests
+        self.replay = replay
+        self.skips = skips
+        self.initial_write = initial_write
+        self.abilities = applier.abilities
+        self._status_of, self._view_of = status_of, view_of
+        self._notice_configuration()
 
     def _receive(
         self, source: Id, nonce: int, kind: cython.longlong, body: bytes, directory_id: bytes | None = None
@@ -346,7 +308,7 @@ class Driver:
         raft = self.raft
         if self._closed or self.divergences.own is not None:
             while proposals:
-                proposals.popleft()[2].set_exception(self._refusal())
+                proposals.popleft()[2].set_exception(self.refusal())
             return
         if raft.role != LEADER or raft.transferee is not None or self.directory_ids.awaits_cluster_id():
             self.quiet_until = 0
@@ -377,7 +339,7 @@ class Driver:
             size: bytes that `query` holds.
         """
         if self._closed or self.diverged is not None or self.is_witness:
-            future.set_exception(self._refusal())
+            future.set_exception(self.refusal())
         else:
             self.reads.read(query, future, deadline, consistency, size)
 
@@ -390,10 +352,10 @@ class Driver:
             deadline: the future gets the answer as it is then; microseconds of the clock.
         """
         if self._closed or self.diverged is not None or self.is_witness:
-            future.set_exception(self._refusal())
+            future.set_exception(self.refusal())
             return
         try:
-            self.waits.wait(query, LocalCaller(future, deadline))
+            self.waits.wait_local(query, future, deadline)
         except Overloaded as error:
             future.set_exception(error)
 
@@ -522,8 +484,8 @@ class Driver:
         if raft.configuration is not self._configuration:
             self._notice_configuration()
         if self.divergences.own is not None:
-            self.reads.refuse(self._refusal)
-            self.waits.refuse(self._refusal)
+            self.reads.refuse(self.refusal)
+            self.waits.refuse(self.refusal)
             self.replay.forget_outcomes()
         self.divergences.turn(now)
 
@@ -585,7 +547,7 @@ class Driver:
         self.installer.written()
         made = self.compaction.written()
         if made is not None:
-            self._event("raftplug_snapshot", index=made.index, kind="made")
+            self.report("raftplug_snapshot", index=made.index, kind="made")
         return True
 
     @cython.ccall
@@ -637,7 +599,7 @@ class Driver:
 
     def inspect(self) -> DriverView:
         """The state that no other call shows, for the simulator and the tests."""
-        return inspect(self)
+        return self._view_of(self)
 
     def tap(
         self, sent: Callable[[Send], Send] | None = None, received: Callable[[Receive], Receive] | None = None
@@ -655,7 +617,7 @@ class Driver:
 
     def status(self) -> dict[str, Any]:
         """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
-        return status(self)
+        return self._status_of(self)
 
     @cython.cfunc
     def _on_message(
@@ -687,10 +649,11 @@ class Driver:
         """Whether requests wait for the cluster's id, or for leadership to settle."""
         return bool(self.requests.held)
 
-    def _send_item(self, target: Id, kind: int, body: bytes) -> None:
+    def send_item(self, target: Id, kind: int, body: bytes) -> None:
+        """Queue an item by `send`, which `tap` may replace."""
         self.send(target, kind, body)
 
-    def _send_request(self, target: Id, body: bytes) -> bool:
+    def send_request(self, target: Id, body: bytes) -> bool:
         """Send a REQUEST; returns whether it is addressed to one process of the target, not to any."""
         nonce = self._nonce_of(target)
         self.send(target, REQUEST, address(body, nonce))
@@ -709,7 +672,7 @@ class Driver:
         self._has_news = True
         self.requester.set_nodes([member for member in self._configuration.members() if member != self.id])
         if before is not None:
-            self._event("raftplug_configuration_changed", configuration=list(describe(self._configuration)))
+            self.report("raftplug_configuration_changed", configuration=list(self.membership.members()))
 
     @property
     def is_witness(self) -> bool | None:
@@ -756,11 +719,11 @@ class Driver:
         """How this replica's state differs from the others', if it is known to: then it serves nothing."""
         return self.divergences.own
 
-    def _refusal(self) -> RaftplugError:
+    def refusal(self) -> RaftplugError:
         """Why this replica answers nothing."""
         if self.is_witness:
             return no_state(self.id)
-        return _stopped() if self._closed else Diverged(f"{self.diverged}; {REMEDY}")
+        return _stopped() if self._closed else Diverged(f"{self.diverged}; {DIVERGED_REMEDY}")
 
     @cython.cfunc
     def _write(self, ready: Ready) -> Write | None:
@@ -814,7 +777,7 @@ class Driver:
             self.leader, self._has_news = raft.leader, True
             self.requester.set_leader(self.leader)
             self.versions.offer(self.leader)
-            self._event("raftplug_leader_changed", leader=self.leader, term=raft.term)
+            self.report("raftplug_leader_changed", leader=self.leader, term=raft.term)
 
     def _notice_repair(self) -> None:
         """The repair of a damaged log begins, or is over."""
@@ -825,9 +788,10 @@ class Driver:
             _logger.warning(text, self.group, last, self._repairing)
         else:
             _logger.warning("group %s: the log is repaired, up to entry %d", self.group, last)
-        self._event("raftplug_repair", index=last, acknowledged=self._repairing or before, done=not self._repairing)
+        self.report("raftplug_repair", index=last, acknowledged=self._repairing or before, done=not self._repairing)
 
-    def _event(self, name: str, **arguments: Any) -> None:
+    def report(self, name: str, **arguments: Any) -> None:
+        """Report an event to the hooks, with this group and node."""
         self._on_event(name, group=self.group, node=self.id, **arguments)
 
 

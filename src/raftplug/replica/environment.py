@@ -11,6 +11,7 @@ from raftplug._util.threads import Executor, run_here
 from raftplug.ids import Id
 from raftplug.replica.cluster_identity import ClusterIdentity
 from raftplug.replica.pace import Used
+from raftplug.replica.results import Results
 from raftplug.settings import Settings
 from raftplug.storage.outcomes import Outcomes
 from raftplug.wire.frames import Send as Send
@@ -97,6 +98,7 @@ class Context:
     Attributes:
         group: the group's name, for messages to people and to hooks.
         core: the namespace of one of the two cores.
+        results: makes results of what the state machine returns or raises.
         raft: the rules.
         settings: times and bounds.
         send: queues an item for another process.
@@ -108,6 +110,7 @@ class Context:
 
     group: str
     core: Any
+    results: Results
     raft: Raft
     settings: Settings
     send: Send

@@ -8,14 +8,14 @@ from raftplug.core import _cy as cython
 from raftplug.errors import Corrupt, MalformedMessage
 from raftplug.ids import Name
 from raftplug.settings import Settings
+from raftplug.storage.interface import WITNESS
 
 if not cython.compiled:
     from raftplug.core import Raft
-    from raftplug.replica import snapshots
     from raftplug.replica.applier import Applier, Outcome
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.environment import Context
-    from raftplug.replica.install import Installer, SnapshotInstall, Stage
+    from raftplug.replica.install import Installer, SnapshotInstall
     from raftplug.replica.job import MachineJob
     from raftplug.replica.membership import Membership
     from raftplug.replica.proposals import Proposals
@@ -25,6 +25,7 @@ if not cython.compiled:
     from raftplug.replica.state_digests import Divergences
     from raftplug.replica.transition_states import TransitionStates
     from raftplug.replica.waits import Waits
+    from raftplug.storage.snapshot_format import Reader
 
 _THREAD_BUDGET_US = cython.declare(cython.longlong, 10_000)  # Of one job in a thread of its own.
 _BATCH_BYTES = cython.declare(cython.longlong, 4 << 20)
@@ -132,7 +133,7 @@ class Execution:
         self._waits = waits
         self._refusal = refusal
 
-    def start(self, reader: snapshots.Reader | None, replay: Replay, skips: Skips) -> None:
+    def start(self, reader: Reader | None, replay: Replay, skips: Skips) -> None:
         """Load the stored snapshot, if it is known already whether this member has a state machine.
 
         Raises:
@@ -141,7 +142,7 @@ class Execution:
         """
         self._replay, self._skips = replay, skips
         membership = self._membership
-        if reader is not None and reader.kind == snapshots.WITNESS:
+        if reader is not None and reader.kind == WITNESS:
             membership.is_witness = True
             membership.check_witness(self._raft.configuration)
         membership.learn_whether_witness()
@@ -152,7 +153,7 @@ class Execution:
                 text = f"group {self._group!r}: the stored snapshot at {reader.snapshot.index}: {error}"
                 raise Corrupt(text) from None
         elif reader is not None:
-            self._installer.loading = SnapshotInstall(reader.snapshot, Stage.LOADING, reader=reader)
+            self._installer.load_later(reader)
         self.applied = self._applier.applied
         self._catch_up()
         if reader is None and self._applier.abilities.tracks:

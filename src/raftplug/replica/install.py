@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING
 from raftplug.constants import NEVER, PIECE_REQUEST
 from raftplug.errors import Corrupt, InvalidArgument, InvariantViolated, MalformedMessage
 from raftplug.ids import Id
-from raftplug.replica import snapshots
 from raftplug.replica.directory_ids import DirectoryIds
 from raftplug.replica.environment import Context
 from raftplug.replica.membership import Membership
-from raftplug.replica.snapshots import Reader, SnapshotDownload, Snapshots, SnapshotWrites
+from raftplug.replica.snapshots import Snapshots, SnapshotWrites
+from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import Incoming, StoredGroup, StoredSnapshot
+from raftplug.storage.snapshot_format import Reader
+from raftplug.storage.snapshot_transfer import SnapshotDownload
 
 if TYPE_CHECKING:
     from raftplug.core import Message
@@ -124,6 +126,10 @@ class Installer:
 
     # -- offered and fetched -----------------------------------------------------------------------------------------
 
+    def load_later(self, reader: Reader) -> None:
+        """Keep the stored snapshot until it is known whether this member has a state machine."""
+        self.loading = SnapshotInstall(reader.snapshot, Stage.LOADING, reader=reader)
+
     def receive(self, offer: Message, source: Id) -> None:
         """Take a SNAPSHOT message of the present term, or a later one.
 
@@ -131,7 +137,7 @@ class Installer:
             MalformedMessage: it offers no snapshot.
             WrongDirectory: see `DirectoryIds.check_founder`.
         """
-        snapshot = snapshots.decode_offer(offer)
+        snapshot = snapshot_transfer.decode_offer(offer)
         if offer.term < self._raft.term or not self._lacks(snapshot):
             self._raft.step(offer, source)  # It installs nothing.
             return
@@ -145,7 +151,7 @@ class Installer:
         Raises:
             MalformedMessage: it is none, or damaged.
         """
-        digest, number, data = snapshots.decode_piece(body)
+        digest, number, data = snapshot_transfer.decode_piece(body)
         download = self.download
         if download is not None and (download.source, download.snapshot.digest) == (source, digest):
             download.take(number, data, self._raft.now)
@@ -202,7 +208,7 @@ class Installer:
         download = self.download
         if download is not None and self._offer is not None:
             for number in download.wanted(now):
-                self._send(download.source, PIECE_REQUEST, snapshots.encode_request(download.snapshot, number))
+                self._send(download.source, PIECE_REQUEST, snapshot_transfer.encode_request(download.snapshot, number))
 
     def deadline(self) -> int:
         """When `turn` is due: µs."""
@@ -226,12 +232,12 @@ class Installer:
         snapshot, read = install.snapshot, self._store.reader(install.snapshot)
         try:
             if install.verification is None:
-                install.verification = snapshots.verify(snapshot, map(read, range(snapshot.count)))
+                install.verification = snapshot_format.verify(snapshot, map(read, range(snapshot.count)))
             for _ in install.verification:
                 if self._clock() >= until:
                     return
             reader = Reader(snapshot, read)
-            if reader.kind == snapshots.WITNESS:
+            if reader.kind == snapshot_format.WITNESS:
                 raise MalformedMessage(f"the snapshot at {snapshot.index} is a witness's: it was refused")
             self._core.Configuration.from_plain(reader.configuration)
         except (MalformedMessage, Corrupt, InvalidArgument) as error:

@@ -11,10 +11,10 @@ from raftplug.ids import Name
 
 if not cython.compiled:
     from raftplug.core import Raft
-    from raftplug.replica import results
     from raftplug.replica.applier import Applier
     from raftplug.replica.environment import Context
     from raftplug.replica.pace import Pace
+    from raftplug.replica.results import Results
     from raftplug.replica.transition_states import TransitionStates
 
 _logger = logging.getLogger("raftplug")
@@ -43,6 +43,7 @@ class MachineJob:
     closed: bool = cython.declare(cython.bint, visibility="readonly")
     _group: Name
     _raft: Raft
+    _results: Results
     _applier: Applier
     _executor: Executor
     _loop_executor: Executor
@@ -61,6 +62,7 @@ class MachineJob:
         self.since = None
         self._group = context.group
         self._raft = context.raft
+        self._results = context.results
         self._applier = applier
         self.pace = applier.pace
         self._executor = self._loop_executor = context.environment.executor
@@ -100,7 +102,7 @@ class MachineJob:
         if self.closed or then is None:
             return
         if error is not None:
-            error = results.stopping(self._group, self._applier.machine, error)
+            error = self._results.stopping(self._group, self._applier.machine, error)
             self._on_stop(error)
             raise error
         then(result)

@@ -23,8 +23,7 @@ from raftplug.arguments import finite, whole
 from raftplug.constants import LEADER, REPLY, REQUEST
 from raftplug.errors import InvalidArgument, InvalidTransition, MachineFailed, MalformedMessage, Overloaded
 from raftplug.ids import Id, check_id, check_ids, group_number, names_digest
-from raftplug.replica.compiled import on_core
-from raftplug.replica.driver import Driver
+from raftplug.replica.assembly import make_driver
 from raftplug.replica.environment import Environment, NodeView
 from raftplug.settings import MOST, Settings
 from raftplug.storage.interface import Storage
@@ -101,7 +100,7 @@ class Replica:
             heartbeat_ms=min(max(1, round(heartbeat * 1000)), election_ms // 2),
             snapshot_entries=whole(snapshot_delta, "snapshot_delta", 0, MOST),
         ).validate()
-        self._driver = on_core(core or chosen_core, Driver)(
+        self._driver = make_driver(
             id=id,
             group=_GROUP,
             configuration=codec.decode(storage.configuration(_GROUP)),

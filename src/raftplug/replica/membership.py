@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug.constants import MOVED, OK, UNKNOWN
 from raftplug.errors import InvalidArgument, Overloaded, WrongDirectory
 from raftplug.ids import Id, as_known, check_id, is_client
 from raftplug.replica.environment import Context
 from raftplug.replica.replacement import ADMITTED, REMOVED, Replacement, role_of
+from raftplug.wire.members import Members
 from raftplug.wire.remote_caller import RemoteCaller
 
 if TYPE_CHECKING:
@@ -64,16 +65,6 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
     return target
 
 
-class Members(NamedTuple):
-    """The ids of a configuration, by role, as replies and hooks give them.  Witnesses are voters or joining as well."""
-
-    voters: list[Id]
-    outgoing: list[Id]
-    learners: list[Id]
-    joining: list[Id]
-    witnesses: list[Id]
-
-
 def describe(configuration: Configuration) -> Members:
     """The members of a configuration."""
     return Members(
@@ -83,12 +74,6 @@ def describe(configuration: Configuration) -> Members:
         list(configuration.joining),
         list(configuration.witnesses),
     )
-
-
-def no_state(witness: Id) -> InvalidArgument:
-    """The answer of a witness to a request for its state."""
-    text = "is a witness: it votes, and keeps no state machine that could be read or saved; ask another node"
-    return InvalidArgument(f"{witness} {text}")
 
 
 class Membership:
@@ -110,6 +95,10 @@ class Membership:
         self._raft = context.raft
         self._cluster_identity = context.node.cluster_identity
         self._replacement = Replacement(context)
+
+    def members(self) -> Members:
+        """Return the members of the newest configuration, committed or not."""
+        return describe(self._raft.configuration)
 
     def change(self, caller: RemoteCaller, action: str, members: list[Any], index: int) -> None:
         """Change the members, and answer once that is over; at once if the committed configuration is as asked.

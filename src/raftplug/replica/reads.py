@@ -33,10 +33,10 @@ from raftplug.settings import Settings
 if not cython.compiled:
     from raftplug.core import Future, Raft, Requester
     from raftplug.core import Future as AnyFuture
-    from raftplug.replica import results
     from raftplug.replica.applier import Query
     from raftplug.replica.environment import Context
     from raftplug.replica.replay import Replay
+    from raftplug.replica.results import Results
     from raftplug.wire.remote_caller import RemoteCaller
 
 _REMOTE_TIMEOUTS: Final = 4  # Election timeouts after which another process has asked again.
@@ -119,6 +119,7 @@ class Reads:
     expires_at: int = cython.declare(cython.longlong, visibility="readonly")
     closed: bool = cython.declare(cython.bint, visibility="public")
     _raft: Raft
+    _results: Results
     _settings: Settings
     _requester: Requester
     _replay: Replay
@@ -141,6 +142,7 @@ class Reads:
         self.expires_at = NEVER
         self.closed = False
         self._raft = context.raft
+        self._results = context.results
         self._settings = context.settings
         self._requester = requester
         self._call = context.environment.call
@@ -192,11 +194,13 @@ class Reads:
             elif isinstance(error, QueryFailed) and error.kind == "ResponseTooLarge":
                 caller.reply(REFUSED_TOO_LARGE, error.message)
             elif isinstance(error, QueryFailed):
-                caller.reply(FAILED, results.reply_of(error))
+                caller.reply(FAILED, self._results.reply_of(error))
             else:
                 caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
 
-        read = Read(lambda machine: results.ask(machine, query), finish, now + _REMOTE_TIMEOUTS * self._election_us)
+        read = Read(
+            lambda machine: self._results.ask(machine, query), finish, now + _REMOTE_TIMEOUTS * self._election_us
+        )
         self._admit(read, consistency, len(query))
         if read.is_open():
             self._remote[key] = read, caller, now
@@ -328,8 +332,8 @@ class Reads:
         for read, (value, raised) in zip(looking, found, strict=False):
             if refusal is not None:
                 read.answer(refusal())
-            elif type(value) is not results.Deferred:
-                _answer_read(read, value, raised)
+            elif type(value) is not self._results.Deferred:
+                _answer_read(read, value, raised, self._results)
             elif read.is_open():
                 self.deferred[read] = value.future
                 self._arm_report()
@@ -353,7 +357,7 @@ class Reads:
         while self._finished and not self.closed:
             read, value, raised = self._finished.popleft()
             self.deferred.pop(read, None)
-            _answer_read(read, value, raised)
+            _answer_read(read, value, raised, self._results)
 
     @cython.cfunc
     def _arm_report(self) -> None:
@@ -416,5 +420,5 @@ class Reads:
 
 
 @cython.cfunc
-def _answer_read(read: Read, value: Any, raised: Any) -> None:
+def _answer_read(read: Read, value: Any, raised: Any, results: Results) -> None:
     read.answer(None if raised is None else results.query_failure(raised), value)

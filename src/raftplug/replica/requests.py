@@ -22,6 +22,7 @@ from raftplug.constants import (
     UNKNOWN,
 )
 from raftplug.core import _cy as cython
+from raftplug.core.error_texts import no_state
 from raftplug.errors import ChangeRefused, MalformedMessage, NotLeader, Overloaded, RaftplugError
 from raftplug.ids import Id
 from raftplug.operations import (
@@ -49,11 +50,11 @@ if not cython.compiled:
     from raftplug.replica.environment import Context, Send
     from raftplug.replica.execution import Execution
     from raftplug.replica.leadership import Leadership
-    from raftplug.replica.membership import Membership, no_state
+    from raftplug.replica.membership import Membership
     from raftplug.replica.proposals import Proposals
     from raftplug.replica.reads import Reads
     from raftplug.replica.upgrades import Upgrades
-    from raftplug.replica.waits import WaitingClient, Waits
+    from raftplug.replica.waits import Waits
     from raftplug.wire.frames import addressed
     from raftplug.wire.remote_caller import RemoteCaller
 
@@ -255,7 +256,7 @@ class Requests:
     def _wait(self, caller: RemoteCaller, query: bytes, hold_ms: Any, seen: Any) -> None:
         if self._may_ask(caller, query):
             deadline = self._raft.now + 1000 * min(max(0, hold_ms), _LONGEST_HOLD_MS)
-            self._waits.wait(query, WaitingClient(caller, deadline, self._raft), seen)
+            self._waits.wait_remote(query, caller, deadline, seen)
 
     @cython.cfunc
     def _may_ask(self, caller: RemoteCaller, query: bytes) -> cython.bint:

@@ -32,6 +32,7 @@ from raftplug.failures import describe, result_of
 from raftplug.failures import is_exhausted as is_exhausted
 from raftplug.failures import reply_of as reply_of
 from raftplug.failures import stops as stops
+from raftplug.replica.checksums import SKIPPED, checksum_of_error
 from raftplug.state_machine import NotOverridden, Wait
 from raftplug.wire.remote_caller import decode_reply as decode_reply
 
@@ -172,3 +173,24 @@ def call_query(machine: Any, query: bytes) -> Any:
     if method is None:
         raise NotOverridden(f"{type_name(machine)} answers no queries: write query, or read with a function")
     return method(decode(query))
+
+
+class Results:
+    """This module as an argument of the compiled classes.  They cannot import it, since it imports the core."""
+
+    SKIPPED: Final = SKIPPED
+    Deferred: Final = Deferred
+    ask = staticmethod(ask)
+    checksum_of_error = staticmethod(checksum_of_error)
+    encoded = staticmethod(encoded)
+    encoded_exception = staticmethod(encoded_exception)
+    encoded_failure = staticmethod(encoded_failure)
+    failure = staticmethod(failure)
+    handled = staticmethod(handled)
+    is_exhausted = staticmethod(is_exhausted)
+    local = staticmethod(local)
+    query_failure = staticmethod(query_failure)
+    reply_of = staticmethod(reply_of)
+    stopping = staticmethod(stopping)
+    stops = staticmethod(stops)
+    undeliverable = staticmethod(undeliverable)

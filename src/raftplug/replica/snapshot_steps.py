@@ -14,8 +14,8 @@ from raftplug.constants import SLOW_US
 from raftplug.errors import Unavailable
 from raftplug.replica.environment import Context
 from raftplug.replica.pace import Pace
-from raftplug.replica.snapshots import SnapshotBuilder
 from raftplug.storage.interface import Piece
+from raftplug.storage.snapshot_format import SnapshotBuilder
 
 _STEP_BYTES: Final = 1 << 20
 _MOST_BYTES: Final = 4 << 20  # Of a step that has to keep up with the log.

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftplug.constants import Limits
 from raftplug.errors import Corrupt, MalformedMessage
 from raftplug.ids import Id
-from raftplug.replica import snapshots
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Environment, NodeView
-from raftplug.replica.snapshots import Reader, Snapshots
+from raftplug.replica.snapshots import Snapshots
 from raftplug.settings import Settings
+from raftplug.storage import snapshot_format
 from raftplug.storage.interface import StoredGroup, Write
+from raftplug.storage.snapshot_format import Reader
 
 if TYPE_CHECKING:
     from raftplug.core import Log, Raft
@@ -59,7 +60,9 @@ def recover(
         if own is not None:
             index, term, data = own
             sessions = applier.sessions.snapshot()
-            making = store.make(index, term, 0, snapshots.contents(configuration, sessions, snapshots.PLAIN, [data]))
+            making = store.make(
+                index, term, 0, snapshot_format.contents(configuration, sessions, snapshot_format.PLAIN, [data])
+            )
             making.hand_over(making.step(lambda: False))
             initial = _whole(group, term, store)
             log = core.Log(index, term, 0)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from raftplug.constants import LEADER, LIMIT, ROLE_NAMES
+from raftplug.core.error_texts import DIVERGED_REMEDY
 from raftplug.ids import Id
 from raftplug.problems import Problem, coded, columns
 from raftplug.replica.replay import entries_named
@@ -36,10 +37,6 @@ if TYPE_CHECKING:
     from raftplug.replica.waits import Waits
     from raftplug.settings import Settings
 
-REMEDY: Final = (
-    "stop this node, remove its data directory, and let it join again, once its state machine is mended; if several "
-    "replicas have diverged, this one may be right: keep a copy of the directory"
-)
 """For a replica that has diverged."""
 
 
@@ -179,7 +176,7 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
         if id == driver.id or id in current:
             yield Problem("diverged", str(divergence))
     if driver.divergences.own is not None:
-        yield Problem("diverged", REMEDY)
+        yield Problem("diverged", DIVERGED_REMEDY)
     yield from coded("entries_lost", driver.directory_ids.problems())
     if raft.repairing:
         last, bound = raft.log.last_index, raft.repairing

@@ -148,6 +148,14 @@ class Waits:
         """The encoded queries that are asked again only after a change."""
         return tuple(self._parked)
 
+    def wait_local(self, query: bytes, future: Future, deadline: int) -> None:
+        """As `wait`, for a caller in this process."""
+        self.wait(query, LocalCaller(future, deadline))
+
+    def wait_remote(self, query: bytes, caller: RemoteCaller, deadline: int, seen: int) -> None:
+        """As `wait`, for a caller in another process."""
+        self.wait(query, WaitingClient(caller, deadline, self._raft), seen)
+
     def wait(self, query: bytes, caller: Waiting, seen: int = 0) -> None:
         """Answer an encoded query once the answer is more than "not yet", or at the caller's deadline.
 

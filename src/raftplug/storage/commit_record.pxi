@@ -3,6 +3,8 @@
 `blocks.py` has the docstrings of the functions, and the same functions for the Python core.
 """
 
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+
 
 def block_sums(data, at):
     """Return the CRC-32 of each part of `data` that lies in one block of the file, 4 bytes each."""

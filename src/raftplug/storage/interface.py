@@ -15,6 +15,11 @@ from raftplug._compat import accept_repair, renamed
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes
 
+# What a snapshot holds of the state machine: plain data, the machine's own bytes, or nothing.
+PLAIN: Final = 0
+STREAM: Final = 1
+WITNESS: Final = 2
+
 
 @renamed(check="checksum")
 @dataclass(frozen=True, slots=True)
@@ -23,7 +28,7 @@ class StoredSnapshot:
 
     Args:
         size, count: number of bytes, and of the pieces that contain them.
-        digest: of index, term, checksum and bytes, 32 bytes (`snapshots.digest`); equal for equal snapshots only.
+        digest: of index, term, checksum and bytes, 32 bytes (`snapshot_format.digest`); equal for equal snapshots only.
         slot: the slot of its pieces in this storage, in [0, 2^31).
     """
 

@@ -324,19 +324,19 @@ class Journal(Transactional):
     # -------------------------------------------------------- usual transactions
 
     def begin_tail(self, group: str, *state: Any) -> Any:
-        """Return a `core.tail`, which encodes the next transactions if they are usual ones; `write_tail` writes them.
+        """Return a `core.Tail`, which encodes the next transactions if they are usual ones; `write_tail` writes them.
 
         Call `end_tail` before the next `apply`.  No tail encodes what needs more than its record: other files, or room.
 
         Args:
             group: name of a group.
-            state: the arguments `state`, `row` and `others` of `core.tail`.
+            state: the arguments `state`, `row` and `others` of `core.Tail`.
 
         Returns: None if the next transaction may need more, or the core has no such class.
         """
         last, index, headers = self._last, self._index, [self._headers[self._pair, lane] for lane in (0, 1)]
         is_busy = self._coming is not None or self._cleaning is not None or self._kept != last.stamp.oldest
-        if core.tail is None or is_busy or self._is_wasteful(2):
+        if core.Tail is None or is_busy or self._is_wasteful(2):
             return None
         oldest, tables = self._oldest, (TABLE["log"], TABLE["state"])
         mark = index.mark(tables[1], group.encode())
@@ -344,7 +344,7 @@ class Journal(Transactional):
         stamp = last.stamp._replace(oldest=oldest, newest=self._newest, begins=self._begins[oldest])
         rest = last.checksum, index.digest ^ mark, mark, self._newest == self._pair, _LINK + _RESERVE
         self._tail_name = group.encode()
-        self._tail = core.tail(group, tables, *state, lanes, stamp, *rest)
+        self._tail = core.Tail(group, tables, *state, lanes, stamp, *rest)
         return self._tail
 
     def write_tail(self, encoded: tuple[int, int, int, bytes]) -> None:

@@ -3,6 +3,8 @@
 It only encodes.  `RecordStorage.commit` chooses it, and `Journal` writes and syncs its bytes.
 """
 
+from hashlib import blake2b
+
 
 cdef struct Lane:
     u64 end, size

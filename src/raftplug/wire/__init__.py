@@ -7,7 +7,7 @@ signing.py           the MAC; cluster_key.py reads and checks the key
 renewal.py           corrects the numbers of frames
 directory_record.py  the record by which a node announces itself
 lanes.py, window.py  sends large items in parts, paced by the link
-remote_caller.py     the reply to a request
+remote_caller.py     the reply to a request; members.py is the list of members in one
 releases.py          the protocol version of each process
 leader_news.py       tells clients of a new leader
 """

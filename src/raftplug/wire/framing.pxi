@@ -2,6 +2,8 @@
 
 # The frames: the docstrings are in framing.py.
 
+from libc.string cimport memcmp
+
 cdef enum:
     FRAME_BYTES = 60
     ITEM_BYTES = 13

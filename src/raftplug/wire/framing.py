@@ -1,11 +1,10 @@
-"""The bytes of a frame, and of the command that sends it.  `_core.pyx` has the same functions compiled.
+"""The bytes of a frame.  `framing.pxi` has the same functions compiled.
 
 `raftplug.wire.frames` explains the format, and verifies the MAC.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Any, Final
@@ -47,28 +46,6 @@ def join_frame(
     for group, kind, body in items:
         parts += _ITEM.pack(group, kind, len(body)), body
     return b"".join(parts)
-
-
-def pack_command(out: bytearray, head: bytes, last: bytes) -> None:
-    """Append a command for a Redis to `out`: its beginning, and its last word, which is not packed."""
-    out += b"%b$%d\r\n%b\r\n" % (head, len(last), last)
-
-
-def take_sent(replies: list[Any], expected: deque[tuple[int, bytes, int]], sent: int) -> tuple[int, int]:
-    """Match the first replies, as far as they answer commands of kinds up to `sent`, and are no errors.
-
-    Args:
-        replies: in their order.
-        expected: kind, key and size of the command for each reply that is owed; the answered ones are removed.
-        sent: the kind of a command that sends a frame.
-
-    Returns: how many they are, and the sum of the sizes.
-    """
-    count = size = 0
-    while count < len(replies) and type(replies[count]) in (bytes, int) and expected and expected[0][0] <= sent:
-        size += expected.popleft()[2]
-        count += 1
-    return count, size
 
 
 def split_frame(

@@ -158,7 +158,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "many requests together exceed the bound in bytes",
-        "replica/bulk.py",
+        "core/bulk.py",
         "_batches",
         "size + more > most_bytes",
         "False",
@@ -166,7 +166,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "after a lost answer each batch waits for its own timeout",
-        "replica/bulk.py",
+        "core/bulk.py",
         "gather",
         "lost = error",
         "pass",

@@ -239,7 +239,7 @@ MUTANTS = (
         "snapshot shown to the rules before its digest is verified",
         "replica/install.py",
         "Installer._verify",
-        "snapshots.verify(snapshot, map(read, range(snapshot.count)))",
+        "snapshot_format.verify(snapshot, map(read, range(snapshot.count)))",
         "iter(())",
         tests=(
             "tests/replica/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew[python]",

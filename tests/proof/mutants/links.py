@@ -55,7 +55,7 @@ MUTANTS = (
     ),
     Mutant(
         "a piece is requested again while it arrives",
-        "replica/snapshots.py",
+        "storage/snapshot_transfer.py",
         "SnapshotDownload.on_progress",
         "self._retry_at = now + self._timeout_us",
         "pass",
@@ -63,7 +63,7 @@ MUTANTS = (
     ),
     Mutant(
         "a download does not back off",
-        "replica/snapshots.py",
+        "storage/snapshot_transfer.py",
         "SnapshotDownload.wanted",
         "2 * self._timeout_us",
         "self._timeout_us",

@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from functools import lru_cache
 
-from raftplug.core._source import SOURCES
+from raftplug.core.manifest import SOURCES
 
 
 @dataclass(frozen=True)

@@ -8,14 +8,14 @@ MACHINES = "testing/simulation/machines.py"
 MUTANTS = (
     Mutant(
         "number of a piece ignored",
-        SNAPSHOTS,
+        "storage/snapshot_transfer.py",
         "SnapshotDownload.take",
         "self._arrived.setdefault(number, data)",
         "self._arrived.setdefault(next(each for each in self._asked if each not in self._arrived), data)",
     ),
     Mutant(
         "damaged piece taken",
-        SNAPSHOTS,
+        "storage/snapshot_transfer.py",
         "decode_piece",
         " or crc32(data, number) != checksum",
         "",
@@ -95,7 +95,7 @@ MUTANTS = (
     ),
     Mutant(
         "a lost piece is not asked for again",
-        SNAPSHOTS,
+        "storage/snapshot_transfer.py",
         "SnapshotDownload.wanted",
         "number not in self._flying",
         "number not in self._asked",
@@ -147,7 +147,7 @@ MUTANTS = (
     ),
     Mutant(
         "a machine's own bytes begin too early",
-        SNAPSHOTS,
+        "storage/snapshot_format.py",
         "Reader.stream",
         "skip = max(0, skip - len(piece))",
         "skip = 0",
@@ -155,7 +155,7 @@ MUTANTS = (
     ),
     Mutant(
         "who turned to another source asks nothing",
-        SNAPSHOTS,
+        "storage/snapshot_transfer.py",
         "SnapshotDownload.turn_to",
         "source, False, None",
         "source, self.gone, None",
@@ -175,7 +175,7 @@ MUTANTS = (
     ),
     Mutant(
         "a source that gives is taken for silent",
-        SNAPSHOTS,
+        "storage/snapshot_transfer.py",
         "SnapshotDownload.on_progress",
         "self.heard_us = now",
         "pass",
@@ -193,7 +193,7 @@ MUTANTS = (
     ),
     Mutant(
         "a verified snapshot of any size is right",
-        SNAPSHOTS,
+        "storage/snapshot_format.py",
         "verify",
         "(size, hasher.digest()) != (snapshot.size, snapshot.digest)",
         "size != snapshot.size",

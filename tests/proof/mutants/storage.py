@@ -60,8 +60,8 @@ MUTANTS = (
         "restored with the old members",
         RESTORE,
         "fill",
-        "stream = snapshots.contents(configuration, ",
-        "stream = snapshots.contents(reader.configuration, ",
+        "stream = snapshot_format.contents(configuration, ",
+        "stream = snapshot_format.contents(reader.configuration, ",
         tests=("tests/client/test_backup.py::test_nodes_restored_from_one_file_hold_the_same_and_are_one_new_cluster",),
     ),
     Mutant(

@@ -36,8 +36,8 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "a child keeps its parent's connections open",
-        "transport/redis/streams.py",
-        "RedisStreams.forked",
+        "transport/redis/connections.py",
+        "Connections.forked",
         "wire.forked()",
         "pass",
         tests=(_FORKS + "test_a_child_keeps_neither_the_directory_nor_a_connection",),
@@ -124,8 +124,8 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "a connection that got no thread is never tried again",
-        "transport/redis/streams.py",
-        "RedisStreams._begin_to_connect",
+        "transport/redis/connections.py",
+        "Connections._begin_to_connect",
         "            link.connecting = False\n",
         "",
         tests=(_LIMIT + "test_connections_are_made_again_as_soon_as_a_thread_can_be_started",),

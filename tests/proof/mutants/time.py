@@ -85,7 +85,7 @@ MUTANTS = (
         "queries stay parked on a replica that knows its divergence",
         "replica/driver.py",
         "Driver._react",
-        "self.waits.refuse(self._refusal)",
+        "self.waits.refuse(self.refusal)",
         "pass",
         faults=("parked_diverged",),
     ),

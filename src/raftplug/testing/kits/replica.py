@@ -8,15 +8,18 @@ from itertools import zip_longest
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug import core as chosen_core
 from raftplug._util.foreign import short, text_of, type_name
 from raftplug.apply_context import Tick
 from raftplug.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
 from raftplug.errors import TransitionFailed
 from raftplug.failures import error_of
-from raftplug.replica import results, snapshots
+from raftplug.replica import results
 from raftplug.replica.applier import Applier
+from raftplug.replica.results import Results
 from raftplug.settings import Settings
 from raftplug.state_machine import Wait
+from raftplug.storage import snapshot_format
 from raftplug.storage.interface import StoredSnapshot
 
 FIRST: Final = 1 << 40
@@ -41,7 +44,9 @@ class Replica:
     """
 
     def __init__(self, make: Callable[[], Any], last: int = 0) -> None:
-        self.applier = Applier(group="kit", machine=make(), settings=Settings(), clock=lambda: 0)
+        self.applier = Applier(
+            group="kit", machine=make(), settings=Settings(), clock=lambda: 0, core=chosen_core, results=Results()
+        )
         self.machine = self.applier.machine
         self.applier.start(last)
         if not last:
@@ -86,14 +91,14 @@ class Replica:
     def snapshot(self) -> Iterator[bytes]:
         """The state as it is now, in bytes that are made when they are taken, as a node does it."""
         kind, parts = self.applier.capture(self.applier.applied, TERM)
-        return snapshots.contents([], self.applier.sessions.snapshot(), kind, parts)
+        return snapshot_format.contents([], self.applier.sessions.snapshot(), kind, parts)
 
     def load(self, index: int, data: bytes) -> None:
         """Install a snapshot that covers the entries up to `index`."""
         count = -(-len(data) // _PIECE_BYTES)
         stored = StoredSnapshot(index, TERM, 0, len(data), count, b"")
         at = range(0, len(data), _PIECE_BYTES)
-        self.applier.load(snapshots.Reader(stored, lambda number: data[at[number] : at[number] + _PIECE_BYTES]))
+        self.applier.load(snapshot_format.Reader(stored, lambda number: data[at[number] : at[number] + _PIECE_BYTES]))
 
     def state(self, queries: Sequence[bytes] = ()) -> dict[str, Any]:
         """The state as plain data, a copy: replicas with equal states have equal ones.
@@ -116,7 +121,7 @@ class Replica:
             return {}
         kind, parts = self.applier.capture(self.applier.applied, TERM)
         data = b"".join(parts)
-        return {"snapshot": data if kind == snapshots.STREAM else codec.decode(data, codec.SNAPSHOT_DEPTH)}
+        return {"snapshot": data if kind == snapshot_format.STREAM else codec.decode(data, codec.SNAPSHOT_DEPTH)}
 
 
 def _plain(code: int, value: Any) -> Any:

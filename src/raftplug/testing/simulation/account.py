@@ -13,7 +13,7 @@ from raftplug.constants import CONFIGURATION
 from raftplug.core import Configuration, Raft
 from raftplug.errors import MalformedMessage, RaftplugError
 from raftplug.ids import Id
-from raftplug.replica import snapshots
+from raftplug.storage import snapshot_format
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
 from raftplug.testing.simulation.disk import Rows
@@ -113,8 +113,8 @@ class Account:
         if write.snapshot is not None:
             slot = write.snapshot.slot
             try:
-                reader = snapshots.Reader(write.snapshot, lambda number: storage.piece(GROUP, slot, number))
-                deque(snapshots.verify(write.snapshot, reader.pieces()), 0)
+                reader = snapshot_format.Reader(write.snapshot, lambda number: storage.piece(GROUP, slot, number))
+                deque(snapshot_format.verify(write.snapshot, reader.pieces()), 0)
             except RaftplugError as error:
                 raise Violation(f"snapshots: that of {id} at {write.snapshot.index}: {error}") from None
             members = core.Configuration.from_plain(reader.configuration)

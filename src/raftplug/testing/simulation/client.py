@@ -6,12 +6,11 @@ import random
 from typing import Any
 
 from raftplug import codec, core
-from raftplug.client.loop import ClientLoop
+from raftplug.client.assembly import make_loop
 from raftplug.constants import LEASE, LINEARIZABLE, NEVER
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown, SessionExpired
 from raftplug.ids import Id
-from raftplug.replica.compiled import on_core
 from raftplug.testing.simulation.deadlines import Deadlines
 from raftplug.testing.simulation.machines import is_wrong
 from raftplug.testing.simulation.network import Link
@@ -46,7 +45,8 @@ class GroupClient(Client):
         self.id = f"~c{self._number}.{self._incarnations}"
         link = Link(world.network, self.id, self.turn)
         world.network.links[self.id] = link
-        self.loop = on_core(core, ClientLoop)(
+        self.loop = make_loop(
+            core=core,
             cluster=link,
             own_id=self.id,
             group=GROUP,

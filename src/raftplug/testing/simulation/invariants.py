@@ -17,8 +17,8 @@ from raftplug.core import Configuration, Log, Raft, Requester, Sessions
 from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
 from raftplug.protocol import FENCE, FENCED, Protocol, StateLimits
-from raftplug.replica import snapshots
 from raftplug.replica.driver import Driver
+from raftplug.storage import snapshot_transfer
 from raftplug.testing.simulation.plan import GROUP
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import Component, Process, World
@@ -350,7 +350,7 @@ class Invariants(Component):
 
     def check_given(self, process: Process, body: bytes) -> None:
         """A node keeps a snapshot while another node downloads it, also after it has made a newer one."""
-        digest, _, data = snapshots.decode_piece(body)
+        digest, _, data = snapshot_transfer.decode_piece(body)
         now, recently = process.clock(), 2_000 * self.plan.settings.election_timeout_ms
         if data is not None:
             process.given[digest] = now

@@ -18,9 +18,9 @@ from raftplug.core import Configuration, Future, Raft, Requester
 from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver
-from raftplug.replica.snapshots import SnapshotDownload
 from raftplug.storage.interface import StoredSnapshot, Write
 from raftplug.storage.records import RecordStorage
+from raftplug.storage.snapshot_transfer import SnapshotDownload
 from raftplug.testing.simulation.account import Account, Older
 from raftplug.testing.simulation.deadlines import Deadlines
 from raftplug.testing.simulation.disk import Rows, SimulatedRows

@@ -1,11 +1,12 @@
 """The transport over Redis Streams.
 
-streams.py     `RedisStreams`: connects, sends, receives and waits
+streams.py     `RedisStreams`: sends, receives and waits; connections.py keeps it connected
 inbox.py       a process's own stream; directory.py is the stream of announcements
 link.py        counts the replies in flight; answers.py bounds what clients leave unread
 connection.py  opens connections; wire.py is an open one, and survey.py notices that another server is named
 url.py         checks the URL; objects.py reads the settings of a redis-py client
 errors.py      explains errors; check.py examines a server
+commands.py    packs the command that sends a frame
 stream_ids.py  compares ids
 fake.py        gives fakeredis a socket
 fast_path.py   with channel.pxi, the compiled part

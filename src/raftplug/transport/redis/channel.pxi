@@ -1,5 +1,6 @@
 """The compiled socket I/O of `RedisStreams`, which alone uses it: a part of `_core.pyx`."""
 
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from libc.math cimport ceil
 
 cdef extern from *:

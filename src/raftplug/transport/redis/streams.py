@@ -6,7 +6,8 @@ No thread works here.  The owner's loop calls `send_message`, `receive_messages`
 sockets: a reader's (one XREAD BLOCK under way), a writer's (all other commands, pipelined) and a wake-up's.  redis-py
 connects and authenticates in a short thread, because name lookups and handshakes block; then its socket is used alone.
 
-`inbox.py` and `directory.py` decide what to do about their streams, `link.py` counts the replies under way.
+This module has the traffic, and `connections.py` opens and replaces the connections.  `inbox.py` and `directory.py`
+decide what to do about their streams, `link.py` counts the replies under way.
 
 Keys on the server, each with a time to live of ten minutes::
 
@@ -27,7 +28,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import re
 import select
 import socket
@@ -35,15 +35,15 @@ import time
 from collections import deque
 from collections.abc import Callable
 from types import BuiltinFunctionType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import hiredis
 
 from raftplug import core
-from raftplug._util import threads
 from raftplug._util.forks import follow
 from raftplug.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES, TEND_S
-from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.core import RedisFastPath, pack_command, take_sent
+from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, is_client
 from raftplug.problems import Problem
 from raftplug.settings import Settings
@@ -51,8 +51,9 @@ from raftplug.transport.cluster import Cluster
 from raftplug.transport.redis.answers import Answers
 from raftplug.transport.redis.check import examine
 from raftplug.transport.redis.connection import route
+from raftplug.transport.redis.connections import Connections, at_server
 from raftplug.transport.redis.directory import Directory
-from raftplug.transport.redis.errors import ANSWER_S, NO_REDIS, Lost, reply_text
+from raftplug.transport.redis.errors import NO_REDIS, Lost, reply_text
 from raftplug.transport.redis.inbox import TRIM_BYTES, Inbox, State
 from raftplug.transport.redis.link import (
     FIRST_BACKOFF_S,
@@ -64,19 +65,9 @@ from raftplug.transport.redis.link import (
     Target,
 )
 from raftplug.transport.redis.stream_ids import START, FarFuture, after, entries_of
-from raftplug.transport.redis.survey import Survey
 from raftplug.transport.redis.wire import Wire, pack_beginning, pack_last
 
-if TYPE_CHECKING or core.redis_fast_path is None:
-    from raftplug.transport.redis.fast_path import RedisFastPath
-else:
-    RedisFastPath = core.redis_fast_path
-
-_logger = logging.getLogger("raftplug")
-
-_SLOWEST_RATE: Final = 32 << 10  # Bytes per second at which a frame may drain from the buffers of the network.
 _SLOW_S: Final = 0.25  # A first connection that takes longer is reported as a problem.
-_LONGEST_BACKOFF_S: Final = 0.2  # Below an election timeout, so that a restart of the server costs no election.
 _CLOSE_S: Final = 0.5
 _FRAME_BYTES: Final = LARGEST_MESSAGE + 256  # And a command.
 _UNANSWERED_BYTES: Final = 16 << 20  # Sent or queued; frames beyond it are dropped, which Raft tolerates.
@@ -163,35 +154,37 @@ class RedisStreams(RedisFastPath, Cluster):
         self._targets: dict[Id, Target] = {}
         self._answers = Answers()
 
-        self._poll = select.poll()
         self._wake_in, self._wake_out = socket.socketpair()
         self._wake_in.setblocking(False)
         self._wake_out.setblocking(False)
         self._wake_fd = self._wake_in.fileno()
-        self._poll.register(self._wake_fd, select.POLLIN)
         self._waker = core.Waker(self._nudge)
         self.waited = False  # Since messages were received last.
         self._descriptors: dict[int, int] = {}
         self._described: Any = None  # The channel for which they hold.
-        self._by_fd: dict[int, Link] = {}
-        self._reader = Link(self._route.address(self._inbox.key), self._route.asking)
-        self._survey = Survey(self._route)
-        self._writers: dict[str, Link] = {}
-        self._only: tuple[Link, Wire] | None = None  # The writer while it is open, unless there is a Redis Cluster.
+        self._connections = Connections(
+            self._route,
+            self._inbox,
+            self._directory,
+            self._problems,
+            is_client=self._is_client,
+            block_s=self._block_ms / 1000,
+            read=self._read,
+            before_loss=self._end_usual,
+            on_change=self._look_at_once,
+            nudge=self._nudge,
+        )
+        self._connections.poll.register(self._wake_fd, select.POLLIN)
         self.channel: Any = None  # Has the connections' traffic while there is nothing unusual; see `_begin_usual`.
-        self._tend_at = 0.0  # When the connections are to be checked; at once while one is missing.
         self._look_at = 0.0  # When `_look` is due: no later than that.
-        self._writer(self._inbox.key)
+        self._connections.writer(self._inbox.key)
         follow(self)
-        self._tend(self._clock())
+        self._connections.tend(self._clock())
 
     def forked(self) -> None:
         """In a child: close its copies of the sockets, so that the server notices the end of the parent."""
         self._closed, self.channel = True, None
-        for link in [self._reader, *self._writers.values()]:
-            for wire in (link.wire, *link.results):
-                if isinstance(wire, Wire):
-                    wire.forked()
+        self._connections.forked()
         self._wake_in.close()
         self._wake_out.close()
 
@@ -205,8 +198,8 @@ class RedisStreams(RedisFastPath, Cluster):
     def _queue_message(self, to_id: Id, message: bytes) -> None:
         size = len(message) + COMMAND_BYTES
         target = self._targets.get(to_id) or self._new_target(to_id)
-        if self._only is not None and not self._queue:
-            link, wire = self._only
+        if self._connections.only is not None and not self._queue:
+            link, wire = self._connections.only
             if link.unanswered + size <= _OWED_BYTES:
                 self._pack(link, wire, target, message, size)
                 return
@@ -239,7 +232,7 @@ class RedisStreams(RedisFastPath, Cluster):
             now = self._clock()
 
     def _flush_queued(self) -> None:
-        if (self._queue or (self._only is not None and self._only[1].out)) and not self._closed:
+        if (self._queue or (self._connections.only is not None and self._connections.only[1].out)) and not self._closed:
             if self.channel is None or self._queue:
                 self._end_usual()
                 self._send(self._clock())
@@ -248,10 +241,10 @@ class RedisStreams(RedisFastPath, Cluster):
 
     def readable_fd(self) -> int | None:
         """Return the reader's socket, if all is sent and an XREAD is under way."""
-        wire, only, channel = self._reader.wire, self._only, self.channel
+        wire, only, channel = self._connections.reader.wire, self._connections.only, self.channel
         if wire is None or only is None or wire.out or only[1].out or self._queue or self.messages:
             return None
-        return wire.fd if (self._reader.expected if channel is None else channel.asked) else None
+        return wire.fd if (self._connections.reader.expected if channel is None else channel.asked) else None
 
     def descriptors(self) -> dict[int, int]:
         """Send what is queued, and return what `wait` would poll."""
@@ -263,16 +256,18 @@ class RedisStreams(RedisFastPath, Cluster):
             if self.channel is not None and not self.channel.ask():
                 self._end_usual()
         if self.channel is None or self.channel is not self._described:
-            self._watch()
+            self._connections.watch()
             self._described = self.channel
-            self._descriptors = {self._wake_fd: select.POLLIN} | {fd: each.mask for fd, each in self._by_fd.items()}
+            self._descriptors = {self._wake_fd: select.POLLIN} | {
+                fd: each.mask for fd, each in self._connections.by_fd.items()
+            }
         if self.messages:
             self._nudge()
         return self._descriptors
 
     def round_trips(self) -> dict[str, float]:
         """Return how long the last announcement took, while there is a connection."""
-        link, seconds = self._writer(self._directory.key), self._directory.round_trip_s
+        link, seconds = self._connections.writer(self._directory.key), self._directory.round_trip_s
         return {link.address: seconds} if seconds and link.wire is not None else {}
 
     def wake(self) -> None:
@@ -288,7 +283,7 @@ class RedisStreams(RedisFastPath, Cluster):
     def directory(self) -> list[dict[str, Any]]:
         """Return the newest known record of each process; read new ones from the server, at most every half second."""
         if not self._closed:
-            link = self._writer(self._directory.key)
+            link = self._connections.writer(self._directory.key)
             if self._directory.ask_if_due(link, self._clock()):
                 self._look_by(0.0)
                 self._flush(link)
@@ -305,13 +300,13 @@ class RedisStreams(RedisFastPath, Cluster):
     def problems(self) -> list[str]:
         """Return the present problems, one line each, without passwords."""
         now = self._clock()
-        for link in list(self._writers.values()):
+        for link in list(self._connections.writers.values()):
             if link.expected:
                 self._read(link, now)
         texts = self._problems.texts()
-        reader = self._reader
+        reader = self._connections.reader
         if not texts and self._inbox.cursor.id is None and reader.connecting and now - reader.since > _SLOW_S:
-            texts.add(Problem("redis_unreachable", self._at(reader.address, "no answer yet: does the server run?")))
+            texts.add(Problem("redis_unreachable", at_server(reader.address, "no answer yet: does the server run?")))
         return sorted(texts)
 
     def examine_server(self) -> dict[str, Any]:
@@ -338,7 +333,7 @@ class RedisStreams(RedisFastPath, Cluster):
         now = self._clock()
         deadline = now + _CLOSE_S
         inbox, directory = self._inbox, self._directory
-        writer, lister = self._writer(inbox.key), self._writer(directory.key)
+        writer, lister = self._connections.writer(inbox.key), self._connections.writer(directory.key)
         with contextlib.suppress(Lost):
             self._look(now)
             self._end_usual()
@@ -353,9 +348,7 @@ class RedisStreams(RedisFastPath, Cluster):
             if directory.delete_if_last(lister, now):
                 self._drain(deadline)
         self._closed, self.channel = True, None
-        for link in [self._reader, *self._writers.values()]:
-            link.close()
-        self._route.close()
+        self._connections.close()
         self._wake_in.close()
         self._wake_out.close()
 
@@ -365,137 +358,16 @@ class RedisStreams(RedisFastPath, Cluster):
         target = self._targets[id] = Target(self._inbox_of(id))
         return target
 
-    # --------------------------------------------------------------------- connect
-
-    def _writer(self, key: bytes) -> Link:
-        """Return the link to the server that holds `key`, for all commands but XREAD BLOCK."""
-        address = self._route.address(key)
-        link = self._writers.get(address)
-        if link is None:
-            link = self._writers[address] = Link(address, self._route.asking)
-            self._tend_at = self._look_at = 0.0
-        return link
-
-    def _tend(self, now: float) -> None:
-        """Take over connections that their threads have opened, open missing ones, and close silent ones."""
-        self._tend_at = now + TEND_S
-        links = [self._reader, *self._writers.values()]
-        for link in self._survey.outdated(links, now):
-            self._lose(link, "another server is the primary now", now)
-        for link in links:
-            if link.wire is None:
-                if link.results:
-                    self._adopt(link, link.results.popleft(), now)
-                elif not link.connecting and now >= link.retry_at:
-                    if link is self._reader:
-                        link.address = self._route.address(self._inbox.key)  # It may have moved.
-                    self._begin_to_connect(link, now)
-            elif link.expected and now - link.since > self._patience(link):
-                self._read(link, now)  # The reply may have arrived while this process was suspended.
-                if link.wire is not None and link.expected and link.since < now:
-                    self._lose(link, "the server does not answer", now)
-                    if self._is_client and link.address == self._reader.address:
-                        self._lose(self._reader, "the server does not answer", now)
-            if link.wire is None:
-                self._tend_at = 0.0
-        if self._is_client and self._tend_at:
-            self._inbox.look_for_answers(self._writer(self._inbox.key), now)
-
-    def _patience(self, link: Link) -> float:
-        """Return for how many seconds a connection that owes a reply may be silent."""
-        reader = self._reader
-        if link is reader:
-            return ANSWER_S + self._block_ms / 1000
-        if link.large and reader.wire is not None and reader.opened_at <= link.since:
-            # A frame moves unseen once the socket has taken it.  Meanwhile the reader notices a dead server.
-            return ANSWER_S + link.expected[0][2] / _SLOWEST_RATE
-        return ANSWER_S
-
-    def _begin_to_connect(self, link: Link, now: float) -> None:
-        link.connecting, link.since = True, now
-        try:
-            threads.start(f"raftplug-connect-{link.address}", link.connect, self._route, self._nudge)
-        except Unavailable as error:  # Other threads may end, and the next attempt succeed.
-            link.connecting = False
-            if not link.is_starved:
-                _logger.error("%s", self._at(link.address, str(error)))
-            link.is_starved = True
-            self._back_off(link, str(error), now)
-        else:
-            link.is_starved = False
-
-    def _adopt(self, link: Link, result: Wire | str, now: float) -> None:
-        """Take over what the connecting thread returned."""
-        link.connecting = False
-        if isinstance(result, str):
-            self._route.failed(link.address)
-            self._back_off(link, result, now)
-            needed = (self._route.address(self._inbox.key), self._route.address(self._directory.key))
-            if link is not self._reader and link.address not in needed:
-                del self._writers[link.address]  # Perhaps a server that has left the Redis Cluster.
-            return
-        self._problems.solved("connection", link.address)
-        link.wire = result
-        link.mask, link.watched = select.POLLIN, -1
-        link.since = link.opened_at = now
-        self._by_fd[result.fd] = link
-        self._poll.register(result.fd, link.mask)
-        if link is not self._reader and not self._route.clustered:
-            self._only = link, result
-        if link is self._writers.get(self._route.address(self._directory.key)):
-            self._directory.connected()
-
-    def _lose(self, link: Link, text: str, now: float) -> None:
-        """Close a connection that is of no more use, and have another opened.  Its replies never come."""
-        self._end_usual()
-        wire, link.wire = link.wire, None
-        if wire is None:
-            return
-        with contextlib.suppress(KeyError):
-            self._poll.unregister(wire.fd)
-        self._by_fd.pop(wire.fd, None)
-        wire.close()
-        self._tend_at = self._look_at = 0.0
-        if link is not self._reader:
-            self._only = None
-        asked = link.forget()
-        inbox = self._inbox
-        if link is self._reader or inbox.key in asked or link.address == self._route.address(inbox.key):
-            inbox.state = _UNKNOWN
-        if self._directory.key in asked:
-            self._directory.unanswered()
-        self._back_off(link, text, now)
-
-    def _back_off(self, link: Link, text: str, now: float) -> None:
-        link.retry_at = now + link.backoff
-        link.backoff = min(link.backoff * 2, _LONGEST_BACKOFF_S)
-        self._problems.add("connection", link.address, self._at(link.address, text))
-
-    def _follow(self, key: bytes, now: float) -> None:
-        """Handle that another server of the Redis Cluster holds `key`."""
-        if key == self._inbox.key:
-            self._inbox.state = _UNKNOWN
-            old, address = self._reader, self._route.address(key)
-            if address != old.address:
-                self._lose(old, "", now)
-                self._problems.solved("connection", old.address)
-                old.close()
-                self._reader = Link(address, self._route.asking)
-                self._tend_at = self._look_at = 0.0
-        elif key == self._directory.key:
-            self._directory.moved()
-        self._writer(key)
-
     # ------------------------------------------------------------------------ send
 
     def _send(self, now: float) -> None:
         """Send the queued frames, and only then the XREAD, so that the server handles the frames first."""
         if self._queue:
             self._pack_queued()
-        for link in self._writers.values():
+        for link in self._connections.writers.values():
             if link.wire is not None and link.wire.out:
                 self._flush(link)
-        reader, inbox = self._reader, self._inbox
+        reader, inbox = self._connections.reader, self._inbox
         if reader.wire is not None:
             if not reader.expected and inbox.state is _READY and now >= inbox.read_at:
                 reader.ask(_READ, inbox.key, now, self._read_words + pack_last(inbox.cursor.id or START))
@@ -505,7 +377,9 @@ class RedisStreams(RedisFastPath, Cluster):
     def _pack_queued(self) -> None:
         """Move queued frames into the writers' buffers: one batch a turn."""
         queue, clustered = self._queue, self._route.clustered
-        if not clustered and self._only is None:  # Another server may carry the traffic meanwhile: visit no frame.
+        if (
+            not clustered and self._connections.only is None
+        ):  # Another server may carry the traffic meanwhile: visit no frame.
             while self._queued > _HELD_BYTES:
                 self._queued -= len(queue.popleft().message) + COMMAND_BYTES
             return
@@ -516,7 +390,7 @@ class RedisStreams(RedisFastPath, Cluster):
         while queue:
             frame = queue.popleft()
             _, target, message, _ = frame
-            link = self._writer(target.key)
+            link = self._connections.writer(target.key)
             wire = link.wire
             size = len(message) + COMMAND_BYTES
             if wire is None or has_no_inbox or (target.owed and target.place != link.address):
@@ -548,7 +422,7 @@ class RedisStreams(RedisFastPath, Cluster):
             link.since = self._clock()
             self._look_by(link.since + self._owed_s)
         self._inbox.has_sent = True
-        core.pack_command(wire.out, target.small if len(message) <= SMALL_BYTES else target.large, message)
+        pack_command(wire.out, target.small if len(message) <= SMALL_BYTES else target.large, message)
         link.unanswered += size
         link.expected.append((_SENT, target.key, size))
         if len(message) > SMALL_BYTES:
@@ -571,7 +445,7 @@ class RedisStreams(RedisFastPath, Cluster):
             try:
                 link.wire.flush()
             except Lost as error:
-                self._lose(link, str(error), self._clock())
+                self._connections.lose(link, str(error), self._clock())
 
     # --------------------------------------------------------------------- receive
 
@@ -582,7 +456,7 @@ class RedisStreams(RedisFastPath, Cluster):
         try:
             replies = link.wire.read()
         except Lost as error:
-            self._lose(link, str(error), now)
+            self._connections.lose(link, str(error), now)
             return
         if link.wire.moved:
             link.wire.moved = False
@@ -590,7 +464,7 @@ class RedisStreams(RedisFastPath, Cluster):
         if link.large:
             self._count_large(link, replies, now)
         if not (link.sent or self._problems.causes):
-            count, size = core.take_sent(replies, link.expected, _SENT)
+            count, size = take_sent(replies, link.expected, _SENT)
             if count:
                 link.unanswered -= size
                 link.backoff = FIRST_BACKOFF_S
@@ -599,7 +473,7 @@ class RedisStreams(RedisFastPath, Cluster):
         for reply in replies:
             if not link.expected:
                 unasked = reply_text(str(reply)) if isinstance(reply, hiredis.ReplyError) else NO_REDIS
-                self._lose(link, unasked, now)
+                self._connections.lose(link, unasked, now)
                 break
             kind, key, size = link.expected.popleft()
             link.unanswered -= size
@@ -623,7 +497,7 @@ class RedisStreams(RedisFastPath, Cluster):
                 try:
                     self._answered(link, kind, key, reply, now)
                 except (TypeError, ValueError, IndexError, KeyError, AttributeError):
-                    self._lose(link, "unexpected reply format from the server", now)
+                    self._connections.lose(link, "unexpected reply format from the server", now)
                     break
         if returned:
             self._send_again(returned)
@@ -645,7 +519,7 @@ class RedisStreams(RedisFastPath, Cluster):
             frames = [fields[1] for _, fields in entries if fields[0] == b"f"]
             self.messages += frames
             self._inbox.untrimmed += sum(map(len, frames))
-            self._inbox.advance(entries, len(frames) < len(entries), self._writer(key), now)
+            self._inbox.advance(entries, len(frames) < len(entries), self._connections.writer(key), now)
         elif kind == _PLACED:
             self._route.settle(key, link.address)
         elif key == self._inbox.key:
@@ -668,7 +542,7 @@ class RedisStreams(RedisFastPath, Cluster):
             self._directory.gone()
             return
         if text.startswith(_REDIRECTED) and self._route.moved(key, text):
-            self._follow(key, now)
+            self._connections.follow(key, now)
             return
         if _EXHAUSTED in text:
             if kind == Reply.ANNOUNCED:
@@ -676,12 +550,12 @@ class RedisStreams(RedisFastPath, Cluster):
                 return
             if kind == Reply.CREATED and self._inbox.exhausted(link, now):
                 return
-        line = self._at(link.address, reply_text(text, key))
+        line = at_server(link.address, reply_text(text, key))
         self._problems.add(kind, key, line)
         if text.startswith(_RECONNECT):
             self._route.failed(link.address)
-            self._lose(link, line.partition(": ")[2], now)
-            self._lose(self._reader, line.partition(": ")[2], now)
+            self._connections.lose(link, line.partition(": ")[2], now)
+            self._connections.lose(self._connections.reader, line.partition(": ")[2], now)
             self._inbox.state = _UNKNOWN
         elif key == self._inbox.key:
             self._inbox.refused(kind, link, now)
@@ -697,6 +571,10 @@ class RedisStreams(RedisFastPath, Cluster):
         if self.channel is None:
             self._send(now)
 
+    def _look_at_once(self) -> None:
+        """A connection is missing: have the next turn call `_look`."""
+        self._look_at = 0.0
+
     def _look_by(self, at: float) -> None:
         """Have `_look` called at `at`, seconds, or earlier."""
         self._look_at = min(self._look_at, at)
@@ -706,39 +584,39 @@ class RedisStreams(RedisFastPath, Cluster):
     def _look(self, now: float) -> None:
         """Take over connections, read old replies, and renew keys."""
         self._end_usual()
-        if is_due := now >= self._tend_at:
-            self._tend(now)
+        if is_due := now >= self._connections.tend_at:
+            self._connections.tend(now)
         is_busy = self._route.clustered or self._inbox.untrimmed >= TRIM_BYTES
         self._owed_s = _OWED_S if is_busy else TEND_S
-        for link in tuple(self._writers.values()):
+        for link in tuple(self._connections.writers.values()):
             if link.expected and (is_due or link.unanswered >= _OWED_BYTES or now - link.since >= _OWED_S):
                 self._read(link, now)
-        if self._only is not None or self._route.clustered:
+        if self._connections.only is not None or self._route.clustered:
             for key, last in self._answers.take_due(now).items():
-                self._writer(key).trim(key, after(last), now)
+                self._connections.writer(key).trim(key, after(last), now)
         inbox, directory = self._inbox, self._directory
-        inbox.keep(self._writer(inbox.key), now)
+        inbox.keep(self._connections.writer(inbox.key), now)
         if directory.announce_due:
-            directory.announce(self._writer(directory.key), now)
-        owed = [link.since + self._owed_s for link in self._writers.values() if link.expected]
-        self._look_at = min(self._tend_at, inbox.refresh_at, *owed)
+            directory.announce(self._connections.writer(directory.key), now)
+        owed = [link.since + self._owed_s for link in self._connections.writers.values() if link.expected]
+        self._look_at = min(self._connections.tend_at, inbox.refresh_at, *owed)
         self._begin_usual(now)
 
     def _begin_usual(self, now: float) -> None:
         """Leave the traffic to a channel, unless something else than frames is under way."""
-        reader, inbox = self._reader, self._inbox
+        reader, inbox = self._connections.reader, self._inbox
         if not isinstance(select.poll, BuiltinFunctionType):  # gevent replaced it: a channel would block all greenlets.
             return
-        if core.channel is None or self._only is None or reader.wire is None or inbox.state is not _READY:
+        if core.Channel is None or self._connections.only is None or reader.wire is None or inbox.state is not _READY:
             return
-        (writer, out), into = self._only, reader.wire
+        (writer, out), into = self._connections.only, reader.wire
         is_busy = writer.controls or len(reader.expected) > 1 or self._directory.announce_due or self._queue
         if is_busy or self._problems.causes or now < inbox.read_at:
             return
         if not (out.is_plain and into.is_plain) or into.out or into.has_part():
             return
         cursor = inbox.cursor.id or START
-        self.channel = core.channel(
+        self.channel = core.Channel(
             out.fd,
             into.fd,
             self._wake_fd,
@@ -760,19 +638,19 @@ class RedisStreams(RedisFastPath, Cluster):
     def _end_usual(self) -> None:
         """Take the traffic back from the channel."""
         channel, self.channel = self.channel, None
-        reader, inbox = self._reader, self._inbox
+        reader, inbox = self._connections.reader, self._inbox
         if channel is None or reader.wire is None:
             return
         self._look_at = 0.0
         inbox.cursor.id = channel.cursor
         inbox.untrimmed += channel.received
         inbox.has_sent |= channel.packed > 0
-        if self._only is not None:
-            self._only[0].unanswered += channel.packed
+        if self._connections.only is not None:
+            self._connections.only[0].unanswered += channel.packed
         if channel.asked:
             reader.ask(_READ, inbox.key, channel.asked_at, channel.unsent)
             reader.wire.feed(channel.rest)
-        inbox.check(self._writer(inbox.key), self._clock())
+        inbox.check(self._connections.writer(inbox.key), self._clock())
 
     def _exchange(self, channel: Any, limit_s: float) -> bool:
         """Send, wait and read by the channel.  Returns whether `wake` was called."""
@@ -784,26 +662,19 @@ class RedisStreams(RedisFastPath, Cluster):
     def take_over(self) -> None:
         """The channel found something that it does not handle: read that."""
         self._end_usual()
-        self._read(self._reader, self._clock())
-
-    def _watch(self) -> None:
-        """Set the events to poll for.  Replies to frames are none: a later turn reads them."""
-        for link in self._by_fd.values():
-            wire = link.wire
-            if wire is not None and (link.controls != link.watched or wire.out):
-                link.watch(self._poll, wire, is_reader=link is self._reader)
+        self._read(self._connections.reader, self._clock())
 
     def _select(self, limit_s: float) -> bool:
         """Wait for the sockets and read them.  Returns whether `wake` was called."""
-        self._watch()
-        ready = self._poll.poll(max(0, -int(-limit_s * 1000 // 1)) if self._waker.begin() else 0)
+        self._connections.watch()
+        ready = self._connections.poll.poll(max(0, -int(-limit_s * 1000 // 1)) if self._waker.begin() else 0)
         for fd, _ in ready:
             if fd == self._wake_fd:
                 with contextlib.suppress(BlockingIOError):
                     self._wake_in.recv(4096)
                 self._waker.nudged = False
-            elif fd in self._by_fd:
-                self._read(self._by_fd[fd], self._clock())
+            elif fd in self._connections.by_fd:
+                self._read(self._connections.by_fd[fd], self._clock())
         return self._waker.end()
 
     def _nudge(self) -> None:
@@ -812,18 +683,18 @@ class RedisStreams(RedisFastPath, Cluster):
 
     def _drain(self, deadline: float) -> None:
         """Wait until the writers owe no reply, or until `deadline`."""
-        while any(link.wire is not None and link.expected for link in self._writers.values()):
-            for link in self._writers.values():
+        while any(link.wire is not None and link.expected for link in self._connections.writers.values()):
+            for link in self._connections.writers.values():
                 self._flush(link)
             now = self._clock()
             if now >= deadline:
                 return
             poll = select.poll()
-            for link in self._writers.values():
+            for link in self._connections.writers.values():
                 if link.wire is not None:
                     poll.register(link.wire.fd, select.POLLIN | (select.POLLOUT if link.wire.out else 0))
             poll.poll(min(deadline - now, 0.1) * 1000)
-            for link in list(self._writers.values()):
+            for link in list(self._connections.writers.values()):
                 self._read(link, now)
 
     # ----------------------------------------------------------------------- texts
@@ -834,7 +705,4 @@ class RedisStreams(RedisFastPath, Cluster):
 
     def _report_full(self) -> None:
         text = "messages are dropped: the server does not take them fast enough"
-        self._problems.add("full", None, self._at(self._reader.address, text))
-
-    def _at(self, address: str, text: str) -> str:
-        return f"redis {address}: {text}"
+        self._problems.add("full", None, at_server(self._connections.reader.address, text))

@@ -6,9 +6,9 @@ from raftplug.client.restore import fill, restored_cluster
 from raftplug.constants import LEADER
 from raftplug.core import Configuration
 from raftplug.node.recovery import commit, sole_voter
-from raftplug.replica.snapshots import Reader
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
+from raftplug.storage.snapshot_format import Reader
 from raftplug.testing.simulation.disk import SimulatedRows
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import GROUP, MS

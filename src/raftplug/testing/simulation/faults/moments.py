@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftplug.replica.snapshots import SnapshotDownload
 from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_transfer import SnapshotDownload
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.world import Process

@@ -1,0 +1,239 @@
+"""The administration of a group by a client: members, leadership, snapshots, backups and the protocol version."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import Any, Final
+
+from raftplug._util.foreign import short
+from raftplug.arguments import seconds
+from raftplug.client.backup import Archive, File, describe
+from raftplug.client.connection import Runner
+from raftplug.client.download import Download
+from raftplug.constants import LIMIT
+from raftplug.core import Future
+from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, Unavailable, Unconfirmed
+from raftplug.ids import Id, as_known, check_id
+from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
+from raftplug.outcomes import may_take_effect, unconfirmed
+from raftplug.protocol import CLOSES_SESSIONS
+from raftplug.settings import Settings
+from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_transfer import from_fields
+from raftplug.wire.members import Members
+
+_POLL_S: Final = 0.05
+"""The pause before a request is repeated that was refused, or whose effect is not there yet."""
+_TRANSFER_AGAIN_S: Final = 1.0
+"""The first pause between attempts to transfer the leadership."""
+_CHANGES_NOTHING: Final = ("list", "known")
+_MEMBERS_NOTE: Final = "the change may have been made, or may still be: look at the members"
+
+
+class Admin:
+    """Runs the procedures that take several requests.  Each blocks its caller; `Client` documents them.
+
+    Args:
+        group, settings: of the client.
+        runner: runs the client's loop in this process.
+        submit: hands a request to the loop, and returns its future: see `Client._submit`.
+    """
+
+    def __init__(self, group: str, settings: Settings, runner: Runner, submit: Callable[..., Future[Any]]) -> None:
+        self._group = group
+        self._settings = settings
+        self._runner = runner
+        self._loop = runner.loop
+        self._submit = submit
+
+    def upgrade_protocol(self, timeout: float | None = 10.0) -> None:
+        """See `Client.upgrade_protocol`."""
+        until = _until(timeout)
+        try:
+            while True:
+                with suppress(InvalidArgument):  # An old leader does not know the request.
+                    # The leader logs a protocol when a request first needs it.  No session has this id.
+                    self._submit(self._loop.ask, _left(until), CloseSession(LIMIT - 1)).result()
+                if (self._submit(self._loop.info, _left(until)).result()["protocol"] or 1) >= CLOSES_SESSIONS:
+                    return
+                time.sleep(min(_POLL_S, _left(until)))
+        except Unavailable as error:
+            raise Unconfirmed(
+                f"this call needs raftplug 0.2.0 or later on every member of the group ({error})"
+            ) from None
+
+    def change_members(self, action: str, *ids: Id, timeout: float | None = 10.0) -> dict[str, list[Id]]:
+        """See `Client.change_members`."""
+        if type(action) is not str:
+            raise InvalidArgument(f"action must be one of the texts that `change_members` names, not {short(action)}")
+        ids = tuple(check_id(id, "member") for id in ids)
+        until = _until(timeout)
+        if action == "replace":
+            return self._replace(ids, until)
+        members, index = self._list_members(until)
+        ids = self._known_ids(ids, members)
+        with nullcontext() if action in _CHANGES_NOTHING else may_take_effect(_MEMBERS_NOTE):
+            while action != "list":
+                try:
+                    members, _ = self._ask_members(action, ids, index, until)
+                    break
+                except ChangeRefused:  # The members have changed since they were listed, perhaps by an earlier attempt.
+                    time.sleep(_POLL_S)
+                    members, index = self._list_members(until)
+        return members
+
+    def _known_ids(self, ids: tuple[Id, ...], members: dict[str, list[Id]]) -> tuple[Id, ...]:
+        """The ids as the members, or else the running nodes, have them: 1 or "1"."""
+        listed = [id for kind in members.values() for id in kind]
+        return tuple(as_known(self._loop.known_id(id), listed) for id in ids)
+
+    def _list_members(self, until: float) -> tuple[dict[str, list[Id]], int]:
+        """The members, and the index of their configuration."""
+        return self._ask_members("list", (), 0, until)
+
+    def _ask_members(
+        self, action: str, ids: tuple[Id, ...], index: int, until: float
+    ) -> tuple[dict[str, list[Id]], int]:
+        answer = self._submit(self._loop.ask, _left(until), ChangeMembers(action, list(ids), index)).result()
+        *members, index = answer
+        return Members(*members)._asdict(), index
+
+    def wait_for_voter(self, id: Id, timeout: float | None = 60.0) -> dict[str, list[Id]]:
+        """See `Client.wait_for_voter`."""
+        until = _until(timeout)
+        check_id(id)
+        while True:
+            with may_take_effect(f"{id} may still become a voter"):
+                members = self.change_members("list", timeout=max(_POLL_S, _left(until)))
+            if as_known(id, members["voters"]) in members["voters"] and not members["outgoing"]:
+                return members
+            if time.monotonic() >= until:
+                raise Unconfirmed(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
+            time.sleep(_POLL_S)
+
+    def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
+        if len(ids) != 2:
+            raise InvalidArgument("to replace takes two members: who leaves, and who comes")
+        if str(ids[0]) == str(ids[1]):
+            members = self.change_members("renew", ids[0], timeout=_left(until))
+            is_joining = as_known(ids[0], members["joining"]) in members["joining"]
+            return self.wait_for_voter(ids[0], _left(until)) if is_joining else members
+        before = self.change_members("list", timeout=_left(until))
+        old, new = self._known_ids(ids, before)
+        if old not in before["voters"]:
+            if new in before["voters"] and old not in before["learners"]:
+                return before  # An earlier call replaced it.
+            raise InvalidArgument(f"{old!r} is no voter, so nobody can take its place")
+        self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=_left(until))
+        self.wait_for_voter(new, _left(until))
+        with may_take_effect(f"{new} votes, but {old} is not removed yet: repeat the call"):
+            return self.change_members("remove", old, timeout=_left(until))
+
+    def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:
+        """See `Client.transfer_leadership`."""
+        until = _until(timeout)
+        if to is not None:
+            (to,) = self._known_ids((check_id(to, "to"),), self._list_members(until)[0])
+        first = target = None
+        again_at, pause_s, is_requested = 0.0, _TRANSFER_AGAIN_S, False
+        try:
+            while True:
+                shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
+                leader: Id = shown
+                first = leader if first is None else first
+                if leader == to or (to is None and leader != first):
+                    return leader
+                if time.monotonic() >= again_at:
+                    with suppress(ChangeRefused):  # Another transfer is under way, or has ended just now.
+                        transfer, is_requested = TransferLeadership(to, term, transfers), True
+                        target = self._submit(self._loop.ask, _left(until), transfer).result()
+                        again_at, pause_s = time.monotonic() + pause_s, 2 * pause_s
+                time.sleep(min(_POLL_S, _left(until)))
+        except (Unavailable, Overloaded) as error:
+            if not is_requested:
+                raise
+            if target is None or _left(until) or isinstance(error, Overloaded):
+                raise unconfirmed(error, "the leadership may still move") from None
+            raise Unconfirmed(f"{target} did not take over from {leader} in time") from None
+
+    def snapshot(self, id: Id | None = None, timeout: float | None = 60.0) -> dict[str, Any]:
+        """See `Client.snapshot`."""
+        until = _until(timeout)
+        if id is not None:
+            check_id(id)
+        node = self._node(id, until)
+        with may_take_effect("the snapshot may still be made"):
+            node, snapshot = self._snapshot_at(node, None, until)
+        digest = snapshot.digest.hex()
+        return {"id": node, "index": snapshot.index, "term": snapshot.term, "bytes": snapshot.size, "digest": digest}
+
+    def backup(
+        self,
+        file: File | Archive,
+        *,
+        id: Id | None = None,
+        overwrite: bool = False,
+        timeout: float | None = 600.0,
+        progress: Callable[[int, int], None] | None = None,
+    ) -> dict[str, Any]:
+        """See `Client.backup`."""
+        until = _until(timeout)
+        if not isinstance(file, Archive):
+            with Archive(file, overwrite=overwrite) as archive:
+                return self.backup(archive, id=id, timeout=timeout, progress=progress)
+        if progress is not None and not callable(progress):
+            raise InvalidArgument(f"progress must be a function of two numbers, not {short(progress)}")
+        if id is not None:
+            check_id(id)
+        node = self._node(id, until)
+        index = self._submit(self._loop.ask, _left(until), ReadIndex(False)).result()
+        node, snapshot = self._snapshot_at(node, index, until)
+        writer = file.begin(self._group, snapshot)
+        download = Download(node, snapshot, self._settings)
+        try:
+            self._runner.call(self._loop.begin, download)
+            while writer.written < snapshot.size:
+                writer.write(self._submit(download.read, _left(until)).result())
+                if progress is not None:
+                    progress(writer.written, snapshot.size)
+            return describe(file.name, self._group, snapshot)
+        finally:
+            self._runner.call(download.close)
+
+    def _node(self, id: Id | None, until: float) -> Id:
+        """`id`, or the leader's id if it is None.
+
+        Raises:
+            Unavailable: no node, or no leader, answered in time.
+        """
+        if id is None:
+            leader: Id = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()[0]
+            return leader
+        if not self._loop.knows_nodes():
+            self._submit(self._loop.info, _left(until)).result()
+        return self._loop.known_id(id)
+
+    def _snapshot_at(self, node: Id, index: int | None, until: float) -> tuple[Id, StoredSnapshot]:
+        """The id as `node` has it, 1 or "1", and its snapshot at `index` or later, once that is durable there."""
+        while True:
+            begun = index is not None
+            index, fields = self._submit(self._loop.ask, _left(until), MakeSnapshot(index), node).result()
+            if fields is not None:
+                return self._loop.known_id(node), from_fields(fields)
+            if not begun:
+                continue
+            if time.monotonic() >= until:
+                raise Unavailable(f"{node} did not make a snapshot in time")
+            time.sleep(_POLL_S)
+
+
+def _until(timeout: float | None) -> float:
+    limit = seconds(timeout)
+    return math.inf if limit is None else time.monotonic() + limit
+
+
+def _left(until: float) -> float:
+    return max(0.0, until - time.monotonic())

@@ -1,0 +1,82 @@
+"""Makes the loop of a client and its parts, from the classes of one core."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from raftplug import core as chosen_core
+from raftplug.client.discovery import Discovery
+from raftplug.client.loop import ClientLoop
+from raftplug.client.status import info_in
+from raftplug.client.status_request import StatusRequest
+from raftplug.client.waiting import Waiting
+from raftplug.ids import NO_CLUSTER, Id
+from raftplug.settings import Settings
+from raftplug.transport.cluster import Cluster, trust
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.frames import decode_frame
+from raftplug.wire.lanes import Lanes
+from raftplug.wire.leader_news import Subscriber
+from raftplug.wire.releases import Releases
+from raftplug.wire.renewal import boot_to_use
+
+_FRAME_BYTES: Final = 256 << 10
+
+
+def make_loop(
+    *,
+    cluster: Cluster,
+    own_id: Id,
+    group: str,
+    settings: Settings,
+    generator: random.Random,
+    session: str | None = None,
+    keys: Sequence[Key] = (),
+    wall_ms: Callable[[], int] = lambda: 0,
+    core: Any = None,
+) -> ClientLoop:
+    """Return the loop of a client.
+
+    Args:
+        cluster: the transport, open under `own_id`.
+        own_id: of this client: "~" and a text that no other client uses.
+        group: the group's name.
+        settings: the election timeout, after which requests are repeated, and the bounds.
+        generator: the source of randomness.
+        session: the name of a session that outlives this process; see `Client`.
+        keys: of the cluster: the first signs, all verify; none for frames without a signature.
+        wall_ms: wall-clock time in milliseconds, to tell how old a record of the directory is.
+        core: the namespace of one of the two cores; None is the one that was chosen for this process.
+    """
+    core = core or chosen_core
+    trust(cluster, keys)
+    sender = core.Sender(own_id, NO_CLUSTER, bytes(16), 0, generator.getrandbits(63), keys[0] if keys else None)
+    outbox = core.Outbox(cluster, sender, _FRAME_BYTES)
+    loop: ClientLoop = core.ClientLoop(
+        cluster=cluster,
+        own_id=own_id,
+        group=group,
+        settings=settings,
+        keys=keys,
+        wall_ms=wall_ms,
+        sender=sender,
+        outbox=outbox,
+        discovery=Discovery(group, keys),
+        decode_frame=decode_frame,
+        boot_to_use=boot_to_use,
+        info_in=info_in,
+        new_wait=Waiting,
+        new_status_request=StatusRequest,
+    )
+    releases = Releases(own_id, loop.nonce_of, loop.send_release)
+    lanes = Lanes(outbox, sender.nonce, loop.patience_us, lambda: loop.now, releases.protocol_of, loop.on_progress)
+    requester = core.Requester(
+        settings=settings, generator=generator, send=loop.queue, name=session, explain=loop.explain
+    )
+    subscriber = Subscriber(group, releases.send_note, requester.set_leader)
+    releases.on_note = subscriber.receive
+    loop.attach(requester=requester, releases=releases, lanes=lanes, subscriber=subscriber)
+    cluster.on_peer_gone(loop.report_gone)
+    return loop

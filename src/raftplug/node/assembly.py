@@ -1,0 +1,220 @@
+"""Makes the parts of a node's loop and the drivers of its groups, from the classes of one core."""
+
+from __future__ import annotations
+
+import functools
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug import codec
+from raftplug.errors import (
+    InvalidArgument,
+)
+from raftplug.ids import Id, group_number
+from raftplug.node.admission import Admission
+from raftplug.node.announcements import Announcements
+from raftplug.node.campaigns import Campaigns
+from raftplug.node.deadlines import Agenda
+from raftplug.node.group_commit import GroupCommit
+from raftplug.node.handshake import Handshake
+from raftplug.node.incarnations import Incarnations
+from raftplug.node.joining import Claims, Joining
+from raftplug.node.measurements import Measurements
+from raftplug.node.peers import Peers
+from raftplug.node.probes import Probes
+from raftplug.node.refusals import Refusals
+from raftplug.node.succession import Succession
+from raftplug.node.turn import Turn
+from raftplug.replica.assembly import make_driver
+from raftplug.replica.cluster_identity import ClusterIdentity
+from raftplug.replica.environment import Environment, NodeView
+from raftplug.replica.results import undeliverable
+from raftplug.settings import Settings
+from raftplug.storage.interface import Storage, Write
+from raftplug.storage.outcomes import Outcomes
+from raftplug.transport.cluster import room_in_messages, trust
+from raftplug.wire.cluster_key import Key
+from raftplug.wire.lanes import Lanes
+from raftplug.wire.leader_news import Subscribers
+from raftplug.wire.releases import Releases
+from raftplug.wire.renewal import FRAMES_AHEAD
+
+if TYPE_CHECKING:
+    from raftplug.node.loop import Executors, NodeLoop
+
+_FRAME_BYTES: Final = 512 << 10
+_FEW_GROUPS: Final = 100  # More must quiesce despite long round trips, which their own heartbeats may cause.
+
+
+class Parts:
+    """The parts of a node's loop, connected to each other and to the loop.
+
+    Args:
+        loop: has its `id`, `cluster` and `core`.  Its methods are not called before `open_groups`.
+        storage, settings, executors, clock, wall_ms, generator, keys: see `NodeLoop`.
+        leaders: the leader of each group; the loop keeps it current.
+
+    Raises:
+        InvalidArgument: the transport is too small for the settings.
+    """
+
+    def __init__(
+        self,
+        loop: NodeLoop,
+        storage: Storage,
+        settings: Settings,
+        executors: Executors,
+        clock: Callable[[], int],
+        wall_ms: Callable[[], int],
+        generator: random.Random,
+        keys: Sequence[Key],
+        leaders: dict[str, Id | None],
+    ) -> None:
+        core, cluster, identity = loop.core, loop.cluster, storage.identity
+        self._loop, self._storage, self._settings, self._executors = loop, storage, settings, executors
+        self._clock, self._wall_ms, self._generator, self._keys = clock, wall_ms, generator, keys
+        self._room = room_in_messages(cluster, settings)  # For one item.
+        timeout_us = self._timeout_us = 1000 * settings.election_timeout_ms
+
+        self.refusals = Refusals(loop.id, lambda: loop.now)
+        self.cluster_identity = ClusterIdentity(
+            identity.names_digest, identity.cluster_id, min(storage.groups(), default=""), identity.nonce
+        )
+        self.sender = core.Sender(
+            loop.id, identity.cluster_id, identity.directory_id, identity.boot, identity.nonce, next(iter(keys), None)
+        )
+        self.outbox = core.Outbox(cluster, self.sender, _FRAME_BYTES)
+        self.measurements = Measurements(core, self.outbox.traffic)
+        self.incarnations = Incarnations(storage.heard)
+        self.nonces: dict[Id, int] = {}  # Of the last frame of each node and client.
+        self.peers = Peers(1000 * settings.heartbeat_ms, timeout_us, loop.report_peer, loop.wake)
+        self.releases = Releases(loop.id, loop.nonce_of, loop.send_release)
+        trust(cluster, keys)
+        cluster.on_peer_gone(loop.report_gone)
+        handshake = Handshake(
+            identity=identity,
+            cluster_identity=self.cluster_identity,
+            incarnations=self.incarnations,
+            releases=self.releases,
+            refusals=self.refusals,
+            sender=self.sender,
+            outbox=self.outbox,
+            keys=keys,
+        )
+        self.admission: Admission = core.Admission(
+            handshake, self.peers, self.measurements.received, self.nonces, keys, FRAMES_AHEAD
+        )
+        self.campaigns = Campaigns(timeout_us, len(leaders), generator)
+        self.claims = Claims(timeout_us)
+        self.agenda: Agenda = core.Agenda()
+        self.commit: GroupCommit = core.GroupCommit(
+            storage,
+            self.incarnations,
+            core.Durations(),
+            clock=clock,
+            executor=executors.commit,
+            executor_here=executors.commit_here,
+            committed=lambda error: loop.call(None, turn.committed, error, False),
+        )
+        self.announcements = Announcements(
+            cluster=cluster,
+            identity=self.cluster_identity,
+            sender=self.sender,
+            replaces=identity.replaced,
+            core=core.name,
+            keys=keys,
+            wall_ms=wall_ms,
+        )
+        turn: Turn = core.Turn(
+            loop,
+            cluster=cluster,
+            clock=clock,
+            core=core,
+            sender=self.sender,
+            outbox=self.outbox,
+            admission=self.admission,
+            commit=self.commit,
+            agenda=self.agenda,
+            measurements=self.measurements,
+        )
+        self.turn = turn
+        self.lanes = Lanes(
+            self.outbox, identity.nonce, timeout_us, lambda: turn.now, self.releases.protocol_of, turn.on_progress
+        )
+        self.probes = Probes(self.peers, timeout_us, identity.nonce, self.releases.send_note, loop.report_state)
+        self.succession = Succession(settings, self.probes, turn.drivers, loop.mark_ready)
+        self.subscribers = Subscribers(loop.id, leaders, self.releases.send_note)
+        self.releases.on_note = loop.take_note
+
+    def open_groups(self, machines: Mapping[str, Any], is_watched: Callable[[], bool]) -> Outcomes:
+        """Make the driver of each group from what is stored; return the node's record of outcomes."""
+        loop, storage, settings, executors = self._loop, self._storage, self._settings, self._executors
+        identity, wall_ms = storage.identity, self._wall_ms
+        outcomes = storage.outcomes(loop.core.Outcomes)
+        view = NodeView(
+            directory_id=identity.directory_id,
+            cluster_identity=self.cluster_identity,
+            nonce_of=loop.nonce_of,
+            heard_at=self.peers.heard_at,
+            is_lost=self.peers.lost.__contains__,
+            is_distant=lambda id: len(machines) <= _FEW_GROUPS and self.probes.is_distant(id),
+            election_spread_us=self.campaigns.spread_us,
+            protocol_of=self.releases.protocol_of,
+            alone_us=lambda id: self.claims.alone_us(id, loop.now),
+            directory_of=self.incarnations.directory_of,
+            more_status=loop.more_status,
+        )
+        initial: list[Write] = []
+        for group, machine in machines.items():
+            stored = storage.load(group, repair=settings.repair_log > 0)
+            if stored is None:
+                raise InvalidArgument(f"group {group!r} is not in this data directory")
+            driver = make_driver(
+                id=loop.id,
+                group=group,
+                configuration=codec.decode(storage.configuration(group)),
+                machine=machine,
+                stored=stored,
+                read_piece=functools.partial(storage.piece, group),
+                settings=settings,
+                environment=Environment(
+                    clock=self._clock,
+                    generator=self._generator,
+                    send=self.turn.queue_for(group_number(group), self._room, undeliverable),
+                    nonce=identity.nonce,
+                    on_event=loop.on_group_event,
+                    executor=self.turn.marking(group, executors.apply),
+                    own_thread=None if executors.own_thread is None else loop.start_own_thread,
+                    snapshot_thread=executors.own_thread and functools.partial(loop.start_own_thread, of=" snapshot"),
+                    used=executors.used,
+                    is_watched=is_watched,
+                    wall_us=lambda: 1000 * wall_ms(),
+                    call=functools.partial(loop.call, None),
+                    outcomes=outcomes,
+                ),
+                node=view,
+                core=loop.core,
+            )
+            if driver.initial_write is not None:
+                initial.append(driver.initial_write)
+            self.turn.add(driver)
+            self.campaigns.add(driver)
+        if initial:
+            storage.commit(initial)
+        loop.call(None, outcomes.begin, identity.nonce)  # A start that is refused writes nothing.
+        return outcomes
+
+    def make_joining(self) -> Joining:
+        """Return the part that asks to join the groups, once they are open."""
+        loop = self._loop
+        return Joining(
+            storage=self._storage,
+            cluster=loop.cluster,
+            identity=self.cluster_identity,
+            drivers=self.turn.drivers,
+            keys=self._keys,
+            timeout_us=self._timeout_us,
+            mark_ready=loop.mark_ready,
+            greet=lambda id: loop.send_release(id, b""),
+        )

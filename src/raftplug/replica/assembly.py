@@ -1,0 +1,171 @@
+"""Makes the driver of a replica and its parts, from the classes of one core."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftplug import core as chosen_core
+from raftplug.ids import Id
+from raftplug.replica.compaction import Compaction
+from raftplug.replica.directory_ids import DirectoryIds
+from raftplug.replica.driver import Driver
+from raftplug.replica.environment import Context, Environment, NodeView
+from raftplug.replica.execution import Execution
+from raftplug.replica.install import Installer
+from raftplug.replica.membership import Membership
+from raftplug.replica.replay import Replay
+from raftplug.replica.results import Results
+from raftplug.replica.skips import Skips
+from raftplug.replica.snapshots import ReadPiece, Snapshots
+from raftplug.replica.startup import recover, rules
+from raftplug.replica.state_digests import Divergences
+from raftplug.replica.status import inspect, status
+from raftplug.replica.upgrades import Upgrades
+from raftplug.replica.waits import Waits
+from raftplug.settings import Settings
+from raftplug.storage.interface import StoredGroup
+
+
+def make_driver(
+    *,
+    id: Id,
+    group: str,
+    configuration: list[Any],
+    machine: Any,
+    stored: StoredGroup,
+    read_piece: ReadPiece,
+    settings: Settings,
+    environment: Environment,
+    node: NodeView,
+    noop_transition: Any = None,
+    core: Any = None,
+) -> Driver:
+    """Return the driver of one replica, with its stored state loaded.
+
+    Args:
+        id: this replica.
+        group: its group's name, for messages to people and to hooks.
+        configuration: plain data of the bootstrap configuration; a stored snapshot's wins.
+        machine: the state machine.
+        stored: the group's content in the storage.
+        read_piece: gives a durable piece of a snapshot.
+        settings: the limits.
+        environment: the process.
+        node: its knowledge of itself and of other nodes.
+        noop_transition: transition that the machine gets for a leader's no-op; None: it gets none.
+        core: the namespace of one of the two cores; None is the one that was chosen for this process.
+
+    Raises:
+        Corrupt: the stored log or snapshot is damaged.
+        WrongDirectory: the directory is a witness's, and the group knows this member as none, or the reverse.
+    """
+    core, results = core or chosen_core, Results()
+    driver: Driver = core.Driver(id=id, group=group, settings=settings, environment=environment, node=node, core=core)
+    applier = core.Applier(
+        group=group,
+        machine=machine,
+        settings=settings,
+        clock=environment.clock,
+        noop_transition=noop_transition,
+        core=core,
+        results=results,
+        pace=core.Pace(environment.clock, 500 * settings.heartbeat_ms, environment.used),
+    )
+    snapshots = Snapshots(stored=stored, settings=settings, send=driver.send_item, read=read_piece)
+    joined = not configuration[0]
+    recovered = recover(group, configuration, stored, applier, snapshots, core)
+    raft = rules(id, group, recovered, stored, settings, environment, node, joined, core)
+    context = Context(
+        group=group,
+        core=core,
+        results=results,
+        raft=raft,
+        settings=settings,
+        send=driver.send_item,
+        on_event=driver.report,
+        touch=driver.touch,
+        environment=environment,
+        node=node,
+    )
+
+    replay = Replay(context, applier, stored)
+    quiescence = core.Quiescence(raft, settings, driver.send_item, node.heard_at, node.is_lost, node.is_distant)
+    requester = core.Requester(settings=settings, generator=environment.generator, send=driver.send_request)
+    stuck = core.Stuck(raft, settings)
+    notices = core.Notices(1000 * settings.heartbeat_ms, driver.send_item)
+    divergences = Divergences(context)
+    states = core.TransitionStates(context, applier)
+    job = core.MachineJob(context, applier, states, replay.name_entry)
+    directory_ids = DirectoryIds(context, joined)
+    leadership = core.Leadership(context, applier, directory_ids, divergences)
+    membership = Membership(context)
+    versions = core.Versions(context, applier)
+    upgrades = Upgrades(context, applier)
+    ticks = None
+    if applier.abilities.has_time:
+        ticks = core.Ticks(context, applier, leadership, versions, upgrades)
+    proposals = core.Proposals(context, states, divergences, lambda: execution.is_behind(), ticks)
+    reads = core.Reads(context, requester, replay)
+    waits = Waits(context, reads, lambda: applier.applied)
+    installer = Installer(context, stored, snapshots, membership, directory_ids)
+    compaction = Compaction(context, applier, job, snapshots, installer, replay)
+    skips = Skips(context, applier, replay, compaction)
+    execution: Execution = core.Execution(
+        context,
+        applier=applier,
+        job=job,
+        membership=membership,
+        divergences=divergences,
+        states=states,
+        proposals=proposals,
+        reads=reads,
+        installer=installer,
+        compaction=compaction,
+        waits=waits,
+        refusal=driver.refusal,
+    )
+    requests = core.Requests(
+        context,
+        leadership=leadership,
+        membership=membership,
+        proposals=proposals,
+        reads=reads,
+        execution=execution,
+        compaction=compaction,
+        waits=waits,
+        upgrades=upgrades,
+        status=driver.status,
+    )
+
+    driver.attach(
+        applier=applier,
+        snapshots=snapshots,
+        raft=raft,
+        quiescence=quiescence,
+        requester=requester,
+        stuck=stuck,
+        notices=notices,
+        divergences=divergences,
+        states=states,
+        job=job,
+        directory_ids=directory_ids,
+        leadership=leadership,
+        membership=membership,
+        versions=versions,
+        upgrades=upgrades,
+        ticks=ticks,
+        proposals=proposals,
+        reads=reads,
+        waits=waits,
+        installer=installer,
+        compaction=compaction,
+        execution=execution,
+        requests=requests,
+        replay=replay,
+        skips=skips,
+        initial_write=recovered.initial_write,
+        status_of=status,
+        view_of=inspect,
+    )
+    execution.start(recovered.snapshot, replay, skips)
+    return driver

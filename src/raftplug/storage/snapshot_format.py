@@ -1,0 +1,230 @@
+"""The bytes of a snapshot: how they are made, read and verified.
+
+The bytes of a snapshot are, one after the other: plain data [format, kind, configuration], plain data of the session
+table, and what the machine gave: plain data (`create_snapshot`), or bytes of its own (`stream_snapshot`).  That of a
+witness, which has no state, ends after an empty session table; it is never offered.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Iterator
+from struct import Struct
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug import codec
+from raftplug._util.foreign import type_name
+from raftplug.constants import HIGHEST
+from raftplug.core import Sessions
+from raftplug.errors import MalformedMessage
+from raftplug.storage.interface import PLAIN as PLAIN
+from raftplug.storage.interface import STREAM as STREAM
+from raftplug.storage.interface import WITNESS as WITNESS
+from raftplug.storage.interface import Piece, StoredSnapshot
+
+if TYPE_CHECKING:
+    pass
+
+FORMAT: Final = 2
+FORMAT_WITH_PROTOCOL: Final = 3
+"""The table of sessions has a sixth field, the `Protocol`."""
+LARGEST_PIECE: Final = 1 << 20
+_DIGEST_BYTES: Final = 32
+_PLACE: Final = Struct("<QQI")
+_MOST_PIECES: Final = 1 << 31
+_END: Final = object()
+
+
+def digest(index: int, term: int, checksum: int) -> Any:
+    """A BLAKE2b hash of a snapshot's place, to be fed its bytes: no two snapshots have the same."""
+    return hashlib.blake2b(
+        _PLACE.pack(index, term, checksum), digest_size=_DIGEST_BYTES, person=b"raftplug snap", usedforsecurity=False
+    )
+
+
+def checked(snapshot: StoredSnapshot) -> StoredSnapshot:
+    """Return `snapshot` if there can be one like it.
+
+    Raises:
+        MalformedMessage: there cannot.
+    """
+    if (
+        not 0 < snapshot.index <= HIGHEST
+        or not 0 <= snapshot.checksum < 1 << 32
+        or len(snapshot.digest) != _DIGEST_BYTES
+    ):
+        raise MalformedMessage("a snapshot with an index, a checksum or a digest that cannot be")
+    if not 0 < snapshot.count <= min(snapshot.size, _MOST_PIECES) or snapshot.size > snapshot.count * LARGEST_PIECE:
+        raise MalformedMessage(f"a snapshot of {snapshot.size} bytes in {snapshot.count} pieces")
+    return snapshot
+
+
+def contents(configuration: list[Any], sessions: Any, kind: int, machine: Iterable[bytes]) -> Iterator[bytes]:
+    """The bytes of a snapshot.
+
+    Args:
+        configuration, sessions: as of its index, plain data.
+        kind, machine: PLAIN and the parts of encoded plain data, STREAM and a machine's own bytes, or WITNESS and
+            nothing.
+    """
+    yield codec.encode([FORMAT_WITH_PROTOCOL if len(sessions) > 5 else FORMAT, kind, configuration])
+    yield from codec.encode_in_parts(sessions)
+    yield from machine
+
+
+class Reader:
+    """Reads a snapshot from its pieces.
+
+    Args:
+        snapshot: which.
+        read: gives a piece by its number.
+
+    Attributes:
+        configuration, sessions: as of the snapshot's index.
+        kind: PLAIN, STREAM or WITNESS.
+
+    Raises:
+        MalformedMessage: it is no snapshot of this version.
+    """
+
+    def __init__(self, snapshot: StoredSnapshot, read: Callable[[int], bytes]) -> None:
+        self.snapshot = snapshot
+        self._read = read
+        self._decoder = codec.Decoder(_Bytes(self.pieces()), snapshot.size)
+        head = self._decoder.next(codec.DEPTH)
+        layout = head[0] if isinstance(head, list) and head and type(head[0]) is int else 0
+        if layout > FORMAT_WITH_PROTOCOL:
+            raise MalformedMessage(f"snapshot layout {layout} is newer than this version reads: upgrade raftplug")
+        if layout < FORMAT or len(head) != 3 or head[1] not in (PLAIN, STREAM, WITNESS):
+            raise MalformedMessage("not a snapshot of this version")
+        self.kind: int = head[1]
+        self.configuration: list[Any] = head[2]
+        self.sessions = Sessions.restore(self._decoder.next())
+
+    def pieces(self) -> Iterator[bytes]:
+        """All of its bytes."""
+        return (self._read(number) for number in range(self.snapshot.count))
+
+    def data(self) -> Any:
+        """The plain data of a PLAIN one."""
+        return self._decoder.next()
+
+    def stream(self) -> Iterator[bytes]:
+        """The machine's own bytes of a STREAM one."""
+        skip = self._decoder.position()
+        for piece in self.pieces():
+            if skip < len(piece):
+                yield piece[skip:]
+            skip = max(0, skip - len(piece))
+
+
+def verify(snapshot: StoredSnapshot, pieces: Iterable[bytes]) -> Iterator[None]:
+    """Compare bytes with what they should be, with a stop after each piece.
+
+    Raises:
+        MalformedMessage: at the end: they are others.
+    """
+    hasher, size = digest(snapshot.index, snapshot.term, snapshot.checksum), 0
+    for piece in pieces:
+        hasher.update(piece)
+        size += len(piece)
+        yield
+    if (size, hasher.digest()) != (snapshot.size, snapshot.digest):
+        raise MalformedMessage(f"the digest of the snapshot at index {snapshot.index} is wrong: it was refused")
+
+
+class _Bytes:
+    """A stream for `codec.Decoder`: the pieces, one after another."""
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces = pieces
+        self._left = b""
+
+    def read(self, count: int, /) -> bytes:
+        if not self._left:
+            self._left = next(self._pieces, b"")
+        given, self._left = self._left[:count], self._left[count:]
+        return given
+
+
+class SnapshotBuilder:
+    """A snapshot that is being made, piece by piece, of what a machine gave.
+
+    Args:
+        index, term, checksum: its place.
+        slot: where its pieces go.
+        stream: its bytes, in parts of any size.
+        piece_bytes: how large the pieces are.
+
+    Attributes:
+        taken: the number of bytes taken from `stream`.
+        ready: pieces for the next write.
+        is_complete: whether no piece follows those.
+        paused_until: when the next step is due, µs; 0 if it is.
+    """
+
+    def __init__(
+        self, index: int, term: int, checksum: int, slot: int, stream: Iterator[bytes], piece_bytes: int
+    ) -> None:
+        self.index = index
+        self.slot = slot
+        self.count = 0
+        self._place = (index, term, checksum)
+        self._hasher = digest(index, term, checksum)
+        self._stream = stream
+        self._piece_bytes = piece_bytes
+        self._buffer = bytearray()
+        self._rest = memoryview(b"")  # Of the last part, which may be much larger than a piece.
+        self._ended = False
+        self.taken = 0
+        self.ready: list[Piece] = []
+        self.is_complete = False
+        self.paused_until = 0
+
+    def next(self) -> Piece | None:
+        """The next piece, or None when all were given; raises whatever the machine does."""
+        piece = None
+        while piece is None and not self._ended:
+            piece = self._advance()
+        return piece
+
+    def step(self, is_over: Callable[[], bool]) -> Iterator[Piece]:
+        """The pieces until `is_over`, which is asked after each part, even an empty one.  Any one thread."""
+        while not self._ended:
+            piece = self._advance()
+            if piece is not None:
+                yield piece
+            if is_over():
+                return
+
+    def hand_over(self, pieces: Iterable[Piece]) -> None:
+        """Give the pieces of a step to the next write.  The loop's thread."""
+        self.ready += pieces
+        self.is_complete = self._ended
+
+    def _advance(self) -> Piece | None:
+        """Take at most one part from the stream; returns a piece if that completes one."""
+        buffer = self._buffer
+        if not self._rest:
+            part = next(self._stream, _END)
+            if part is _END:
+                self._ended = True
+            elif not isinstance(part, bytes | bytearray | memoryview):
+                raise TypeError(f"stream_snapshot gives bytes, not {type_name(part)}")
+            else:
+                self._rest = memoryview(bytes(part))
+        count = min(self._piece_bytes - len(buffer), len(self._rest))
+        buffer += self._rest[:count]
+        self._rest = self._rest[count:]
+        self.taken += count
+        if len(buffer) < (1 if self._ended else self._piece_bytes):
+            return None
+        data = bytes(buffer)
+        buffer.clear()
+        self._hasher.update(data)
+        self.count += 1
+        return Piece(self.slot, self.count - 1, data)
+
+    def made(self) -> StoredSnapshot:
+        """The finished snapshot, after the last piece."""
+        return StoredSnapshot(*self._place, self.taken, self.count, self._hasher.digest(), self.slot)
