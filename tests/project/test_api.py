@@ -115,8 +115,8 @@ def has_own_signature(name: str, value: Any) -> bool:
 
 def members_of(name: str, kind: type) -> set[str]:
     members = {each for base in kind.__mro__ if is_ours(base) for each in vars(base)}
-    if name == "raftplug.Future":  # It is documented as having this interface.
-        members &= {*dir(concurrent.futures.Future), "__await__"}
+    if name == "raftplug.Future":  # Its other members differ between the cores.
+        members &= {*dir(concurrent.futures.Future), "__await__", "when_done"}
     members -= {*DECLARED["private_members"]["*"], *DECLARED["private_members"].get(kind.__name__, ())}
     return {each for each in members if each[0] != "_" or PROTOCOLS.fullmatch(each)}
 
