@@ -33,12 +33,12 @@ from pathlib import Path
 from typing import Any
 
 import click
+from raftplug_kv.demo.load import percentile
 from rich.console import Console
 from rich.progress import Progress
 
 from raftplug import Client
 from raftplug.bench.record import machine
-from raftplug.cli.demo.load import percentile
 from raftplug.errors import RaftplugError
 from raftplug.transport.embedded_server import EmbeddedServer
 

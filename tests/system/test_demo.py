@@ -21,13 +21,16 @@ from typing import Any
 
 import pytest
 import redis as redis_py
+from raftplug_kv.demo.history import History, Write, value_of, version_of
+from raftplug_kv.demo.load import Keys, Load, percentile
 
-from raftplug import core
-from raftplug.cli.demo.history import History, Write, value_of, version_of
-from raftplug.cli.demo.load import Keys, Load, percentile
+from raftplug import core, hookimpl
+from raftplug.cli.demo import workload
 from raftplug.core import Future
-from raftplug.errors import OutcomeUnknown, RaftplugError, TransitionFailed, Unavailable
+from raftplug.errors import OutcomeUnknown, RaftplugError, TransitionFailed, Unavailable, UnknownMachine
+from raftplug.plugins import Plugins
 from raftplug.transport.embedded_server import EmbeddedServer
+from support.machines import Adder
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -483,6 +486,22 @@ def test_a_demo_that_is_told_to_end_leaves_nothing_behind(demo: Demo, number: in
     assert (returned, out) == (code, "")
     assert "Traceback" not in errors
     assert (demo.processes(), demo.files()) == ([], [])
+
+
+@pytest.mark.parametrize("machines", [{}, {"kv": Adder}], ids=["no kv machine", "another kv machine"])
+def test_without_raftplug_kv_the_demo_says_what_to_install(
+    machines: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Plugin:
+        @hookimpl
+        def raftplug_state_machines(self) -> dict[str, Any]:
+            return machines
+
+    plugins = Plugins()
+    plugins.register(Plugin())
+    monkeypatch.setattr(workload, "default", lambda: plugins)
+    with pytest.raises(UnknownMachine, match=r"; the demo needs the kv plugin: pip install ./plugins/raftplug-kv$"):
+        workload.find_workload()
 
 
 def test_a_signal_during_a_destructor_ends_the_demo() -> None:

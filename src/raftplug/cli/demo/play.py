@@ -12,11 +12,10 @@ from typing import Any, Final
 import click
 
 from raftplug.cli import options, output
-from raftplug.cli.demo.history import History, Verdict
-from raftplug.cli.demo.load import Keys
 from raftplug.cli.demo.screen import Screen
 from raftplug.cli.demo.stage import NODES, RECOVER_S, Stage
 from raftplug.cli.demo.web import open_page, page_urls
+from raftplug.cli.demo.workload import History, Verdict
 from raftplug.errors import InvalidArgument
 
 _LEAST_S: Final = 5.0
@@ -100,13 +99,13 @@ def command(redis: tuple[str, ...], servers: int, seconds: float, core: str | No
 
 def _play(stage: Stage, seconds: float) -> tuple[dict[str, Any], str]:
     """Run the demonstration.  Returns: the object of --json, and a text with the same content."""
-    history, keys = History(), Keys()
     stage.open()
     if stage.pages:
         page = next(url for node, url in stage.pages.items() if node != stage.leader())  # The leader is killed.
         stage.say(f"the page of the cluster: {page}")
         open_page(page)
-    load = stage.begin_load(history, keys)
+    load = stage.begin_load()
+    history, keys = load.history, load.keys
     stage.say(f"{len(keys.names):,} keys of 1 KB are written")
     for written in load.insert():
         stage.wait(written.done, RECOVER_S, "a key was not written")
@@ -146,7 +145,7 @@ def _play(stage: Stage, seconds: float) -> tuple[dict[str, Any], str]:
     load.stop()
     stage.wait(lambda: load.join(0.0), 40.0, "operations of the load did not end")
     stage.say("the load has ended: every acknowledged write is looked for on every node")
-    states = stage.states(history, keys)
+    states = stage.states(load)
     verdict = history.judge(states)
     p50, p99 = load.latencies_ms()
     result = {

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 if TYPE_CHECKING:
-    from raftplug.cli.demo.load import Load
+    from raftplug.cli.demo.workload import Load
 
 _EVERY_S: Final = {True: 0.25, False: 2.0}  # Live, and in plain lines.
 _COLUMNS: Final = ("node", "role", "term", "commit", "applied", "lag")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import random
 import secrets
 import threading
 import time
@@ -15,13 +14,12 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftplug.cli import output
-from raftplug.cli.demo.history import History
-from raftplug.cli.demo.load import Keys, Load
 from raftplug.cli.demo.screen import Screen
+from raftplug.cli.demo.workload import Load, find_workload
 from raftplug.cli.processes import NodeProcesses
 from raftplug.client.client import Client
 from raftplug.core import Future
-from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
+from raftplug.errors import RaftplugError, Unavailable
 from raftplug.ids import names_digest
 from raftplug.plugins import default
 from raftplug.settings import Settings
@@ -38,30 +36,7 @@ _START_S: Final = 30.0
 RECOVER_S: Final = 30.0
 _AGREE_S: Final = 60.0
 _STOP_S: Final = 5.0
-_READS_AT_ONE_NODE: Final = 0.25
-_PATIENCE_S: Final = 1.0  # For one node, which may have been killed just now.
 _TICK_S: Final = 0.02
-
-
-class _Store:
-    """A client for the load.  It sends one read in four to a single node, leader or follower; both are linearizable.
-
-    Args:
-        client: sends the requests.
-        alive: returns the nodes that run.
-    """
-
-    def __init__(self, client: Client, alive: Callable[[], list[str]]) -> None:
-        self._client = client
-        self._alive = alive
-        self.propose_async = client.propose_async
-        self.sleep_async = client.sleep_async
-
-    def read_async(self, query: Any, timeout: float) -> Future:
-        """As `Client.read_async`."""
-        if random.random() >= _READS_AT_ONE_NODE:
-            return self._client.read_async(query, timeout)
-        return self._client.read_async(query, _PATIENCE_S, at=random.choice(self._alive()))
 
 
 class Stage:
@@ -107,10 +82,7 @@ class Stage:
             UnknownMachine: the kv plugin is not installed.
             Unavailable: the nodes elected no leader in time.
         """
-        try:
-            default().machine("kv")
-        except InvalidArgument as error:
-            raise type(error)(f"{error}; the demo needs the kv plugin: pip install ./plugins/raftplug-kv") from None
+        self._workload = find_workload()
         if self._embedded:
             from raftplug.transport.embedded_server import EmbeddedServer
 
@@ -131,9 +103,9 @@ class Stage:
         self.wait(self._complete, _START_S, "the three nodes did not elect a leader")
         self.say(f"{self._status['leader']} leads in term {self._status['term']}")
 
-    def begin_load(self, history: History, keys: Keys) -> Load:
+    def begin_load(self) -> Load:
         """Make the load; the stage checks it from now on, and ends it."""
-        self.load = Load(_Store(self._clients[0], self._alive), history, keys)
+        self.load = self._workload.make_load(self._clients[0], self._alive)
         return self.load
 
     def close(self) -> None:
@@ -202,24 +174,17 @@ class Stage:
         """The core that the nodes run, from their status."""
         return "+".join(sorted({str(row["core"]) for row in self._status["nodes"]}))
 
-    def states(self, history: History, keys: Keys) -> dict[str, dict[str, Any]]:
+    def states(self, load: Load) -> dict[str, dict[str, Any]]:
         """Read every key on each node, after all nodes have applied the same index.
 
         Before that, every key is read through the group, and the history checks the answers.
         """
         self.wait(self._agreed, _AGREE_S, "the nodes did not apply the same index")
-        client = self._clients[0]
-        pending = [(history.begin_read(name), client.read_async(_get(name))) for name in keys.names]
-        for read, future in pending:
-            self.wait(future.done, RECOVER_S, "a read was not answered")
-            history.end_read(read, future.result(0))
-        states: dict[str, dict[str, Any]] = {}
-        for node in NODES:
-            answers = {key: client.read_async(_get(key), RECOVER_S, at=node) for key in history.written()}
-            for future in answers.values():
-                self.wait(future.done, RECOVER_S, f"{node} did not answer a read")
-            states[node] = {key: future.result(0) for key, future in answers.items()}
-        return states
+
+        def wait(future: Future[Any], complaint: str) -> None:
+            self.wait(future.done, RECOVER_S, complaint)
+
+        return self._workload.read_states(self._clients[0], load, NODES, RECOVER_S, wait)
 
     # --------------------------------------------------------------- waiting
 
@@ -229,8 +194,7 @@ class Stage:
         if self.pages and self._clients:
             self._said += 1
             with contextlib.suppress(RaftplugError):
-                put = {"op": "put", "key": f"demo/{self._said:02}".encode(), "value": text.encode()}
-                self._clients[0].propose_async(put, RECOVER_S)
+                self._clients[0].propose_async(self._workload.note(self._said, text), RECOVER_S)
 
     def end(self, signal_number: int) -> None:
         """Let every wait raise click's Exit, with the exit code of that signal."""
@@ -325,10 +289,6 @@ class Stage:
                     if any(record.get("id") == node for record in cluster.directory()):
                         break
                 cluster.close()
-
-
-def _get(key: str) -> dict[str, Any]:
-    return {"op": "get", "key": key}
 
 
 def _without_password(url: str) -> str:

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
-from raftplug.cli.demo.history import History, Read, Write
-from raftplug.core import Future
+from raftplug import Future
 from raftplug.errors import CallerError, NotLeader, Overloaded, RaftplugError, Unavailable
+from raftplug_kv.demo.history import History, Read, Write
 
 _RECORDS: Final = 1000
 _ZIPFIAN: Final = 0.99
@@ -33,13 +33,13 @@ _PAUSE_S: Final = 0.05  # After a refusal.
 class Store(Protocol):
     """The methods of a client that the load calls; their futures are those of `Client`."""
 
-    def propose_async(self, transition: Any, timeout: float) -> Future:
+    def propose_async(self, transition: Any, timeout: float) -> Future[Any]:
         """Propose a transition."""
 
-    def read_async(self, query: Any, timeout: float) -> Future:
+    def read_async(self, query: Any, timeout: float) -> Future[Any]:
         """Read linearizably."""
 
-    def sleep_async(self, delay: float) -> Future:
+    def sleep_async(self, delay: float) -> Future[Any]:
         """End after `delay` seconds."""
 
 
@@ -80,7 +80,7 @@ class Load:
         self._begun = time.monotonic()
         self._ended = 0.0
 
-    def insert(self) -> Iterator[Future]:
+    def insert(self) -> Iterator[Future[Any]]:
         """Write every key once, as in YCSB's load phase.
 
         Yields: each write's future; its outcome is recorded after that.
@@ -150,9 +150,9 @@ class _Worker:
         self._generator = random.Random()
         self._tokens = 0
         self._begun = 0.0
-        self._end: Callable[[Future], bool] | None = None  # Records the outcome of the present operation.
+        self._end: Callable[[Future[Any]], bool] | None = None  # Records the outcome of the present operation.
 
-    def step(self, answered: Future | None = None) -> None:
+    def step(self, answered: Future[Any] | None = None) -> None:
         """Record the outcome of an operation, and begin the next."""
         load = self._load
         try:
@@ -174,11 +174,11 @@ class _Worker:
             load.stop()
             self.ended.set()
 
-    def _pause(self) -> Future:
+    def _pause(self) -> Future[Any]:
         self._end = None
         return self._load.store.sleep_async(_PAUSE_S)
 
-    def _begin(self) -> Future:
+    def _begin(self) -> Future[Any]:
         """Begin the next operation."""
         load, generator = self._load, self._generator
         history = load.history
@@ -198,7 +198,7 @@ class _Worker:
         return load.store.propose_async(write.transition(), _TIMEOUT_S)
 
 
-def end_write(history: History, write: Write, answered: Future) -> bool:
+def end_write(history: History, write: Write, answered: Future[Any]) -> bool:
     """Record the outcome of a write.  Returns: whether it was acknowledged.
 
     Raises:
@@ -218,7 +218,7 @@ def end_write(history: History, write: Write, answered: Future) -> bool:
     return True
 
 
-def end_read(history: History, read: Read, answered: Future) -> bool:
+def end_read(history: History, read: Read, answered: Future[Any]) -> bool:
     """Record the answer to a read.  Returns: whether there is one.  Raises as `end_write`."""
     try:
         value = answered.result()

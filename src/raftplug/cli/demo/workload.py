@@ -1,0 +1,93 @@
+"""What the demo needs of the plugin that provides the kv machine.  `raftplug_kv.demo` implements and documents it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any, Final, Protocol, cast
+
+from raftplug.client.client import Client
+from raftplug.core import Future
+from raftplug.errors import InvalidArgument, UnknownMachine
+from raftplug.plugins import default
+
+_REMEDY: Final = "the demo needs the kv plugin: pip install ./plugins/raftplug-kv"
+
+
+class Verdict(Protocol):
+    """The comparison of the final states with the writes."""
+
+    lost: int
+    duplicated: int
+    equal: bool
+
+
+class Recovery(Protocol):
+    """The first acknowledged write that began after a kill."""
+
+    done: threading.Event
+    seconds: float
+
+
+class History(Protocol):
+    """The record of all operations."""
+
+    acknowledged: int
+    reads: int
+    stale_reads: int
+    unknown: int
+    refused: int
+
+    def recovery(self, origin: float) -> Recovery: ...
+    def judge(self, states: Mapping[str, Mapping[str, Any]]) -> Verdict: ...
+
+
+class Keys(Protocol):
+    """The keys that the load reads and updates."""
+
+    names: list[str]
+
+
+class Load(Protocol):
+    """The operations under way."""
+
+    history: History
+    keys: Keys
+    error: BaseException | None
+
+    def insert(self) -> Iterator[Future[Any]]: ...
+    def grow(self, workers: int) -> None: ...
+    def stop(self) -> None: ...
+    def join(self, timeout: float) -> bool: ...
+    def done(self) -> int: ...
+    def seconds(self) -> float: ...
+    def latencies_ms(self) -> tuple[float | None, float | None]: ...
+    def recent_ms(self, marks: list[int]) -> tuple[float | None, float | None]: ...
+
+
+class Workload(Protocol):
+    """The plugin's module `demo`."""
+
+    def make_load(self, client: Client, alive: Callable[[], list[str]]) -> Load: ...
+    def note(self, number: int, text: str) -> dict[str, Any]: ...
+    def read_states(
+        self, client: Client, load: Load, nodes: Sequence[str], timeout: float, wait: Callable[[Future[Any], str], None]
+    ) -> dict[str, dict[str, Any]]: ...
+
+
+def find_workload() -> Workload:
+    """Return the module `demo` of the package that provides the kv machine.
+
+    Raises:
+        UnknownMachine: the kv plugin is not installed, or has no workload.
+    """
+    try:
+        machine = default().machine("kv")
+    except InvalidArgument as error:
+        raise type(error)(f"{error}; {_REMEDY}") from None
+    package = type(machine).__module__.partition(".")[0]
+    if not hasattr(import_module(package), "__path__") or find_spec(f"{package}.demo") is None:
+        raise UnknownMachine(f"the kv machine of {package} has no workload for this version; {_REMEDY}")
+    return cast(Workload, import_module(f"{package}.demo"))
