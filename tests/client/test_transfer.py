@@ -1,30 +1,27 @@
 """A transfer of the leadership returns only once the successor leads."""
 
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 
 from raftplug.errors import Unavailable
-from raftplug.testing import ThreeNodes
+from raftplug.testing import VirtualCluster
 from support.groups import Adder
-from support.waiting import wait_until
 
 
 @pytest.fixture
 def three():
-    with ThreeNodes(Adder) as three:
-        three.client.propose(1, 60)
+    with VirtualCluster(Adder) as three:
+        three.client.propose(1)
         yield three
 
 
 def leader_of(three):
-    return wait_until(lambda: three.client.status()["leader"], "a leader")
+    return three.client.status()["leader"]
 
 
 def test_the_successor_leads_when_a_transfer_returns(three):
     for id in ("n1", "n2", "n3", None):
         before = leader_of(three)
-        successor = three.client.transfer_leadership(id, 60)
+        successor = three.client.transfer_leadership(id)
         assert successor == leader_of(three)
         assert successor == id if id else successor != before
 
@@ -33,10 +30,9 @@ def test_a_transfer_to_a_node_that_is_down_fails_and_is_repeated_until_it_is_bac
     leader = leader_of(three)
     other = next(id for id in three.nodes if id != leader)
     three.kill(other)
-    with ThreadPoolExecutor(1) as pool:
-        patient = pool.submit(three.client.transfer_leadership, other, 60)
-        with pytest.raises(Unavailable, match=f"{other} did not take over from n. in time"):
-            three.client.transfer_leadership(other, 3)
-        assert three.client.propose(1, 60) == 2 and not patient.done()
-        three.restart(other)
-        assert patient.result() == other == leader_of(three)
+    patient = three.spawn(three.client.transfer_leadership, other, 60)
+    with pytest.raises(Unavailable, match=f"{other} did not take over from n. in time"):
+        three.client.transfer_leadership(other, 3)
+    assert three.client.propose(1) == 2 and not patient.done()
+    three.restart(other)
+    assert patient.result() == other == leader_of(three)

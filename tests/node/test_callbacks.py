@@ -7,8 +7,7 @@ import concurrent.futures
 import signal
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +19,7 @@ import raftplug
 from raftplug import errors
 from raftplug.node.events import Event, Subscription
 from raftplug.plugins import Plugins
+from raftplug.testing import VirtualCluster
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
 from support.processes import story
@@ -278,50 +278,43 @@ def test_what_is_pending_when_a_node_or_client_ends_is_called_back_before_that_r
 
 
 @pytest.fixture
-def three(valkey_server: EmbeddedServer, tmp_path: Path) -> Any:
-    """Three nodes in this process, the leader first."""
-    patient = raftplug.Settings(election_timeout_ms=1_000)  # A third of the tests' sleeps.
-    with ExitStack() as stack:
-        nodes = [
-            stack.enter_context(founded(valkey_server.url, tmp_path / id, id, IDS, settings=patient)) for id in IDS
-        ]
-        assert nodes[0].propose(1, timeout=PATIENCE_S).result() == 1
-        leader = wait_until(lambda: nodes[0].leader, "a leader")
-        yield sorted(nodes, key=lambda node: node.id != leader)
+def cluster() -> Iterator[VirtualCluster]:
+    with VirtualCluster(Calling) as cluster:
+        assert cluster.client.propose(1) == 1
+        yield cluster
+
+
+@pytest.fixture
+def three(cluster: VirtualCluster) -> list[raftplug.Node]:
+    """The nodes of `cluster`, the leader first."""
+    return sorted(cluster.nodes.values(), key=lambda node: not node.is_leader)
 
 
 @pytest.mark.parametrize("raises", [False, True])
 def test_a_callback_that_sleeps_costs_no_leadership_and_holds_up_nothing_but_callbacks(
-    three: list[raftplug.Node], raises: bool
+    cluster: VirtualCluster, three: list[raftplug.Node], raises: bool
 ) -> None:
-    leader, began, order = three[0], threading.Event(), []
+    leader, order = three[0], []
     before = leader.status()
-    woken = threading.Event()
 
     def sleep(_: Any) -> None:
-        began.set()
-        time.sleep(3)
-        woken.set()
+        order.append("asleep")
+        cluster.sleep(3)
+        order.append("woken")
         if raises:
             raise SystemExit(1)  # Also of such an error the others hear nothing.
 
-    call_back(leader, partial(leader.propose, 1, timeout=PATIENCE_S), sleep)
-    in_time(began)
-    later = threading.Event()
-
-    def ask():
-        future = leader.propose(1, timeout=PATIENCE_S)
-        future.add_done_callback(lambda _: order.append("first"))
-        return future
-
-    call_back(leader, ask, lambda _: (order.append("second"), later.set()))
-    while not woken.is_set():
-        assert leader.propose(1, timeout=PATIENCE_S).result(PATIENCE_S)
+    leader.propose(1).add_done_callback(sleep)
+    cluster.wait_until(lambda: order)
+    later = leader.propose(1)
+    later.add_done_callback(lambda _: order.append("first"))
+    later.add_done_callback(lambda _: order.append("second"))
+    while "woken" not in order:
+        assert leader.propose(1).result(0.01)
         after = leader.status()
         assert (after["role"], after["term"]) == ("leader", before["term"])
-        time.sleep(0.05)
-    in_time(later)
-    assert order == ["first", "second"]
+        cluster.sleep(0.05)
+    assert order == ["asleep", "first", "second", "woken"]
 
 
 # -- state machines ----------------------------------------------------------------------------------------------------
@@ -388,7 +381,9 @@ def test_a_state_machine_that_waits_is_refused_at_once_and_its_node_goes_on(
 
 
 @pytest.mark.parametrize("method", ["apply_transition", "register_transition_state", "query"])
-def test_a_state_machine_that_sleeps_costs_no_leadership(three: list[raftplug.Node], method: str) -> None:
+def test_a_state_machine_that_sleeps_costs_no_leadership(
+    cluster: VirtualCluster, three: list[raftplug.Node], method: str
+) -> None:
     leader = three[0]
     before = leader.status()
     machine: Any = inside(leader).machines["default"]
@@ -397,16 +392,16 @@ def test_a_state_machine_that_sleeps_costs_no_leadership(three: list[raftplug.No
     def sleep(where: str) -> None:
         if where == method and not slept:
             slept.append(None)
-            time.sleep(3)
+            cluster.sleep(3)
 
     machine._call = sleep
     future = leader.propose(1, timeout=PATIENCE_S)
     read = leader.read_async(lambda machine: machine.query(None), timeout=PATIENCE_S)
-    until = time.monotonic() + 3
-    while time.monotonic() < until:
+    until = cluster.now() + 3
+    while cluster.now() < until:
         after = three[1].status()
         assert (after["leader"], after["term"]) == (leader.id, before["term"])
-        time.sleep(0.05)
+        cluster.sleep(0.05)
     future.result(PATIENCE_S)
     read.result(PATIENCE_S)
     assert slept and leader.status()["term"] == before["term"]

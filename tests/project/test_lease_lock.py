@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,7 +13,7 @@ import raftplug
 from raftplug import codec
 from raftplug.apply_context import ApplyContext, Tick
 from raftplug.core import Future
-from raftplug.testing import ThreeNodes
+from raftplug.testing import VirtualCluster
 from support.pages import DOCS
 from support.world import World
 
@@ -91,16 +90,16 @@ def test_locks_are_given_in_order_with_tokens_that_grow() -> None:
     assert last > 1_000
 
 
-def test_the_test_of_the_page_passes() -> None:
+def test_the_tests_of_the_page_pass() -> None:
     page.test_the_lock_survives_its_leader()
+    page.test_a_lock_passes_on_when_its_lease_of_an_hour_ends()
 
 
-@pytest.mark.slow
 def test_a_cancelled_acquire_leaves_the_queue_and_a_dead_holder_loses_the_lock() -> None:
     async def use(url: str) -> None:
         async with raftplug.Client(url) as client:
             locks = page.AsyncLockClient(client)
-            began = time.monotonic()
+            began = cluster.now()
             dead, token = await locks.acquire("a", ttl=6)
             task = asyncio.create_task(locks.acquire("a", ttl=3_600))
             while len(await client.read_async(None)) < 2:
@@ -110,7 +109,7 @@ def test_a_cancelled_acquire_leaves_the_queue_and_a_dead_holder_loses_the_lock()
                 await task
             _, other = await locks.acquire("a", ttl=3)  # Renewed while it waits.
             assert other > token
-            assert time.monotonic() - began >= 6
+            assert cluster.now() - began >= 6
             with pytest.raises(page.LockLost, match=f"there is no lease {dead}"):
                 await locks.renew(dead)
 
@@ -118,5 +117,5 @@ def test_a_cancelled_acquire_leaves_the_queue_and_a_dead_holder_loses_the_lock()
         def query(self, ticket: Any) -> Any:
             return list(self.leases) if ticket is None else super().query(ticket)
 
-    with ThreeNodes(Locks) as three:
-        asyncio.run(use(three.url))
+    with VirtualCluster(Locks) as cluster:
+        cluster.run(use(cluster.url))

@@ -1,10 +1,8 @@
-"""What a follower is sent ahead, and what a leader holds, stays bounded: in real nodes over a real server."""
+"""What a follower is sent ahead, and what a leader holds, stays bounded: in whole nodes."""
 
 from __future__ import annotations
 
 import contextlib
-import time
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,7 +10,7 @@ import redis
 
 from raftplug import Client, Node, Settings
 from raftplug.errors import OutcomeUnknown, Overloaded, TooLarge
-from support.leaders import leading
+from support.leaders import leading, virtually_leading
 from support.processes import Cluster, cluster, server
 from support.servers import inside
 from support.waiting import wait_until
@@ -33,41 +31,40 @@ def put(number: int, size: int = 1_000) -> dict[str, Any]:
     ids=["bytes", "proposals"],
 )
 def test_beyond_the_bounds_a_leader_without_a_quorum_refuses_at_once_and_goes_on_later(
-    cluster: Cluster, settings: Settings, most: int
+    settings: Settings, most: int
 ) -> None:
-    patient = replace(settings, election_timeout_ms=10_000)  # Without a quorum it leads no longer than that.
-    with leading(cluster, patient) as node:
-        with cluster.held("n2", "n3"):
-            futures, refused = {}, 0
-            for number in range(500):
-                try:
-                    futures[number] = node.propose(put(number), timeout=60)
-                except Overloaded:  # Before the loop has even seen it.
-                    refused += 1
-                if number % 25 == 24:
-                    time.sleep(0.005)  # The loop takes what waits for it.
-            wait_until(
-                lambda: refused + sum(each.done() for each in futures.values()) >= 500 - most, "the others are refused"
-            )
-            errors = [each.exception(0) for each in futures.values() if each.done()]
-            assert all(isinstance(error, Overloaded) for error in errors)
-            accepted = {number: each for number, each in futures.items() if not each.done()}
-            assert 0 < len(accepted) <= most
-        outcomes = {number: each.exception(60) for number, each in accepted.items()}
+    with virtually_leading(settings) as (cluster, node):
+        cluster.kill("n2")
+        cluster.kill("n3")
+        futures, refused = {}, 0
+        for number in range(500):
+            try:
+                futures[number] = node.propose(put(number))
+            except Overloaded:  # Before the loop has even seen it.
+                refused += 1
+            if number % 25 == 24:
+                cluster.sleep(0.005)  # The loop takes what waits for it.
+        assert refused + sum(each.done() for each in futures.values()) >= 500 - most
+        errors = [each.exception(0) for each in futures.values() if each.done()]
+        assert all(isinstance(error, Overloaded) for error in errors)
+        accepted = {number: each for number, each in futures.items() if not each.done()}
+        assert 0 < len(accepted) <= most
+        cluster.restart("n2")
+        cluster.restart("n3")
+        outcomes = {number: each.exception() for number, each in accepted.items()}
         acknowledged = {number for number, error in outcomes.items() if error is None}
         unknown = {number for number, error in outcomes.items() if isinstance(error, OutcomeUnknown)}
-        with Client(cluster.server.url, group="g") as client:
-            client.propose(put(1_000), timeout=60)
+        cluster.client.propose(put(1_000))
         stored = node.read(lambda kv: {n for n in range(500) if kv.query({"op": "get", "key": f"k{n}"})}, timeout=60)
         assert acknowledged <= stored <= acknowledged | unknown
 
 
-def test_a_transition_over_the_limit_is_refused_at_once_by_nodes_and_clients(cluster: Cluster) -> None:
+def test_a_transition_over_the_limit_is_refused_at_once_by_nodes_and_clients() -> None:
     small = Settings(max_transition_bytes=10_000)
-    with leading(cluster, small, RAFTPLUG_MAX_TRANSITION_BYTES="10000") as node:
+    with virtually_leading(small) as (cluster, node):
         with pytest.raises(TooLarge):
             node.propose(put(1, 10_001))
-        with Client(cluster.server.url, group="g") as client, pytest.raises(TooLarge):
+        with Client(cluster.url) as client, pytest.raises(TooLarge):
             client.propose(put(1, 10_001))
 
 

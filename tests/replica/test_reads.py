@@ -7,7 +7,7 @@ import pytest
 import raftplug
 from raftplug import Client, Settings
 from raftplug.errors import InvalidArgument, NotLeader, QueryFailed, RaftplugError, Unavailable
-from support.leaders import leading, node_of, put
+from support.leaders import leading, node_of, put, virtually_leading
 from support.processes import PEERS, Cluster, cluster, server
 from support.servers import inside
 from support.world import World
@@ -15,7 +15,6 @@ from support.world import World
 __all__ = ["cluster", "server"]
 
 GET = {"op": "get", "key": "k"}
-LEASES = {"RAFTPLUG_LEASE_MS": "400"}
 
 
 def test_followers_and_learners_answer_linearizably(cluster: Cluster) -> None:
@@ -40,13 +39,14 @@ def test_reads_that_come_together_share_a_round(cluster: Cluster) -> None:
         assert loop.inspect().frames - before < 400
 
 
-def test_a_stale_read_needs_no_quorum_and_a_linearizable_one_does(cluster: Cluster) -> None:
-    with leading(cluster) as node:
-        cluster.kill("n2", "n3")
+def test_a_stale_read_needs_no_quorum_and_a_linearizable_one_does() -> None:
+    with virtually_leading() as (cluster, node):
+        cluster.kill("n2")
+        cluster.kill("n3")
         assert node.read(GET, consistency="stale") == 0
         with pytest.raises((Unavailable, NotLeader)):
             node.read(GET, timeout=1)
-        with Client(cluster.server.url, group="g") as client:
+        with Client(cluster.url) as client:
             assert client.read(GET, consistency="stale") == 0
             with pytest.raises(RaftplugError):
                 client.read(GET, timeout=1)
@@ -63,22 +63,24 @@ def test_a_quiet_group_holds_no_lease_and_wakes_on_a_read(core) -> None:
         world.result(world.read(leader, 300, "lease"))
 
 
-def test_a_lease_is_not_kept_over_a_transfer(cluster: Cluster) -> None:
+def test_a_lease_is_not_kept_over_a_transfer() -> None:
     """Whoever led keeps nothing that it could answer by, and shows what its successor acknowledged."""
-    with leading(cluster, Settings(lease_ms=400), **LEASES) as node, Client(cluster.server.url, group="g") as client:
+    with virtually_leading(Settings(lease_ms=400)) as (cluster, node):
+        client = cluster.client
         for value in range(1, 11):
             target = "n2" if node.leader == "n1" else "n1"
-            client.transfer_leadership(target, timeout=30)
-            client.propose(put(value), timeout=30)
-            assert node.read(GET, timeout=30, consistency="lease") == value
+            client.transfer_leadership(target)
+            client.propose(put(value))
+            assert node.read(GET, consistency="lease") == value
 
 
-def test_what_a_query_raises_is_the_readers_error_by_every_consistency(cluster: Cluster) -> None:
-    with leading(cluster, Settings(lease_ms=400), **LEASES) as node, Client(cluster.server.url, group="g") as client:
+def test_what_a_query_raises_is_the_readers_error_by_every_consistency() -> None:
+    with virtually_leading(Settings(lease_ms=400)) as (cluster, node):
+        client = cluster.client
         for consistency in ("linearizable", "lease", "stale"):
             with pytest.raises(QueryFailed):
-                client.read({"op": "no such"}, timeout=30, consistency=consistency)
+                client.read({"op": "no such"}, consistency=consistency)
             with pytest.raises(raftplug.errors.QueryFailed):
-                node.read({"op": "no such"}, timeout=30, consistency=consistency)
+                node.read({"op": "no such"}, consistency=consistency)
         with pytest.raises(InvalidArgument):
             client.read(GET, consistency="for lunch")

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftplug import Client, core
+from raftplug._util.threads import Clock
 from raftplug.core import Future, ends_at
 from raftplug.facade import Steps
 from raftplug.settings import Settings
@@ -21,14 +22,14 @@ FAULTS = ("cut", "deaf", "lossy", "killed", "paused", "cancelled", "cancelled", 
 class FakeClient(Client):
     """A client without a thread, whose clock runs at its own rate.  It runs generators as `raftplug.facade` does."""
 
-    present: FakeClient
-
     def __init__(self, world: World, id: str, rate: float = 1.0) -> None:
         self.id = id
         self.world = world
         self.rate = rate
         self._loop = world.client(id)
         self._settings = Settings()
+        self._clock = Clock()
+        self._clock.boottime = lambda: self.now_us() / 1e6
         self.running: dict[Steps[None], Future | None] = {}
 
     def close(self) -> None:
@@ -46,7 +47,6 @@ class FakeClient(Client):
     _request = _submit
 
     def turn(self) -> None:
-        FakeClient.present = self
         self._loop.turn(self.now_us())
         for steps in list(self.running):
             while steps in self.running and ((waits_for := self.running[steps]) is None or waits_for.done()):
@@ -54,7 +54,6 @@ class FakeClient(Client):
 
     def cancel(self, steps: Steps[None]) -> None:
         """Raise CancelledError where a generator waits."""
-        FakeClient.present = self
         self.go_on(steps, CancelledError())
 
     def go_on(self, steps: Steps[None], error: BaseException | None) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftplug import Client, Node, Settings
+from raftplug.testing import VirtualCluster
 from support.processes import PEERS, Cluster
 from support.waiting import wait_until
 
@@ -38,3 +39,12 @@ def leading(cluster: Cluster, settings: Settings | None = None, **environment: s
 
             wait_until(leads, "n1 leads")
         yield node
+
+
+@contextlib.contextmanager
+def virtually_leading(settings: Settings | None = None) -> Iterator[tuple[VirtualCluster, Node]]:
+    """A cluster with the kv machine on a virtual clock, and n1, which leads it."""
+    with VirtualCluster("kv", settings) as cluster:
+        cluster.client.transfer_leadership("n1")
+        cluster.client.propose(put(0))
+        yield cluster, cluster.nodes["n1"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
@@ -15,13 +14,19 @@ from raftplug_kv.client import compare, delete, get, prefix_end, put
 
 from raftplug import Client, Future, StateMachine
 from raftplug.errors import InvalidArgument, InvalidTransition, QueryFailed, TooLarge, Unavailable
-from raftplug.testing import ThreeNodes
+from raftplug.testing import ThreeNodes, VirtualCluster
 
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[ThreeNodes]:
     with ThreeNodes(Machine) as three:
         yield three
+
+
+@pytest.fixture
+def virtual() -> Iterator[VirtualCluster]:
+    with VirtualCluster(Machine) as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -137,14 +142,14 @@ def test_requests_are_sent_while_earlier_ones_have_no_answer(client, monkeypatch
     assert [type(each) for each in asyncio.run(ask_all())] == [Unavailable] * 15
 
 
-def test_a_watch_sees_each_change_once_also_when_the_leader_dies(three: ThreeNodes) -> None:
-    kv = KV(three.client)
+def test_a_watch_sees_each_change_once_also_when_the_leader_dies(virtual: VirtualCluster) -> None:
+    kv = KV(virtual.client)
     start = kv.put(b"w/0", b"0")
     seen = kv.watch(b"w/", prefix_end(b"w/"), start)
     for number in range(1, 10):
         if number == 5:
-            killed = three.client.status()["leader"]
-            three.kill(killed)
+            killed = virtual.client.status()["leader"]
+            virtual.kill(killed)
         kv.put(f"w/{number}".encode(), b"")
         kv.put(b"other", b"")
     assert [next(seen).kv.key for _ in range(10)] == [f"w/{number}".encode() for number in range(10)]
@@ -154,16 +159,16 @@ def test_a_watch_sees_each_change_once_also_when_the_leader_dies(three: ThreeNod
     kv.compact(kv.revision())
     with pytest.raises(QueryFailed, match="has been compacted"):
         next(kv.watch(b"w/0", revision=start))
-    three.restart(killed)
+    virtual.restart(killed)
 
 
-def test_a_key_ends_with_its_lease_which_is_renewed_while_the_client_lives(three: ThreeNodes) -> None:
-    other = Client(three.url)
+def test_a_key_ends_with_its_lease_which_is_renewed_while_the_client_lives(virtual: VirtualCluster) -> None:
+    other = Client(virtual.url)
     KV(other).put(b"leased", b"", KV(other).grant(2).id)
-    time.sleep(2.5)
-    kv = KV(three.client)
+    virtual.sleep(5)
+    kv = KV(virtual.client)
     assert kv.get(b"leased") == b""
-    seen = kv.watch(b"leased", timeout=30)
+    seen = kv.watch(b"leased", timeout=2.1)
     other.close()
     assert next(seen).is_delete
     lease = kv.grant(60)
@@ -258,7 +263,7 @@ def test_a_dict_works_before_the_group_is_upgraded():
     class Earlier(Machine):
         version = 1
 
-    with ThreeNodes(Earlier) as three:
+    with VirtualCluster(Earlier) as three:
         shared, items = DistributedDict(three.client, "d/"), {str(number): number for number in range(300)}
         shared.update(items)
         assert shared.copy() == items
@@ -266,7 +271,7 @@ def test_a_dict_works_before_the_group_is_upgraded():
 
 def test_owners_and_watchers_are_told_when_they_are_cut_off(monkeypatch):
     monkeypatch.setattr("raftplug_kv.watching._PROBE_S", 0.1)
-    with ThreeNodes(Machine) as three:
+    with VirtualCluster(Machine) as three:
         lease, kv = KV(three.client).grant(2), KV(three.client, timeout=1)
         watches = [kv.watch(b"a", require_leader=True), kv.watch(b"a", timeout=0.1)]
         for id in ("n1", "n2"):
@@ -274,7 +279,7 @@ def test_owners_and_watchers_are_told_when_they_are_cut_off(monkeypatch):
         for watch in watches:
             with pytest.raises(Unavailable):
                 next(watch)
-        assert lease.lost.result(30) is None
+        assert lease.lost.result(2) is None
 
 
 def test_a_group_with_another_machine_is_named():
@@ -282,7 +287,7 @@ def test_a_group_with_another_machine_is_named():
         def apply_transition(self, transition):
             return None
 
-    with ThreeNodes(Silent) as three:
+    with VirtualCluster(Silent) as three:
         kv = KV(three.client)
         for call in (lambda: kv.put(b"a", b""), lambda: kv.get(b"a"), lambda: next(kv.watch(b"a"))):
             with pytest.raises(InvalidArgument, match=r"Silent', not 'kv'"):

@@ -8,7 +8,7 @@ import pytest
 from raftplug_primitives import Primitives, Queue
 
 from raftplug import Client
-from raftplug.testing import ThreeNodes
+from raftplug.testing import ThreeNodes, VirtualCluster
 
 
 @pytest.fixture(scope="module")
@@ -20,6 +20,20 @@ def three() -> Iterator[ThreeNodes]:
 
 
 @pytest.fixture
-def client(three: ThreeNodes) -> Client:
-    """A client of the three nodes."""
-    return three.client
+def virtual() -> Iterator[VirtualCluster]:
+    """Three such nodes on a virtual clock."""
+    with VirtualCluster(Primitives) as cluster:
+        assert len(Queue(cluster.client, "elected")) == 0
+        yield cluster
+
+
+@pytest.fixture
+def cluster(request: pytest.FixtureRequest) -> ThreeNodes:
+    """The virtual cluster if the test asks for it, else the one in real time."""
+    return request.getfixturevalue("virtual" if "virtual" in request.fixturenames else "three")  # type: ignore[no-any-return]
+
+
+@pytest.fixture
+def client(cluster: ThreeNodes) -> Client:
+    """A client of the test's cluster."""
+    return cluster.client

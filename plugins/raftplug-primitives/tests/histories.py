@@ -41,7 +41,6 @@ from raftplug.facade import Steps
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
-from fake_clock import fake_clock
 
 from support.faulty_world import STEP_US, FakeClient, FaultyWorld
 
@@ -94,7 +93,6 @@ class History:
         self.sums: list[Sum] = []
         self.maybe_summed = 0
         for client in self.world.users:
-            FakeClient.present = client
             options = {"ttl": 1, "renew": self.random.random() < 0.8, "holder": client.id}
             lock = ReadLock if self.random.random() < 0.3 else Lock
             for contender in (
@@ -208,8 +206,7 @@ class History:
         self.world.step()
         for name, contenders in self.contenders.items():
             believers = []
-            for client, contender in contenders:
-                FakeClient.present = client
+            for _, contender in contenders:
                 if contender.is_held():
                     believers.append(contender)
             if believers:
@@ -266,13 +263,12 @@ def main() -> int:
     arguments = parser.parse_args()
     failed, grants, items = [], 0, 0
     for seed in range(arguments.start, arguments.start + arguments.seeds):
-        with fake_clock():
-            history = History(seed)
-            try:
-                history.run(arguments.seconds)
-            except Exception:
-                failed.append(seed)
-                print(f"seed {seed}:\n{traceback.format_exc()}", flush=True)
+        history = History(seed)
+        try:
+            history.run(arguments.seconds)
+        except Exception:
+            failed.append(seed)
+            print(f"seed {seed}:\n{traceback.format_exc()}", flush=True)
         grants += history.grants
         items += len(history.consumed)
     print(f"{arguments.seeds} seeds, {grants} grants, {items} items consumed, failed: {failed or 'none'}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,6 @@ from raftplug.facade import Steps
 
 sys.path.append(str(Path(__file__).parent))
 
-from fake_clock import fake_clock
 
 from support.faulty_world import FakeClient, FaultyWorld
 
@@ -39,7 +38,6 @@ class Keeper(FakeClient):
 
     def __init__(self, world: FaultyWorld, id: str, ttl: float) -> None:
         super().__init__(world, id)
-        FakeClient.present = self
         self.lock = Lock(self, "a", ttl, holder=id)
         self.asked = Future()  # What it proposed last.
         self.running[self.keep()] = None
@@ -84,12 +82,6 @@ class Two:
                 self.believers.append(present)
 
 
-@pytest.fixture(autouse=True)
-def clock() -> Iterator[None]:
-    with fake_clock():
-        yield
-
-
 @pytest.mark.parametrize("late_ms", [500, 600])
 def test_a_late_answer_to_a_renewal_renews_no_longer_than_the_group_and_no_belief_that_is_over(late_ms: int) -> None:
     two = Two(ttl=1)
@@ -114,7 +106,6 @@ def test_a_shorter_ttl_is_believed_in_although_the_answer_to_it_was_lost() -> No
 def test_an_acquire_outlasts_an_outage_and_an_observer_is_told_of_it():
     two, seen = Two(ttl=1), []
     world, late = two.world, two.second
-    FakeClient.present = late
     observer = AsyncObserver(late, {"op": "map", "name": "map/m"}, None, dict)
 
     def observe():

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -29,9 +29,8 @@ from raftplug import Client
 
 sys.path.append(str(Path(__file__).parent))
 
-from fake_clock import fake_clock
 
-from support.faulty_world import FakeClient, FaultyWorld
+from support.faulty_world import FaultyWorld
 
 pytestmark = pytest.mark.sim
 
@@ -72,7 +71,6 @@ class Calls:
         self.turns += 1
         if self.turns % TURNS == 0:
             self.world.step()
-        FakeClient.present = self.client
         await asyncio.sleep(0)
 
     async def finish(self, call: Coroutine[Any, Any, Any] | asyncio.Future[Any]) -> Any:
@@ -106,12 +104,6 @@ class Calls:
         ):
             assert self.world.now < until, "there is a ticket left"
             await self.turn()
-
-
-@pytest.fixture(autouse=True)
-def clock() -> Iterator[None]:
-    with fake_clock():
-        yield
 
 
 @pytest.mark.parametrize("is_free", [True, False])

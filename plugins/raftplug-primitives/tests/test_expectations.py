@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
@@ -30,7 +29,7 @@ from raftplug_primitives import (
 
 from raftplug import Client
 from raftplug.errors import Unavailable
-from raftplug.testing import ThreeNodes
+from raftplug.testing import ThreeNodes, VirtualCluster
 from support.threads import threads_started
 from support.waiting import wait_until
 
@@ -133,22 +132,23 @@ def test_anyone_sees_who_holds_a_semaphore(client: Client) -> None:
 
 
 @pytest.mark.parametrize("kind", [Queue, LockingQueue])
-def test_of_those_who_wait_for_one_item_one_gets_it(client: Client, kind: type[Queue | LockingQueue]) -> None:
+def test_of_those_who_wait_for_one_item_one_gets_it(
+    virtual: VirtualCluster, client: Client, kind: type[Queue | LockingQueue]
+) -> None:
     queue = kind(client, "one")
-    with ThreadPoolExecutor(3) as pool:
-        waiting = [pool.submit(kind(client, "one").get, 3) for _ in range(3)]  # Longer than a slow put.
-        queue.put("item")
-        assert sorted(map(str, (each.result() for each in waiting))) == ["None", "None", "item"]
+    waiting = [virtual.spawn(kind(client, "one").get, 0.5) for _ in range(3)]
+    queue.put("item")
+    assert sorted(map(str, (each.result() for each in waiting))) == ["None", "None", "item"]
     assert len(queue) == int(kind is LockingQueue) == bool(queue)
 
 
-def test_a_lock_is_renewed_while_the_event_loop_is_blocked(client: Client) -> None:
+def test_a_lock_is_renewed_while_the_event_loop_is_blocked(virtual: VirtualCluster, client: Client) -> None:
     async def block() -> None:
         async with AsyncLock(client, "blocked", ttl=1) as lock:
-            time.sleep(1.5)
+            virtual.sleep(1.5)
             assert lock.is_held() and not Lock(client, "blocked").acquire(0)
 
-    asyncio.run(block())
+    virtual.run(block())
 
 
 def test_observers_have_no_threads_and_end_with_their_client(three: ThreeNodes) -> None:

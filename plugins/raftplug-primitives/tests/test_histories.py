@@ -11,16 +11,14 @@ sys.path.append(str(Path(__file__).parent))
 
 import histories
 import real_processes
-from fake_clock import fake_clock
 
 
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(4))
 def test_all_primitives_keep_their_promises_under_faults(seed: int) -> None:
-    with fake_clock():
-        history = histories.History(seed)
-        history.run(seconds=12)
+    history = histories.History(seed)
+    history.run(seconds=12)
     assert history.grants and history.consumed and history.sums
 
 

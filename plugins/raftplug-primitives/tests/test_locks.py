@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -32,13 +31,13 @@ from raftplug_primitives import (
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument
-from raftplug.testing import ThreeNodes
+from raftplug.testing import ThreeNodes, VirtualCluster
 from support.waiting import wait_until
 
 
 @pytest.fixture
-def other(three: ThreeNodes) -> Iterator[Client]:
-    with Client(three.url) as client:
+def other(cluster: ThreeNodes) -> Iterator[Client]:
+    with Client(cluster.url) as client:
         yield client
 
 
@@ -71,7 +70,9 @@ def test_a_lock_is_held_within_its_block_and_tokens_rise(client: Client) -> None
         _ = lock.token
 
 
-def test_a_try_that_fails_names_the_holder_and_leaves_nothing(client: Client, other: Client) -> None:
+def test_a_try_that_fails_names_the_holder_and_leaves_nothing(
+    virtual: VirtualCluster, client: Client, other: Client
+) -> None:
     with Lock(client, "try", holder="worker 1"):
         for timeout in (0, 0.2):
             late = Lock(other, "try", timeout=timeout)
@@ -83,30 +84,32 @@ def test_a_try_that_fails_names_the_holder_and_leaves_nothing(client: Client, ot
         pass
 
 
-def test_clients_get_a_lock_in_the_order_in_which_they_asked(client: Client) -> None:
+def test_clients_get_a_lock_in_the_order_in_which_they_asked(virtual: VirtualCluster, client: Client) -> None:
     order: list[int] = []
 
     def work(number: int) -> None:
         with Lock(client, "order"):
             order.append(number)
 
-    with ThreadPoolExecutor(5) as pool, Lock(client, "order") as first:
+    with Lock(client, "order") as first:
         for number in range(5):
-            pool.submit(work, number)
-            wait_until(lambda number=number: len(first.contenders()) == number + 2, "it waits")
+            virtual.spawn(work, number)
+            virtual.wait_until(lambda number=number: len(first.contenders()) == number + 2)
         first.release()
-        wait_until(lambda: len(order) == 5, "all have had the lock")
+        virtual.wait_until(lambda: len(order) == 5)
         first.acquire()
     assert order == sorted(order)
 
 
-def test_a_lock_that_is_renewed_outlives_its_ttl_and_one_that_is_not_is_lost(client: Client, other: Client) -> None:
+def test_a_lock_that_is_renewed_outlives_its_ttl_and_one_that_is_not_is_lost(
+    virtual: VirtualCluster, client: Client, other: Client
+) -> None:
     renewed, left = Lock(client, "renewed", ttl=1), Lock(client, "left", ttl=1, renew=False)
     renewed.acquire()
     left.acquire()
-    token, lost = left.token, threading.Event()
-    left.lost.add_done_callback(lambda _: lost.set())
-    assert lost.wait(30)
+    token, lost = left.token, list[object]()
+    left.lost.add_done_callback(lost.append)
+    virtual.wait_until(lambda: lost, 1)
     assert not left.is_held() and left.token == token
     with Lock(other, "left") as next_one:
         assert next_one.token > token
@@ -118,10 +121,10 @@ def test_a_lock_that_is_renewed_outlives_its_ttl_and_one_that_is_not_is_lost(cli
     assert renewed.release() is True
 
 
-def test_extend_sets_the_ttl(client: Client) -> None:
+def test_extend_sets_the_ttl(virtual: VirtualCluster, client: Client) -> None:
     with Lock(client, "extend", ttl=1, renew=False) as lock:
         lock.extend(60)
-        time.sleep(1.5)
+        virtual.sleep(50)
         assert lock.is_held()
 
 
@@ -130,13 +133,13 @@ def test_a_lock_may_be_released_within_its_block(client: Client) -> None:
         assert lock.release() is True
 
 
-def test_a_broken_lock_is_lost_soon(client: Client, other: Client) -> None:
+def test_a_broken_lock_is_lost_soon(virtual: VirtualCluster, client: Client, other: Client) -> None:
     lock = Lock(client, "broken", ttl=1)
 
     def use() -> None:
         with lock:
             assert Lock(other, "broken").break_lock() is True
-            lock.lost.result(30)
+            lock.lost.result(1)
             assert not lock.is_held()
 
     with pytest.raises(LockLost):
@@ -195,7 +198,7 @@ def test_an_observer_sees_who_leads(client: Client, other: Client) -> None:
     assert [leader and leader.value for leader in seen] == ["address 2", None]
 
 
-def test_members_see_who_joins_and_leaves(client: Client, other: Client) -> None:
+def test_members_see_who_joins_and_leaves(virtual: VirtualCluster, client: Client, other: Client) -> None:
     first, second = Group(client, "workers", 1), Group(other, "workers", 2, ttl=1, renew=False)
     changes = first.observe()
     assert next(changes) == []
@@ -226,11 +229,10 @@ def test_all_enter_and_leave_a_double_barrier_together(client: Client) -> None:
     assert len(ended) == 15
 
 
-def test_a_dead_client_has_left_a_double_barrier(client: Client) -> None:
+def test_a_dead_client_has_left_a_double_barrier(virtual: VirtualCluster, client: Client) -> None:
     dead, alive = DoubleBarrier(client, "dead", 2, ttl=1, renew=False), DoubleBarrier(client, "dead", 2)
-    with ThreadPoolExecutor(1) as pool:
-        entered = pool.submit(dead.enter, 30)
-        assert alive.enter(30) and entered.result()
+    entered = virtual.spawn(dead.enter, 30)
+    assert alive.enter(30) and entered.result()
     with pytest.raises(InvalidArgument, match="the barrier 'dead' has the limit 2, not 3"):
         DoubleBarrier(client, "dead", 3).enter()
     assert alive.leave(30) is True
@@ -249,16 +251,18 @@ def test_a_counter_counts_each_change_once(client: Client, other: Client) -> Non
     assert asyncio.run(AsyncCounter(client, "hits").add(-8)) == -1
 
 
-def test_a_lock_survives_its_leader(three: ThreeNodes, client: Client) -> None:
+def test_a_lock_survives_its_leader(virtual: VirtualCluster, client: Client) -> None:
     with Lock(client, "leader", ttl=5) as lock:
         leader = client.status()["leader"]
-        three.kill(leader)
+        virtual.kill(leader)
         assert Lock(client, "leader").acquire(0) is False
         assert lock.is_held()
-        three.restart(leader)
+        virtual.restart(leader)
 
 
-def test_a_paused_holder_is_replaced_and_its_late_write_is_refused(client: Client, other: Client) -> None:
+def test_a_paused_holder_is_replaced_and_its_late_write_is_refused(
+    virtual: VirtualCluster, client: Client, other: Client
+) -> None:
     """The client's keepalive is silent, as that of a process that is paused."""
     resource = Resource()
     paused = Lock(client, "paused", ttl=1)
@@ -273,12 +277,12 @@ def test_a_paused_holder_is_replaced_and_its_late_write_is_refused(client: Clien
     assert resource.written == ["first", "second"]
 
 
-def test_a_closed_client_has_lost_its_locks(three: ThreeNodes) -> None:
-    with Client(three.url) as client:
+def test_a_closed_client_has_lost_its_locks(virtual: VirtualCluster) -> None:
+    with Client(virtual.url) as client:
         lock = Lock(client, "closed", ttl=1)
         lock.acquire()
         assert lock.is_held()
-    lock.lost.result(30)
+    lock.lost.result(0)
     assert not lock.is_held()
 
 
@@ -291,7 +295,7 @@ def test_a_forked_child_holds_nothing_and_releases_nothing(client: Client, other
         assert lock.is_held() and Lock(other, "fork").acquire(0) is False
 
 
-def test_a_lock_is_used_from_asyncio(client: Client) -> None:
+def test_a_lock_is_used_from_asyncio(virtual: VirtualCluster, client: Client) -> None:
     inside: list[int] = []
 
     async def work(number: int) -> None:
@@ -308,11 +312,13 @@ def test_a_lock_is_used_from_asyncio(client: Client) -> None:
         assert all(task.cancelled() or task.exception() is None for task in tasks)
         assert await AsyncLock(client, "async").acquire(5)
 
-    asyncio.run(run())
+    virtual.run(run())
     assert len(inside) >= 5
 
 
-def test_all_locks_of_a_client_are_renewed_by_one_transition(other: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_locks_of_a_client_are_renewed_by_one_transition(
+    virtual: VirtualCluster, other: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     renewals: list[int] = []
     propose = Client.propose_async
 
@@ -325,7 +331,7 @@ def test_all_locks_of_a_client_are_renewed_by_one_transition(other: Client, monk
     locks = [Lock(other, f"many {number}", ttl=3) for number in range(100)]
     for lock in locks:
         assert lock.acquire()
-    wait_until(lambda: renewals[-2:] == [100, 100], "one transition renews all")
+    virtual.wait_until(lambda: renewals[-2:] == [100, 100])
     assert all(lock.is_held() for lock in locks)
     for lock in locks:
         assert lock.release()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 
 import pytest
 from raftplug_primitives import (
@@ -26,7 +25,7 @@ from raftplug_primitives import (
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument
-from support.waiting import wait_until
+from raftplug.testing import VirtualCluster
 
 
 def test_a_map_has_the_methods_of_a_dict(client: Client) -> None:
@@ -126,16 +125,16 @@ def test_clients_wait_at_a_barrier_while_it_exists(client: Client) -> None:
     assert passed.is_set()
 
 
-def test_a_lease_is_renewed_by_its_holder_and_refused_to_others(client: Client) -> None:
+def test_a_lease_is_renewed_by_its_holder_and_refused_to_others(virtual: VirtualCluster, client: Client) -> None:
     first, same, other = (Lease(client, "cleanup", 1.5, holder) for holder in ("a", "a", "b"))
     assert first.obtain() and same.obtain() and not other.obtain()
     assert first.token == same.token and first.is_held() and not other.is_held()
     assert not Lock(client, "cleanup").acquire(0)
-    time.sleep(1)
+    virtual.sleep(1)
     assert first.obtain()
-    time.sleep(1)
+    virtual.sleep(1)
     assert first.is_held() and not same.is_held() and not other.obtain()
-    wait_until(other.obtain, "the lease ends")
+    virtual.wait_until(other.obtain, 0.6)
     assert other.token > same.token and not first.is_held()
     assert [other.release(), other.release(), first.release()] == [True, False, False]
     with pytest.raises(NotHeld):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,6 +10,7 @@ from raftplug_primitives import AsyncLockingQueue, AsyncQueue, LockingQueue, Que
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument
+from raftplug.testing import VirtualCluster
 
 
 def test_the_lowest_priority_comes_first_then_the_oldest(client: Client) -> None:
@@ -35,19 +35,19 @@ def test_threads_that_share_a_queue_get_each_item_once(client: Client) -> None:
         assert sorted(each.result() for each in waiting) == list(range(6))
 
 
-def test_an_item_that_is_not_consumed_returns_to_its_place(client: Client) -> None:
+def test_an_item_that_is_not_consumed_returns_to_its_place(virtual: VirtualCluster, client: Client) -> None:
     first, second = LockingQueue(client, "jobs", ttl=1, renew=False), LockingQueue(client, "jobs")
     first.put_all(["a", "b"])
     assert first.get() == first.get() == "a"
     assert second.get() == "b"
     assert second.release() is True
-    time.sleep(1.1)
+    virtual.sleep(1.1)
     assert [second.get(), second.consume(), second.get(), second.consume()] == ["a", True, "b", True]
     assert first.consume() is False and second.consume() is False
     assert first.size() == 0
 
 
-def test_queues_are_used_from_asyncio(client: Client) -> None:
+def test_queues_are_used_from_asyncio(virtual: VirtualCluster, client: Client) -> None:
     async def run() -> None:
         queue, jobs = AsyncQueue(client, "async"), AsyncLockingQueue(client, "async")
         waiting = asyncio.create_task(queue.get())
@@ -60,4 +60,4 @@ def test_queues_are_used_from_asyncio(client: Client) -> None:
         assert await jobs.get() == 2 and jobs.is_held()
         assert await jobs.consume()
 
-    asyncio.run(run())
+    virtual.run(run())

@@ -8,9 +8,8 @@ import argparse
 import logging
 import sys
 from asyncio import CancelledError
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
-from unittest.mock import patch
 
 from raftplug_queue import Job, JobLost, Jobs, NoJob, WorkQueue
 
@@ -18,7 +17,7 @@ from raftplug.errors import ClusterError
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
-from support.faulty_world import STEP_US, FakeClient, FaultyWorld
+from support.faulty_world import STEP_US, FaultyWorld
 
 
 class History:
@@ -65,7 +64,7 @@ class History:
         for _ in range(int(seconds * 1e6 / STEP_US)):
             self.world.step()
             held = []
-            for job, FakeClient.present in self.working.items():
+            for job in self.working:
                 held += [job.id] * job.is_held()
             assert len(held) == len(set(held)), "two workers hold one job"
             if self.world.chance.random() < faults:
@@ -80,19 +79,16 @@ class History:
 
 def run(seed, seconds=30):
     """Returns the number of finished jobs."""
-    with ExitStack() as stack:
-        for module in ("raftplug.kit.keepalive", "raftplug_queue.job", "raftplug_queue.jobs", "raftplug_queue.lease"):
-            stack.enter_context(patch(f"{module}.clock", lambda: FakeClient.present.now_us() / 1e6))
-        history = History(seed)
-        history.advance(seconds, 0.01)
-        history.world.heal()
-        history.is_ending = True
-        history.advance(15)
-        client = history.world.users[0]
-        client.running[history.check_rest(Jobs(client))] = None
-        history.advance(5)
-        assert not any(client.running for client in history.world.users)
-        return len(history.finished)
+    history = History(seed)
+    history.advance(seconds, 0.01)
+    history.world.heal()
+    history.is_ending = True
+    history.advance(15)
+    client = history.world.users[0]
+    client.running[history.check_rest(Jobs(client))] = None
+    history.advance(5)
+    assert not any(client.running for client in history.world.users)
+    return len(history.finished)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""The Python client, on three nodes."""
+"""The Python client, on three nodes and a virtual clock."""
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from uuid import uuid4
 
@@ -10,22 +9,21 @@ from raftplug_queue import AsyncJobs, JobLost, Jobs, NoJob
 
 from raftplug import Client
 from raftplug.errors import ClusterError, InvalidArgument
-from raftplug.testing import ThreeNodes
-from support.waiting import wait_until
+from raftplug.testing import VirtualCluster
 
 
 @pytest.fixture(scope="module")
 def three():
-    with ThreeNodes("queue") as three:
+    with VirtualCluster("queue") as three:
         yield three
 
 
 @pytest.fixture
 def jobs(three):
-    return Jobs(three.client, str(uuid4()), ttl=60, timeout=60)
+    return Jobs(three.client, str(uuid4()))
 
 
-def test_a_block_deletes_on_success_and_releases_on_an_exception(jobs):
+def test_a_block_deletes_on_success_and_releases_on_an_exception(three, jobs):
     id = jobs.put("é", attempts=2)
     for attempt, state in enumerate(("ready", "buried"), 1):
         with pytest.raises(KeyError), jobs.reserve() as job:
@@ -37,7 +35,7 @@ def test_a_block_deletes_on_success_and_releases_on_an_exception(jobs):
     assert jobs.peek(id) is None and not job.is_held()
     with pytest.raises(NoJob):
         jobs.reserve(0.05)
-    wait_until(lambda: not jobs.stats().waiting, "no waiter")
+    three.wait_until(lambda: not jobs.stats().waiting)
 
 
 def test_only_a_block_outlasts_the_time_to_run(jobs):
@@ -53,23 +51,24 @@ def test_only_a_block_outlasts_the_time_to_run(jobs):
 
 def test_a_closed_client_stops_waiting_and_its_jobs_return(three, jobs):
     id = jobs.put("x", ttr=3600)
-    with ThreadPoolExecutor() as pool, Client(three.url) as client:
+    with Client(three.url) as client:
         Jobs(client, jobs.tube, ttl=1).reserve()
-        waiting = pool.submit(Jobs(client, "empty").reserve)
+        waiting = three.spawn(Jobs(client, "empty").reserve)
+        three.wait_until(lambda: Jobs(client, "empty").stats().waiting)
     assert isinstance(waiting.exception(), ClusterError)
     assert jobs.reserve().id == id
 
 
 def test_waiting_threads_get_each_job_once_across_a_failover(three, jobs):
-    def work(_):
-        with jobs.reserve(60) as job:
-            return job.id
+    def work():
+        for _ in range(5):
+            with jobs.reserve(60) as job:
+                yield job.id
 
-    with ThreadPoolExecutor(8) as pool:
-        done = pool.map(work, range(40))
-        wait_until(lambda: jobs.stats().waiting == 8, "waiters")
-        three.restart(wait_until(lambda: three.client.status()["leader"], "a leader"))
-        assert [jobs.put("x") for _ in range(40)] == sorted(done)
+    workers = [three.spawn(list, work()) for _ in range(8)]
+    three.wait_until(lambda: jobs.stats().waiting == 8)
+    three.restart(three.wait_until(lambda: three.client.status()["leader"]))
+    assert [jobs.put("x") for _ in range(40)] == sorted(id for each in workers for id in each.result())
 
 
 def test_a_cancelled_reserve_takes_no_job(three, jobs):
@@ -79,11 +78,11 @@ def test_a_cancelled_reserve_takes_no_job(three, jobs):
             await asyncio.sleep(0.01)
         waiting.cancel()
         id = await tube.put(b"x", attempts=1)
-        async with tube.reserve(60) as job:
+        async with tube.reserve(1) as job:
             assert (job.id, job.attempt) == (id, 1)
         assert await tube.peek(id) is None
 
-    asyncio.run(main(AsyncJobs(three.client, jobs.tube)))
+    three.run(main(AsyncJobs(three.client, jobs.tube)))
 
 
 def test_kick_and_purge_cover_more_than_one_step(three, jobs):

@@ -1,7 +1,7 @@
 """The threads of a node or a client: start them, know what the current one may do, and run jobs beside the loop.
 
 `here` describes the current thread.  A thread in which a wait could last for ever refuses to wait.  The callbacks of
-futures run in a worker's thread, not in the loop's.
+futures run in a worker's thread, not in the loop's.  A `Clock` is the source of time, threads and waits.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftplug._util import forks
@@ -31,6 +32,45 @@ Executor = Callable[[Job, Done], None]
 """Runs a job, in this thread or another one, and then calls the second argument with the job's error or None."""
 
 
+class Clock:
+    """Real time, with its threads and waits.  `raftplug.testing` substitutes a virtual one.
+
+    Attributes:
+        now_us: monotonic time, µs; None stands for the core's function.
+        monotonic, sleep: as in `time`.
+        boottime: as `monotonic`, but it also counts while the machine is suspended, where the system can tell.
+        wall_ms: wall-clock time, ms since 1970.
+        event, queue: make a `threading.Event` and a `queue.SimpleQueue`.
+    """
+
+    def __init__(self) -> None:
+        boot = getattr(time, "CLOCK_BOOTTIME", None)
+        self.now_us: Callable[[], int] | None = None
+        self.monotonic: Callable[[], float] = time.monotonic
+        self.boottime: Callable[[], float] = time.monotonic if boot is None else partial(time.clock_gettime, boot)
+        self.wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+        self.sleep: Callable[[float], object] = time.sleep
+        self.event: Callable[[], threading.Event] = threading.Event
+        self.queue: Callable[[], Any] = queue.SimpleQueue
+
+    def start(self, name: str, target: Callable[..., object], *arguments: Any) -> threading.Thread:
+        """Start a thread that uses this clock, as the function `start` does."""
+        return start(name, target, *arguments)
+
+    def follow(self, idle_until: Callable[[], int]) -> None:
+        """Register a loop by a function that returns until when, in µs, it has only routine work."""
+
+    def expect(self, delay_s: float | None) -> None:
+        """Register a timer that the `idle_until` of its loop does not report."""
+
+    def wait_for_future(self, is_done: Callable[[], bool], timeout_s: float | None) -> float | None:
+        """Called before the current thread blocks on a future.  Returns how long it is to block, in real seconds."""
+        return timeout_s
+
+
+REAL = Clock()
+
+
 class _Here(threading.local):
     """The role of the current thread.
 
@@ -41,6 +81,7 @@ class _Here(threading.local):
         waiting: the locks of threads that wait for futures that this one has ended, until `release_waiting`; None
             releases each at once.
         loans: of the clients whose loops this thread may be running; see `raftplug.client.loan`.
+        clock: the clock on which this thread waits for futures.
     """
 
     is_own = False
@@ -48,6 +89,7 @@ class _Here(threading.local):
     callbacks: Worker | None = None
     waiting: list[Any] | None = None
     loans: tuple[Any, ...] = ()
+    clock = REAL
 
 
 here = _Here()
@@ -56,7 +98,7 @@ here = _Here()
 def _forked() -> None:
     """In a forked child: the only thread is one of the program."""
     here.is_own, here.may_wait, here.callbacks, here.waiting = False, True, None, None
-    here.loans = ()
+    here.loans, here.clock = (), REAL
 
 
 if hasattr(os, "register_at_fork"):
@@ -164,7 +206,7 @@ async def beside(job: Job) -> None:
             loop.call_soon_threadsafe(finish, error)
 
     try:
-        start("raftplug-awaited", run)
+        here.clock.start("raftplug-awaited", run)
     except Unavailable:
         job()
         return
@@ -191,7 +233,7 @@ async def opened(open: Callable[[], Opened], close: Job) -> Opened:
         try:
             wanted.pop()
         except IndexError:
-            start("raftplug-close", close)
+            here.clock.start("raftplug-close", close)
         raise
     return found[0]
 
@@ -210,12 +252,14 @@ class Worker:
         name: of the thread.
         may_wait: whether its jobs may wait: see `here`.  If such a job takes half a second, another thread runs the
             later jobs.
+        clock: the source of its time and threads.
     """
 
-    def __init__(self, name: str, *, may_wait: bool = True) -> None:
+    def __init__(self, name: str, *, may_wait: bool = True, clock: Clock = REAL) -> None:
         self._name = name
+        self._clock = clock
         self._may_wait = may_wait
-        self._jobs: queue.SimpleQueue[tuple[Job, Done | None] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[Job, Done | None] | None] = clock.queue()
         self._thread: threading.Thread | None = None
         self._starting = threading.Lock()
         self._retry_at = 0.0
@@ -233,7 +277,7 @@ class Worker:
         """
         with self._starting:
             if self._thread is None:
-                self._thread = start(self._name, self._begin)
+                self._thread = self._clock.start(self._name, self._begin)
 
     def submit(self, job: Job, done: Done | None = None) -> None:
         """Run `job` after the earlier ones, then call `done` in the worker's thread with the job's error or None."""
@@ -245,17 +289,17 @@ class Worker:
         claim, since = self._job
         if self._jobs.empty() or (self._thread is not None and not (self._may_wait and claim)):
             return
-        now = time.monotonic()
+        now = self._clock.monotonic()
         if now >= self._retry_at:
             try:
                 if self._thread is None:
                     self.start()
                 elif now - since > _ALONE_S and len(self._kept) < _MOST_KEPT:
-                    start(self._name, self._relieve, claim)
+                    self._clock.start(self._name, self._relieve, claim)
             except Unavailable as error:
                 if not self._retry_at:
                     _logger.error("%s: %s; what it has to do waits", self._name, error)
-                self._retry_at = time.monotonic() + RETRY_S
+                self._retry_at = self._clock.monotonic() + RETRY_S
 
     def stop(self, timeout_s: float | None = None) -> bool:
         """Run the submitted jobs, and end.  Returns whether that was done within `timeout_s` seconds (None: no limit).
@@ -275,11 +319,11 @@ class Worker:
 
     def join(self, timeout_s: float | None = None) -> bool:
         """Wait, after `stop`, until the thread has ended.  Returns whether it has within `timeout_s` seconds."""
-        until = None if timeout_s is None else time.monotonic() + timeout_s
+        until = None if timeout_s is None else self._clock.monotonic() + timeout_s
         while True:
             with self._starting:
                 alive = [each for each in (*self._kept, self._thread) if each is not None and each.is_alive()]
-            left = _ALONE_S if until is None else min(_ALONE_S, until - time.monotonic())
+            left = _ALONE_S if until is None else min(_ALONE_S, until - self._clock.monotonic())
             if not alive or threading.current_thread() in alive or left < 0:
                 return not alive
             alive[-1].join(left)
@@ -305,7 +349,7 @@ class Worker:
         while (task := self._jobs.get()) is not None:
             job, done = task
             claim = [None]
-            self._job = (claim, time.monotonic())
+            self._job = (claim, self._clock.monotonic())
             error = outcome_of(job)
             if generation != forks.generation:
                 return  # The job forked, and this is the child: the jobs are the parent's.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, Final
@@ -46,20 +45,20 @@ class Admin:
         self._group = group
         self._settings = settings
         self._runner = runner
-        self._loop = runner.loop
+        self._loop, self._clock = runner.loop, runner.clock
         self._submit = submit
 
     def upgrade_protocol(self, timeout: float | None = 10.0) -> None:
         """See `Client.upgrade_protocol`."""
-        until = _until(timeout)
+        until = self._until(timeout)
         try:
             while True:
                 with suppress(InvalidArgument):  # An old leader does not know the request.
                     # The leader logs a protocol when a request first needs it.  No session has this id.
-                    self._submit(self._loop.ask, _left(until), CloseSession(LIMIT - 1)).result()
-                if (self._submit(self._loop.info, _left(until)).result()["protocol"] or 1) >= CLOSES_SESSIONS:
+                    self._submit(self._loop.ask, self._left(until), CloseSession(LIMIT - 1)).result()
+                if (self._submit(self._loop.info, self._left(until)).result()["protocol"] or 1) >= CLOSES_SESSIONS:
                     return
-                time.sleep(min(_POLL_S, _left(until)))
+                self._clock.sleep(min(_POLL_S, self._left(until)))
         except Unavailable as error:
             raise Unconfirmed(
                 f"this call needs raftplug 0.2.0 or later on every member of the group ({error})"
@@ -70,7 +69,7 @@ class Admin:
         if type(action) is not str:
             raise InvalidArgument(f"action must be one of the texts that `change_members` names, not {short(action)}")
         ids = tuple(check_id(id, "member") for id in ids)
-        until = _until(timeout)
+        until = self._until(timeout)
         if action == "replace":
             return self._replace(ids, until)
         members, index = self._list_members(until)
@@ -81,7 +80,7 @@ class Admin:
                     members, _ = self._ask_members(action, ids, index, until)
                     break
                 except ChangeRefused:  # The members have changed since they were listed, perhaps by an earlier attempt.
-                    time.sleep(_POLL_S)
+                    self._clock.sleep(_POLL_S)
                     members, index = self._list_members(until)
         return members
 
@@ -97,71 +96,71 @@ class Admin:
     def _ask_members(
         self, action: str, ids: tuple[Id, ...], index: int, until: float
     ) -> tuple[dict[str, list[Id]], int]:
-        answer = self._submit(self._loop.ask, _left(until), ChangeMembers(action, list(ids), index)).result()
+        answer = self._submit(self._loop.ask, self._left(until), ChangeMembers(action, list(ids), index)).result()
         *members, index = answer
         return Members(*members)._asdict(), index
 
     def wait_for_voter(self, id: Id, timeout: float | None = 60.0) -> dict[str, list[Id]]:
         """See `Client.wait_for_voter`."""
-        until = _until(timeout)
+        until = self._until(timeout)
         check_id(id)
         while True:
             with may_take_effect(f"{id} may still become a voter"):
-                members = self.change_members("list", timeout=max(_POLL_S, _left(until)))
+                members = self.change_members("list", timeout=max(_POLL_S, self._left(until)))
             if as_known(id, members["voters"]) in members["voters"] and not members["outgoing"]:
                 return members
-            if time.monotonic() >= until:
+            if self._clock.monotonic() >= until:
                 raise Unconfirmed(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
-            time.sleep(_POLL_S)
+            self._clock.sleep(_POLL_S)
 
     def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
         if len(ids) != 2:
             raise InvalidArgument("to replace takes two members: who leaves, and who comes")
         if str(ids[0]) == str(ids[1]):
-            members = self.change_members("renew", ids[0], timeout=_left(until))
+            members = self.change_members("renew", ids[0], timeout=self._left(until))
             is_joining = as_known(ids[0], members["joining"]) in members["joining"]
-            return self.wait_for_voter(ids[0], _left(until)) if is_joining else members
-        before = self.change_members("list", timeout=_left(until))
+            return self.wait_for_voter(ids[0], self._left(until)) if is_joining else members
+        before = self.change_members("list", timeout=self._left(until))
         old, new = self._known_ids(ids, before)
         if old not in before["voters"]:
             if new in before["voters"] and old not in before["learners"]:
                 return before  # An earlier call replaced it.
             raise InvalidArgument(f"{old!r} is no voter, so nobody can take its place")
-        self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=_left(until))
-        self.wait_for_voter(new, _left(until))
+        self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=self._left(until))
+        self.wait_for_voter(new, self._left(until))
         with may_take_effect(f"{new} votes, but {old} is not removed yet: repeat the call"):
-            return self.change_members("remove", old, timeout=_left(until))
+            return self.change_members("remove", old, timeout=self._left(until))
 
     def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:
         """See `Client.transfer_leadership`."""
-        until = _until(timeout)
+        until = self._until(timeout)
         if to is not None:
             (to,) = self._known_ids((check_id(to, "to"),), self._list_members(until)[0])
         first = target = None
         again_at, pause_s, is_requested = 0.0, _TRANSFER_AGAIN_S, False
         try:
             while True:
-                shown, term, transfers = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()
+                shown, term, transfers = self._submit(self._loop.ask, self._left(until), ShowLeadership()).result()
                 leader: Id = shown
                 first = leader if first is None else first
                 if leader == to or (to is None and leader != first):
                     return leader
-                if time.monotonic() >= again_at:
+                if self._clock.monotonic() >= again_at:
                     with suppress(ChangeRefused):  # Another transfer is under way, or has ended just now.
                         transfer, is_requested = TransferLeadership(to, term, transfers), True
-                        target = self._submit(self._loop.ask, _left(until), transfer).result()
-                        again_at, pause_s = time.monotonic() + pause_s, 2 * pause_s
-                time.sleep(min(_POLL_S, _left(until)))
+                        target = self._submit(self._loop.ask, self._left(until), transfer).result()
+                        again_at, pause_s = self._clock.monotonic() + pause_s, 2 * pause_s
+                self._clock.sleep(min(_POLL_S, self._left(until)))
         except (Unavailable, Overloaded) as error:
             if not is_requested:
                 raise
-            if target is None or _left(until) or isinstance(error, Overloaded):
+            if target is None or self._left(until) or isinstance(error, Overloaded):
                 raise unconfirmed(error, "the leadership may still move") from None
             raise Unconfirmed(f"{target} did not take over from {leader} in time") from None
 
     def snapshot(self, id: Id | None = None, timeout: float | None = 60.0) -> dict[str, Any]:
         """See `Client.snapshot`."""
-        until = _until(timeout)
+        until = self._until(timeout)
         if id is not None:
             check_id(id)
         node = self._node(id, until)
@@ -180,7 +179,7 @@ class Admin:
         progress: Callable[[int, int], None] | None = None,
     ) -> dict[str, Any]:
         """See `Client.backup`."""
-        until = _until(timeout)
+        until = self._until(timeout)
         if not isinstance(file, Archive):
             with Archive(file, overwrite=overwrite) as archive:
                 return self.backup(archive, id=id, timeout=timeout, progress=progress)
@@ -189,14 +188,14 @@ class Admin:
         if id is not None:
             check_id(id)
         node = self._node(id, until)
-        index = self._submit(self._loop.ask, _left(until), ReadIndex(False)).result()
+        index = self._submit(self._loop.ask, self._left(until), ReadIndex(False)).result()
         node, snapshot = self._snapshot_at(node, index, until)
         writer = file.begin(self._group, snapshot)
         download = Download(node, snapshot, self._settings)
         try:
             self._runner.call(self._loop.begin, download)
             while writer.written < snapshot.size:
-                writer.write(self._submit(download.read, _left(until)).result())
+                writer.write(self._submit(download.read, self._left(until)).result())
                 if progress is not None:
                     progress(writer.written, snapshot.size)
             return describe(file.name, self._group, snapshot)
@@ -210,30 +209,28 @@ class Admin:
             Unavailable: no node, or no leader, answered in time.
         """
         if id is None:
-            leader: Id = self._submit(self._loop.ask, _left(until), ShowLeadership()).result()[0]
+            leader: Id = self._submit(self._loop.ask, self._left(until), ShowLeadership()).result()[0]
             return leader
         if not self._loop.knows_nodes():
-            self._submit(self._loop.info, _left(until)).result()
+            self._submit(self._loop.info, self._left(until)).result()
         return self._loop.known_id(id)
 
     def _snapshot_at(self, node: Id, index: int | None, until: float) -> tuple[Id, StoredSnapshot]:
         """The id as `node` has it, 1 or "1", and its snapshot at `index` or later, once that is durable there."""
         while True:
             begun = index is not None
-            index, fields = self._submit(self._loop.ask, _left(until), MakeSnapshot(index), node).result()
+            index, fields = self._submit(self._loop.ask, self._left(until), MakeSnapshot(index), node).result()
             if fields is not None:
                 return self._loop.known_id(node), from_fields(fields)
             if not begun:
                 continue
-            if time.monotonic() >= until:
+            if self._clock.monotonic() >= until:
                 raise Unavailable(f"{node} did not make a snapshot in time")
-            time.sleep(_POLL_S)
+            self._clock.sleep(_POLL_S)
 
+    def _until(self, timeout: float | None) -> float:
+        limit = seconds(timeout)
+        return math.inf if limit is None else self._clock.monotonic() + limit
 
-def _until(timeout: float | None) -> float:
-    limit = seconds(timeout)
-    return math.inf if limit is None else time.monotonic() + limit
-
-
-def _left(until: float) -> float:
-    return max(0.0, until - time.monotonic())
+    def _left(self, until: float) -> float:
+        return max(0.0, until - self._clock.monotonic())

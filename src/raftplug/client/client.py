@@ -1,4 +1,4 @@
-"""`Client`: sends requests to a group from a process that is no member of it, through the same transport.
+"""`Client`: sends requests to a group from a process that is not a member of it, through the same transport.
 
 Its `Connection` opens the transport and runs a `ClientLoop` in a thread.
 """
@@ -30,6 +30,7 @@ from raftplug.ids import Id, check_group, check_id, is_client
 from raftplug.settings import Settings, settings_of
 from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
 from raftplug.transport.key_policy import require_key
+from raftplug.transport.memory import clock_of
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class _Cached(Generic[_T]):
 
 
 class Client(forks.OfOneProcess):
-    """Sends requests to a group from a process that is no member of it.
+    """Sends requests to a group from a process that is not a member of it.
 
     Any thread may call its methods; asyncio awaits the futures of `propose_async` and `read_async`.
 
@@ -75,15 +76,15 @@ class Client(forks.OfOneProcess):
     `session` or a transport inside the process raises InvalidArgument there instead.
 
     Args:
-        url: of the Redis that carries the messages: redis://, rediss://, unix://, or another transport's.
-            Also a client or pool of redis-py, or a list of independent servers.
+        url: the transport's URL: redis://, rediss://, unix://, or a plugin's scheme.  A redis-py client or pool, or a
+            list of independent servers, is also accepted.
         group: the group's name.
-        redis: another name of `url`.
-        prefix: the beginning of every key in Redis, the same as the nodes'.
+        redis: an alias of `url`.
+        prefix: the prefix of every Redis key; it must equal the nodes' prefix.
         cluster: an open transport, instead of `url`, that was opened under `id`; `close` closes it.
         id: the id under which `cluster` was opened; it begins with "~".
-        settings: `election_timeout_ms` should be the nodes'; the bounds hold for this client.
-        key: the cluster's key, as `Node` takes it; None takes RAFTPLUG_CLUSTER_KEY.
+        settings: this client's limits; `election_timeout_ms` should equal the nodes' value.
+        key: the cluster key, as for `Node`; None reads RAFTPLUG_CLUSTER_KEY.
         session: a name under which this process, or a later one, can repeat writes whose outcome it does not know.
             Every write then has a `sequence`, from 1 on, and is executed once for each name and sequence.  The group
             forgets a name after seven days without a write, or when 10,000 other sessions were used since.
@@ -128,7 +129,10 @@ class Client(forks.OfOneProcess):
         self._group = group
         self._settings = settings
         self._is_upgraded = False
-        self._connection = Connection(Parameters(url, group, prefix, settings, keys, session, plugins), cluster, id)
+        self._clock = clock_of(url, cluster)
+        self._now_us = self._clock.now_us or now_us
+        parameters = Parameters(url, group, prefix, settings, keys, session, plugins, self._clock)
+        self._connection = Connection(parameters, cluster, id)
         # Ends the thread when the client is garbage: the thread refers to the runner, not to the client.
         self._finalizer = weakref.finalize(self, self._connection.stop)
         self._runner = self._connection.runner()
@@ -151,8 +155,8 @@ class Client(forks.OfOneProcess):
 
         Args:
             transition: plain data.
-            timeout: seconds; None waits without limit.
-            sequence: the transition's number in the session, from 1; only of a client with `session`.
+            timeout: the longest wait, in seconds; None waits without limit.
+            sequence: the transition's sequence number, from 1; only for a client with a named `session`.
 
         Raises:
             InvalidTransition, InvalidArgument, TooLarge: the transition or an argument is invalid.
@@ -182,15 +186,15 @@ class Client(forks.OfOneProcess):
         sequence: int | None = None,
         return_exceptions: bool = False,
     ) -> Steps[list[Any]]:
-        """Propose many transitions, and return their results in the same order once all have ended.
+        """Propose many transitions, and return their results in the same order once all have completed.
 
-        This is quicker than a call for each.  It is no transaction: when one fails, the others are executed all the
-        same.  They are executed in their order, unless the leader changes, is overloaded, or a message is lost.
+        This is faster than separate calls.  It is not a transaction: if one fails, the others are still executed.
+        They are executed in order, unless the leader changes, is overloaded, or a message is lost.
 
         Args:
             transitions: plain data each; may be a generator, of any length.
             timeout: seconds for each transition, from when it is sent; None waits without limit.
-            sequence: the number of the first transition in the session, and the others follow it; only of a client with
+            sequence: the first transition's sequence number, which the others follow; only for a client with a named
                 `session`.
             return_exceptions: whether the errors are in the list, each in the place of a result; otherwise the first
                 one is raised once all have ended.
@@ -234,11 +238,11 @@ class Client(forks.OfOneProcess):
         consistency: Consistency = LINEARIZABLE,
         at: Id | None = None,
     ) -> Any:
-        """Ask the state machine; the answer shows every write that was acknowledged before the call (Ongaro 2014 §6.4).
+        """Query the state machine; the result reflects every write acknowledged before the call (Ongaro 2014 §6.4).
 
         Args:
             query: plain data.
-            timeout: seconds; None waits without limit.
+            timeout: the longest wait, in seconds; None waits without limit.
             consistency: "linearizable", or a weaker one: see `Node.read`.
             at: the only node to ask, which need not lead; None asks the group.
 
@@ -258,7 +262,7 @@ class Client(forks.OfOneProcess):
         consistency: Consistency = LINEARIZABLE,
         at: Id | None = None,
     ) -> Future[Any]:
-        """Ask the state machine; the future gets what `read` returns or raises.
+        """Query the state machine; the future gets what `read` returns or raises.
 
         Raises:
             InvalidTransition, InvalidArgument: the query or an argument is invalid.
@@ -267,14 +271,14 @@ class Client(forks.OfOneProcess):
         return self._request(self._loop.read, timeout, encode(query), check_consistency(consistency), node)
 
     def wait(self, query: Any, timeout: float | None = 10.0) -> Any:
-        """Ask the state machine until its answer is more than "not yet"; see `StateMachine.query` and `Wait`.
+        """Long-poll a query until the state machine returns something other than `Wait`; see `StateMachine.query`.
 
-        The first answer shows every write that was acknowledged before the call; the later ones are those of one node,
-        which may be a little behind.  If that node is gone, another one is asked.
+        The first evaluation is linearizable.  Later ones use the state of one node, which may lag.  If that node
+        fails, the query moves to another one.
 
         Args:
             query: plain data.
-            timeout: seconds; then the answer is returned as it is: that of the `Wait`.  None waits without limit.
+            timeout: seconds after which the value inside the `Wait` is returned; None waits without limit.
                 It takes up to four election timeouts longer if no leader answers then.
 
         Raises:
@@ -300,7 +304,7 @@ class Client(forks.OfOneProcess):
 
         Args:
             query: plain data: a dict.
-            cursor: the position from which on there are changes to see; see `Watch.cursor`.
+            cursor: the position at which to start; see `Watch.cursor`.
             timeout: seconds without a change after which the iteration ends; None is no limit.
 
         Raises:
@@ -312,16 +316,18 @@ class Client(forks.OfOneProcess):
     def sleep_async(self, delay: float) -> Future[None]:
         """Return a future that gets None after `delay` seconds, or Unavailable once the client is closed.
 
-        It sends nothing: it is for what happens at a time, in code that must not block a thread (`raftplug.facade`).
+        It sends no request.  Use it as a timer in code that must not block a thread (`raftplug.facade`).
         """
-        return self._submit(self._loop.sleep, seconds(delay, "delay"))
+        limit = seconds(delay, "delay")
+        self._clock.expect(limit)
+        return self._submit(self._loop.sleep, limit)
 
     def status(self, timeout: float | None = 4.0) -> dict[str, Any]:
         """The status of the group, as `raftplug status --json` prints it.  It needs no leader.
 
         Args:
-            timeout: seconds.  All of them pass if a node does not answer that another node hears; a node that no other
-                one hears delays the answer by two election timeouts.
+            timeout: the longest wait, in seconds.  The call takes all of it if a node is silent although its peers
+                reach it; a node that no peer reaches delays the call by two election timeouts.
 
         Raises:
             Unavailable: no node of the group was found.
@@ -335,10 +341,10 @@ class Client(forks.OfOneProcess):
         return self._submit(self._loop.status, timeout)
 
     def info(self, timeout: float | None = 10.0) -> dict[str, Any]:
-        """What the group runs: {"machine", "machine_version", "protocol", "epoch"}.
+        """Return the group's state machine and versions: {"machine", "machine_version", "protocol", "epoch"}.
 
         "machine" is the state machine's name.  This costs one request to one node, which need not lead and may lag.
-        A value is None if that node does not report it; a node of release 892cfac reports none.
+        A value is None if that node does not report it; a node of release 0.1.1 reports none.
 
         Raises:
             Unavailable: no node answered in time.
@@ -351,12 +357,13 @@ class Client(forks.OfOneProcess):
         return self._submit(self._loop.info, timeout)
 
     def upgrade_protocol(self, timeout: float | None = 10.0) -> None:
-        """Have the group log protocol 2, which it does once no member runs release 892cfac, and wait for that.
+        """Upgrade the group to protocol 2, and wait for it.  This requires that no member runs release 0.1.1 or older.
 
-        Call it before a transition that this old release would execute differently.  After one success it is free.
+        Call it before a transition that 0.1.1 would execute differently.  After a success, later calls return
+        immediately.
 
         Raises:
-            Unconfirmed: a member is too old, or was not heard in time; the group may still log the protocol.
+            Unconfirmed: a member is too old or did not answer in time; the upgrade may still take effect.
         """
         self._may_wait()
         seconds(timeout)
@@ -365,7 +372,7 @@ class Client(forks.OfOneProcess):
             self._is_upgraded = True
 
     def members(self, timeout: float | None = 10.0) -> dict[str, list[Id]]:
-        """The ids of the members: {"voters", "outgoing", "learners", "joining", "witnesses"}.
+        """Return the ids of the members: {"voters", "outgoing", "learners", "joining", "witnesses"}.
 
         There are outgoing voters only during a joint configuration.  A witness is a voter or joining as well.
 
@@ -375,7 +382,7 @@ class Client(forks.OfOneProcess):
         return self.change_members("list", timeout=timeout)
 
     def change_members(self, action: str, *ids: Id, timeout: float | None = 10.0) -> dict[str, list[Id]]:
-        """Change the members, one change at a time, and return them as `members` does (Ongaro 2014 §4).
+        """Make one membership change, and return the members as `members` does (Ongaro 2014 §4).
 
         Args:
             action: "add" (a learner, which becomes a voter once it has caught up), "witness" (the same, but without a
@@ -383,7 +390,7 @@ class Client(forks.OfOneProcess):
                 voter), "demote" (a voter to a learner), "remove", or "replace" (add the second of two `ids`, wait until
                 it votes, then remove the first; with one id twice, open it to a new data directory unless it answers).
             ids: the nodes to change.  A node that was never a member is started with `join` or `--join`.
-            timeout: seconds.
+            timeout: the longest wait, in seconds; None waits without limit.
 
         Raises:
             InvalidArgument: the change is invalid.
@@ -407,18 +414,18 @@ class Client(forks.OfOneProcess):
         over, the attempt is repeated after a second, and then after pauses that double.
 
         Raises:
-            InvalidArgument: `to` is no other voter.
+            InvalidArgument: `to` is not a voter that can take over.
             Unavailable: no leader answered in time, and no transfer was requested.
             Unconfirmed: the voter did not take over in time; it still may.
         """
         return self._admin().transfer_leadership(to, timeout)
 
     def snapshot(self, id: Id | None = None, timeout: float | None = 60.0) -> dict[str, Any]:
-        """Have a node make a snapshot of its state now, and wait until it is durable there.
+        """Take a snapshot on one node now, and wait until it is durable.
 
         Args:
             id: the node; None is the leader.
-            timeout: seconds.
+            timeout: the longest wait, in seconds; None waits without limit.
 
         Returns: {"id", "index", "term", "bytes", "digest"}, of the last snapshot if nothing was applied since.
 
@@ -445,7 +452,7 @@ class Client(forks.OfOneProcess):
                 `Archive` of `raftplug.client.backup`, for several groups in one file.
             id: the node that makes and sends the snapshot; None is the leader.
             overwrite: whether an existing file is replaced.
-            timeout: seconds.
+            timeout: the longest wait, in seconds; None waits without limit.
             progress: called in the calling thread with two numbers: the bytes written, and all bytes.
 
         Returns: {"file", "group", "index", "term", "bytes", "digest"}.  `raftplug restore` takes it.
@@ -465,7 +472,7 @@ class Client(forks.OfOneProcess):
         forks.follow(self)
 
     def close(self) -> None:
-        """End all pending requests, free the session unless it has a name, and close the transport.
+        """Fail all pending requests, release the session unless it is named, and close the transport.
 
         A write that may have been executed ends with OutcomeUnknown, every other request with Unavailable.  It waits up
         to five seconds for the callbacks of futures, unless it is called by one.  It affects only this process.
@@ -497,7 +504,7 @@ class Client(forks.OfOneProcess):
     def _submit(self, function: Callable[..., None], timeout: float | None, *arguments: Any) -> Future:
         """Have the loop call `function([first argument,] future, deadline[, other arguments])`; return the future."""
         self._runner.loan.end()
-        until = ends_at(now_us(), timeout)
+        until = ends_at(self._now_us(), timeout)
         future = Future()
         first, others = arguments[:1], arguments[1:]
         self._runner.call(function, *first, future, until, *others)
@@ -506,7 +513,7 @@ class Client(forks.OfOneProcess):
     def _request(self, method: Callable[..., None], timeout: float | None, encoded: bytes, *others: Any) -> Future:
         """As `_submit`, for a proposal or a read, which the caller's thread may send itself."""
         future = Future()
-        arguments = (encoded, future, ends_at(now_us(), timeout), *others)
+        arguments = (encoded, future, ends_at(self._now_us(), timeout), *others)
         if not self._runner.loan.send(method, arguments):
             self._runner.call(method, *arguments)
         return future
@@ -515,7 +522,7 @@ class Client(forks.OfOneProcess):
         """Hand many requests, which name methods of `loop`, to it by one call; see `ClientLoop.request_all`."""
         if loop is not self._loop:
             raise forks.refusal("this pipeline", "make a new one after the fork")
-        self._runner.call(loop.request_all, requests, ends_at(now_us(), timeout))
+        self._runner.call(loop.request_all, requests, ends_at(self._now_us(), timeout))
 
     @property
     def _thread(self) -> threading.Thread | None:

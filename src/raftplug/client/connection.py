@@ -8,7 +8,6 @@ import logging
 import os
 import random
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -18,6 +17,7 @@ from raftplug._util import forks, threads
 from raftplug._util.foreign import described, log_raised
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
+from raftplug.constants import NEVER
 from raftplug.core import Loan, now_us
 from raftplug.errors import RaftplugError
 from raftplug.ids import NO_CLUSTER
@@ -47,6 +47,7 @@ class Parameters(NamedTuple):
     keys: Sequence[Key]
     session: str | None
     plugins: Plugins | None
+    clock: threads.Clock
 
 
 class Connection:
@@ -108,7 +109,7 @@ class Connection:
         if cluster is None:
             from raftplug.plugins import default
 
-            url, _, prefix, settings, keys, _, plugins = self._parameters
+            url, _, prefix, settings, keys, _, plugins, _ = self._parameters
             cluster = with_defaults(
                 (plugins or default()).open_cluster(
                     url or "", signed=bool(keys), own_id=own_id, cluster=NO_CLUSTER, prefix=prefix, settings=settings
@@ -116,7 +117,7 @@ class Connection:
             )
         try:
             runner = self._assemble(cluster, own_id)
-            runner.thread = threads.start(f"raftplug-client-{self._parameters.group}", runner.run)
+            runner.thread = self._parameters.clock.start(f"raftplug-client-{self._parameters.group}", runner.run)
         except RaftplugError:
             cluster.close()
             raise
@@ -139,9 +140,9 @@ class Connection:
             generator=random.Random(int.from_bytes(os.urandom(16))),
             session=parameters.session,
             keys=parameters.keys,
-            wall_ms=lambda: time.time_ns() // 1_000_000,
+            wall_ms=parameters.clock.wall_ms,
         )
-        return Runner(loop, parameters.group)
+        return Runner(loop, parameters.group, parameters.clock)
 
 
 def _new_id() -> str:
@@ -170,14 +171,16 @@ def _is_in_process(url: str) -> bool:
 class Runner:
     """Runs the loop of a client in a thread, without a reference to the client, so that this can become garbage."""
 
-    def __init__(self, loop: ClientLoop, group: str) -> None:
+    def __init__(self, loop: ClientLoop, group: str, clock: threads.Clock) -> None:
         self.loop = loop
+        self.clock, self._now_us = clock, clock.now_us or now_us
         self.thread: threading.Thread | None = None
         self._generation = forks.generation
         self._stopping = False
         self._ended = False
-        self.callbacks = threads.Worker(f"raftplug-callbacks-{group}")
+        self.callbacks = threads.Worker(f"raftplug-callbacks-{group}", clock=clock)
         self.loan = Loan(loop, self.callbacks)
+        clock.follow(self._idle_until)
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
         self.loop.call(function, *arguments)
@@ -213,7 +216,7 @@ class Runner:
                     log_raised(_logger, error, "a turn of a client failed; what was pending was ended")
                 loop.abort(error)
                 threads.release_waiting()
-                time.sleep(min(1.0, 0.01 * failures))
+                self.clock.sleep(min(1.0, 0.01 * failures))
             if self._generation != forks.generation:
                 return  # In a child that was forked in this thread: loop and transport are the parent's.
         threads.release_waiting(from_now_on=True)
@@ -222,14 +225,21 @@ class Runner:
     def _turn(self) -> None:
         loop = self.loop
         self.callbacks.tend()
-        due = loop.turn(now_us())
+        due = loop.turn(self._now_us())
         if not threads.here.waiting and self.loan.lend(due):
             return
 
         def timeout_s() -> float:
-            return 0.0 if loop.has_calls() or self._stopping else min(_LONGEST_WAIT_S, (due - now_us()) / 1e6)
+            return 0.0 if loop.has_calls() or self._stopping else min(_LONGEST_WAIT_S, (due - self._now_us()) / 1e6)
 
         threads.sleep(loop, loop.cluster.wait, timeout_s)
+
+    def _idle_until(self) -> int:
+        """When a request has work next, µs."""
+        if self._ended:
+            return NEVER
+        held = self.loop.inspect().held
+        return 0 if held["requests for status"] or held["downloads"] else self.loop.requester.deadline()
 
     def finish(self) -> None:
         """End what is pending, refuse what comes later, and close the transport."""

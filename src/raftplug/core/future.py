@@ -325,6 +325,7 @@ class Future:
         if timeout is None or timeout > 0:
             threads.require_waiting("the result of a future", "add_done_callback, or await it elsewhere")
         _end_loans()
+        timeout = threads.here.clock.wait_for_future(self.done, timeout)
         lock = threading.Lock()
         lock.acquire()
         self._register(lock)

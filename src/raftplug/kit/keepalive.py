@@ -3,7 +3,7 @@
     def renew(client, ids, timeout):  # Returns the ids that have expired.
         return (yield client.propose_async({"op": "renew", "ids": ids}, timeout))
 
-    sent = clock()
+    sent = clock(client)
     hold = Hold(client.propose({"op": "grant", "ttl": 10}), ttl=10)
     keepalive(client, renew).keep(hold, sent)
     hold.lost.add_done_callback(stop_working)
@@ -16,12 +16,11 @@ from __future__ import annotations
 import math
 import os
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftplug._util import forks
+from raftplug._util import forks, threads
 from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import RaftplugError
@@ -40,12 +39,19 @@ BELIEF: Final = 0.9
 _PERIOD: Final = 1 / 3  # Of the TTL, between renewals.
 _PAUSE: Final = 1 / 30  # Of the TTL, after a renewal that failed.
 
-_BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", None)
+
+def clock(client: Client | None = None) -> float:
+    """Return monotonic time in seconds, including suspensions of the machine where the system reports them.
+
+    Args:
+        client: the client whose clock to read, which is virtual in a `VirtualCluster`; None reads the current thread's.
+    """
+    return _clock_of(client)()
 
 
-def clock() -> float:
-    """Seconds that only grow, also while the machine is suspended, if it can tell."""
-    return time.monotonic() if _BOOT_CLOCK is None else time.clock_gettime(_BOOT_CLOCK)
+def _clock_of(client: object) -> Callable[[], float]:
+    source: threads.Clock = getattr(client, "_clock", None) or threads.here.clock  # A stand-in for a client has none.
+    return source.boottime
 
 
 class Hold:
@@ -63,7 +69,7 @@ class Hold:
         lost: ends once the resource is lost, and not if it is released.
     """
 
-    __slots__ = ("deadline", "id", "lost", "pid", "renew_at", "renews", "token", "ttl")
+    __slots__ = ("_clock", "deadline", "id", "lost", "pid", "renew_at", "renews", "token", "ttl")
 
     def __init__(self, id: int, ttl: float) -> None:
         self.id = id
@@ -74,10 +80,11 @@ class Hold:
         self.renew_at = math.inf
         self.lost: Future[None] = Future()
         self.pid = os.getpid()
+        self._clock: Callable[[], float] = clock
 
     def is_held(self) -> bool:
         """Whether the client may believe that it holds the resource.  A forked child may not."""
-        return bool(self.token) and not self.lost.done() and clock() < self.deadline and os.getpid() == self.pid
+        return bool(self.token) and not self.lost.done() and self._clock() < self.deadline and os.getpid() == self.pid
 
     def is_inherited(self) -> bool:
         """Whether the lease belongs to a process that this one was forked from."""
@@ -107,6 +114,7 @@ class Keepalive:
     def __init__(self, client: Client, renew: Renew) -> None:
         self._renew = renew
         self._client = weakref.ref(client)
+        self._clock = _clock_of(client)
         self._reset()
 
     def forked(self) -> None:
@@ -132,6 +140,7 @@ class Keepalive:
     def add(self, hold: Hold, sent: float) -> None:
         """Keep a lease alive, which a request made that was sent at `sent`."""
         with self._mutex:
+            hold._clock = self._clock
             hold.renewed(sent)
             self._holds[hold.id] = hold
         self._wake_at(hold.next())
@@ -145,7 +154,7 @@ class Keepalive:
             renew: whether it is to be renewed further on.
         """
         with self._mutex:
-            if self._holds.get(hold.id) is not hold or clock() >= hold.deadline:
+            if self._holds.get(hold.id) is not hold or self._clock() >= hold.deadline:
                 return False
             hold.token, hold.renews = token, renew
         self._wake_at(hold.next())
@@ -183,7 +192,7 @@ class Keepalive:
                 return
             self._timer += 1
             self._wakes_at, timer = when, self._timer
-        client.sleep_async(max(0.0, when - clock())).when_done(lambda future: self._woken(timer, future))
+        client.sleep_async(max(0.0, when - self._clock())).when_done(lambda future: self._woken(timer, future))
 
     def _woken(self, timer: int, future: Future) -> None:
         """Lose and renew what is due.  In the client's thread."""
@@ -191,7 +200,7 @@ class Keepalive:
         with self._mutex:
             if timer != self._timer and not is_closed:
                 return
-            self._wakes_at, now = math.inf, clock()
+            self._wakes_at, now = math.inf, self._clock()
             holds = [*self._holds.values()]
             lost = self._take([hold for hold in holds if is_closed or (hold.token and now >= hold.deadline)])
             holds = [hold for hold in self._holds.values() if hold.renews]
@@ -213,7 +222,7 @@ class Keepalive:
     def _renewed(self, holds: list[Hold], sent: float, future: Future) -> None:
         """The answer to a renewal that was sent at `sent`.  In the client's thread."""
         with self._mutex:
-            now, lost = clock(), list[Hold]()
+            now, lost = self._clock(), list[Hold]()
             try:
                 ended = set(future.result(0))
             except RaftplugError:

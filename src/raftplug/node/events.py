@@ -184,9 +184,11 @@ class Events:
     Args:
         node: its id.
         plugins: their hooks are called, those of each plugin in its own thread.
+        clock: starts the observers' threads.
     """
 
-    def __init__(self, node: Id, plugins: Plugins) -> None:
+    def __init__(self, node: Id, plugins: Plugins, clock: threads.Clock = threads.REAL) -> None:
+        self._clock = clock
         self._node = node
         self._plugins = plugins
         self._lock = threading.RLock()
@@ -281,7 +283,7 @@ class Events:
 
     def _begin(self, subscription: Subscription, callback: Callable[[Event], object]) -> None:
         name = f"raftplug-events-{self._node}"
-        thread = threads.start(name, _observe, subscription, callback)
+        thread = self._clock.start(name, _observe, subscription, callback)
         self._threads = [*(each for each in self._threads if each.is_alive()), thread]
 
     def _tell(self, plugin: str, event: Event) -> None:

@@ -22,11 +22,10 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable
 
 from raftplug._util import forks, threads
-from raftplug._util.threads import Done, Job, Worker, here, outcome_of
+from raftplug._util.threads import REAL, Clock, Done, Job, Worker, here, outcome_of
 from raftplug.errors import Unavailable
 
 _logger = logging.getLogger("raftplug")
@@ -79,6 +78,7 @@ class LoopThread:
         hand_back: has the loop call a function with an argument in its next turn; from any thread.
         patience_s: how long the jobs of a turn may block the loop, seconds.
         callbacks: runs the callbacks of the futures that the loop ends; None runs them in the loop's thread.
+        clock: the source of time and threads.
     """
 
     def __init__(
@@ -90,7 +90,9 @@ class LoopThread:
         hand_back: Callable[[Done, BaseException | None], None],
         patience_s: float,
         callbacks: Worker | None = None,
+        clock: Clock = REAL,
     ) -> None:
+        self._clock, self._monotonic = clock, clock.monotonic
         self._name = name
         self._run = run
         self._end = end
@@ -106,8 +108,8 @@ class LoopThread:
         self._unwatched: list[None] = []  # Holds one item while no thread watches.
         self._retry_at = 0.0
         self._generation = forks.generation
-        self._may_run = threading.Event()
-        self._ended = threading.Event()
+        self._may_run = self._clock.event()
+        self._ended = self._clock.event()
         self._thread: threading.Thread | None = None
 
     def prepare(self) -> None:
@@ -117,8 +119,8 @@ class LoopThread:
             Unavailable: this process can have no more threads; none is left.
         """
         try:
-            threads.start(f"{self._name}-watch", self._serve, True)
-            self._thread = threads.start(self._name, self._serve, False)
+            self._clock.start(f"{self._name}-watch", self._serve, True)
+            self._thread = self._clock.start(self._name, self._serve, False)
         except Unavailable:
             self.cancel()
             raise
@@ -144,12 +146,12 @@ class LoopThread:
 
     def join_jobs(self, timeout_s: float) -> bool:
         """Wait, at most `timeout_s` seconds, for the jobs that lost the loop.  Returns whether they have ended."""
-        until = time.monotonic() + timeout_s
-        return all(turn.job_ended.wait(max(0.0, until - time.monotonic())) for turn in self._taken)
+        until = self._monotonic() + timeout_s
+        return all(turn.job_ended.wait(max(0.0, until - self._monotonic())) for turn in self._taken)
 
     def begin_turn(self) -> None:
         """A turn begins: the time that its jobs take counts from here.  The thread that has the loop."""
-        self._turn_began = time.monotonic()
+        self._turn_began = self._monotonic()
         if self._unwatched and self._turn_began >= self._retry_at:
             self._start_watching()
 
@@ -160,7 +162,7 @@ class LoopThread:
             Superseded: another thread has the loop, which calls `done`; the turn ends here.
         """
         threads.release_waiting()  # The job may block.
-        turn = self._unfinished = UnfinishedTurn(self._turn_began or time.monotonic())
+        turn = self._unfinished = UnfinishedTurn(self._turn_began or self._monotonic())
         error = outcome_of(job)
         if self._generation != forks.generation:
             raise Superseded  # In a child that the job forked: the loop is the parent's.
@@ -188,16 +190,16 @@ class LoopThread:
     def _watch(self) -> bool:
         """Wait until a job blocks the loop, and take the loop.  Returns False if the loop has ended."""
         while not self._ended.is_set():
-            until = time.monotonic() + self._patience_s
+            until = self._monotonic() + self._patience_s
             if self._ended.wait(self._patience_s):
                 return False
-            self.held_up_us += max(0, int((time.monotonic() - until) * 1e6))
+            self.held_up_us += max(0, int((self._monotonic() - until) * 1e6))
             if self._callbacks is not None:
                 self._callbacks.tend()
             turn = self._unfinished
-            if not turn.is_open() or time.monotonic() - turn.since <= self._patience_s:
+            if not turn.is_open() or self._monotonic() - turn.since <= self._patience_s:
                 continue
-            turn.job_ended = threading.Event()  # Before `take`: the thread of the job sets it as soon as it has lost.
+            turn.job_ended = self._clock.event()  # Before `take`: the thread of the job sets it as soon as it has lost.
             if turn.take():
                 self._taken = [each for each in self._taken if not each.job_ended.is_set()] + [turn]
                 self._thread = threading.current_thread()
@@ -213,12 +215,12 @@ class LoopThread:
         except IndexError:
             return
         try:
-            threads.start(f"{self._name}-watch", self._serve, True)
+            self._clock.start(f"{self._name}-watch", self._serve, True)
         except Unavailable as error:
             self._unwatched.append(None)
             if not self._retry_at:
                 _logger.error("%s: %s; until then a job that takes long holds up heartbeats", self._name, error)
-            self._retry_at = time.monotonic() + threads.RETRY_S
+            self._retry_at = self._monotonic() + threads.RETRY_S
         else:
             self._retry_at = 0.0
 

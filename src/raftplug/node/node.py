@@ -7,7 +7,6 @@ import logging
 import os
 import random
 import threading
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
@@ -19,7 +18,7 @@ from raftplug._util.foreign import described, notes_of, short, text_of, type_nam
 from raftplug._util.threads import Executor, Worker
 from raftplug.adapters import subject_of
 from raftplug.arguments import check_consistency, seconds
-from raftplug.constants import LINEARIZABLE, Consistency
+from raftplug.constants import LINEARIZABLE, NEVER, Consistency
 from raftplug.core import Future, decode, encode, ends_at
 from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, RaftplugError, TooLarge, Unavailable
@@ -41,7 +40,7 @@ from raftplug.storage.directory import path_of
 from raftplug.storage.interface import Storage
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
 from raftplug.transport.key_policy import unsigned
-from raftplug.transport.memory import MemoryCluster
+from raftplug.transport.memory import MemoryCluster, clock_of
 from raftplug.urls import Several
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 
@@ -74,19 +73,19 @@ class Node(forks.OfOneProcess):
     future that is not done, raise InvalidArgument.  Callbacks of futures and observers may call every method.
 
     Args:
-        id: of this node: a whole number, or up to 64 letters, digits, '.', '_' and '-', but not only digits.
-        peers: ids of the first voters, this node included.  Used only with `bootstrap`; later the membership in the log
-            applies.
-        url: of the Redis that carries the messages: redis://, rediss://, unix://, or another transport's.
-            Also a client or pool of redis-py, or a list of independent servers.
-        redis: another name of `url`.
+        id: the node's id: an integer, or up to 64 letters, digits, '.', '_' and '-', but not only digits.
+        peers: the ids of the initial voters, including this node.  Used only with `bootstrap`; afterwards the
+            membership in the log applies.
+        url: the transport's URL: redis://, rediss://, unix://, or a plugin's scheme.  A redis-py client or pool, or a
+            list of independent servers, is also accepted.
+        redis: an alias of `url`.
         data_dir: the directory that holds this node's durable state; one process at a time.
         state_machine: the state machine, or a factory of it that requires some of `node_id`, `group`, `directory` and
-            `options`: `start` calls that factory, and `stop` calls the machine's `close`; or
-        machine: the name of an installed plugin, which makes it.
+            `options`: `start` calls that factory, and `stop` calls the machine's `close`.
+        machine: the name of a plugin that provides the state machine, instead of `state_machine`.
         group: the group's name.
-        groups: in place of these three: for each group's name the state machine, or the name of a plugin.  The first
-            group is the default of all methods.
+        groups: maps each group's name to its state machine or a plugin's name, instead of the three arguments above.
+            The first group is the default of all methods.
         machine_options: the `options` for the factories, by group: `{"default": {"cache_mb": 64}}`.
         bootstrap: create the cluster unless it exists; give every first member the same peers and groups.  It may stay
             set: in a used directory it only creates the groups that are missing.
@@ -94,8 +93,8 @@ class Node(forks.OfOneProcess):
             of this id.  With `bootstrap`, the cluster is founded once all `peers` run, and `id` need not be among them.
         join: on a new directory, become a member of the cluster that serves the group, once `Client.change_members` or
             `raftplug members add` names this node.
-        prefix: the beginning of every key in Redis.
-        settings: the limits; the defaults are for a network of one site.
+        prefix: the prefix of every Redis key.
+        settings: timeouts and limits; the defaults suit a local network.
         key: the cluster's key, at least 16 bytes, the same for every node and client; or two while it is rotated: the
             first signs, both verify.  None takes RAFTPLUG_CLUSTER_KEY.  Without any, a Redis must be on a loopback
             address or a unix socket.
@@ -152,7 +151,9 @@ class Node(forks.OfOneProcess):
         for name in groups:
             check_group(name)
         self._plugins = plugins or default()
-        self._events = Events(id, self._plugins)
+        self._clock = clock_of(self._url, cluster)
+        self._now_us = self._clock.now_us or chosen_core.now_us
+        self._events = Events(id, self._plugins, self._clock)
         self._data_dir = None if data_dir is None else path_of(data_dir)
         self._machines = Machines(groups, machine_options or {}, self._plugins, self._data_dir)
         self.group = next(iter(self._machines))
@@ -182,7 +183,7 @@ class Node(forks.OfOneProcess):
         self._loop: NodeLoop | None = None
         self._thread: LoopThread | None = None
         self._workers: dict[str, Worker] = {}  # By group: the threads of slow state machines.
-        self._callbacks = Worker(f"raftplug-callbacks-{self.id}")
+        self._callbacks = Worker(f"raftplug-callbacks-{self.id}", clock=self._clock)
         self._shutdown: Shutdown | None = None
         self._stopping = False
         self._is_idle = False  # After the stop: no state machine is still at work.
@@ -199,10 +200,10 @@ class Node(forks.OfOneProcess):
     # ---------------------------------------------------------- start and stop
 
     def start(self) -> Node:
-        """Open the storage and the transport, and run.  Returns before a leader is elected.
+        """Open the storage and the transport, and run.  Does not wait for an election.
 
         Raises:
-            WrongDirectory, DirectoryInUse, Corrupt, StorageError: the data directory.
+            WrongDirectory, DirectoryInUse, Corrupt, StorageError: the data directory cannot be used.
             MachineFailed: a state machine does not accept the stored snapshot.
             TransportError: the Redis is not usable, or the cluster to join was not found.  If its `may_pass` is true,
                 nothing was written and `start` may be called again, as `raftplug node` does.
@@ -214,7 +215,7 @@ class Node(forks.OfOneProcess):
             raise InvalidArgument("a node is started once: make a new one")
         storage = self._storage or self._founding.open(self._data_dir or "", self._cluster, self._open_cluster)
         self.id = as_known(self.id, [storage.identity.node])  # 1 and "1": the stored form wins.
-        store = Worker(f"raftplug-store-{self.id}", may_wait=False)
+        store = Worker(f"raftplug-store-{self.id}", may_wait=False, clock=self._clock)
         thread = self._thread = LoopThread(
             f"raftplug-{self.id}",
             run=lambda: self._run(loop, thread),
@@ -222,6 +223,7 @@ class Node(forks.OfOneProcess):
             hand_back=lambda done, error: loop.call(None, done, error),
             patience_s=self._settings.heartbeat_ms / 2000,
             callbacks=self._callbacks,
+            clock=self._clock,
         )
         cluster = self._cluster
         try:
@@ -248,9 +250,9 @@ class Node(forks.OfOneProcess):
                         own_thread=self._new_worker,
                         used=used_by_thread(lambda: thread.held_up_us),
                     ),
-                    clock=chosen_core.now_us,
+                    clock=self._now_us,
                     generator=random.Random(storage.identity.nonce),
-                    wall_ms=lambda: time.time_ns() // 1_000_000,
+                    wall_ms=self._clock.wall_ms,
                     on_event=self._events.publish,
                     is_watched=self._events.is_watched,
                     keys=self._keys,
@@ -276,13 +278,14 @@ class Node(forks.OfOneProcess):
             _logger.warning("%s", self._unsigned)
         self._storage = storage
         self._cluster = cluster
+        self._clock.follow(self._idle_until)
         thread.start()
         if self._services is not None:
             self._services.start()
         return self
 
     def stop(self) -> None:
-        """Stop: end the services, hand over leadership, leave a snapshot of each group, and close everything.
+        """Stop: end the services, transfer leadership, snapshot each group, and close the storage and transport.
 
         Pending futures end with OutcomeUnknown.  It waits at most 5 seconds for the services, 10 seconds for the
         snapshots, until the node has stopped, then at most 5 seconds for observers and callbacks of futures, unless
@@ -295,7 +298,7 @@ class Node(forks.OfOneProcess):
             return
         if not threads.here.may_wait:
             with contextlib.suppress(Unavailable):
-                threads.start(f"raftplug-stop-{self.id}", self.stop)
+                self._clock.start(f"raftplug-stop-{self.id}", self.stop)
                 return
             self._stopping = True  # Without a hand-over of leadership, which would wait.
             loop.cluster.wake()
@@ -327,20 +330,20 @@ class Node(forks.OfOneProcess):
                     over.append(driver)
             begun.set()
 
-        begun = threading.Event()
+        begun = self._clock.event()
         loop.call(None, begin)
-        until = time.monotonic() + self._settings.election_timeout_ms / 1000
+        until = self._clock.monotonic() + self._settings.election_timeout_ms / 1000
         begun.wait(self._settings.election_timeout_ms / 1000)
-        while time.monotonic() < until and any(driver.leader in (None, self.id) for driver in over):
-            time.sleep(0.002)
+        while self._clock.monotonic() < until and any(driver.leader in (None, self.id) for driver in over):
+            self._clock.sleep(0.002)
         if over:
-            time.sleep(_REDIRECT_S)
+            self._clock.sleep(_REDIRECT_S)
 
     def _save(self, loop: NodeLoop, thread: LoopThread) -> None:
         """Leave a snapshot of each group, so that the next start replays no entry: see `shutdown`."""
         if self._stopping or self.failure is not None:
             return
-        done, until = threading.Event(), time.monotonic() + LIMIT_US / 1e6 + 1
+        done, until = self._clock.event(), self._clock.monotonic() + LIMIT_US / 1e6 + 1
 
         def step() -> None:
             if done.is_set() or loop.calls.closed:
@@ -351,7 +354,7 @@ class Node(forks.OfOneProcess):
                 done.set()
 
         pause_s = 0.002 + 0.00002 * len(self._machines)  # A step looks at every group.
-        while time.monotonic() < until and self.failure is None and not self._stopping and not thread.join(0):
+        while self._clock.monotonic() < until and self.failure is None and not self._stopping and not thread.join(0):
             loop.call(None, step)
             if done.wait(pause_s):
                 break
@@ -366,7 +369,7 @@ class Node(forks.OfOneProcess):
         """Wait until the node has stopped, at most `timeout` seconds (None: no limit).  Returns whether it has.
 
         Raises:
-            InvalidArgument: `timeout` is no number of seconds, or a state machine or a query called this.
+            InvalidArgument: `timeout` is not a number of seconds, or a state machine or a query called this.
         """
         self._require_own_process()
         limit = seconds(timeout, past=True)
@@ -402,7 +405,7 @@ class Node(forks.OfOneProcess):
 
         Args:
             transition: plain data.
-            timeout: the future ends after so many seconds at the latest; None is no limit: see `arguments`.
+            timeout: the longest time until the future completes, in seconds; None means no limit.
             group: the group's name; by default the node's first group.
 
         Returns: a future of the result of `apply_transition`.  Its errors: TransitionFailed (the state machine raised);
@@ -410,7 +413,7 @@ class Node(forks.OfOneProcess):
 
         Raises:
             InvalidTransition, TooLarge, Overloaded, Unavailable: nothing was proposed.
-            InvalidArgument: nothing was proposed: no such group, or `timeout` is no number of seconds.
+            InvalidArgument: nothing was proposed: no such group, or `timeout` is not a number of seconds.
         """
         encoded = encode(transition)
         if len(encoded) > self._settings.max_transition_bytes:
@@ -427,16 +430,16 @@ class Node(forks.OfOneProcess):
         group: str | None = None,
         return_exceptions: bool = False,
     ) -> Steps[list[Any]]:
-        """Propose many transitions, wait until all have ended, and return their results in the same order.
+        """Propose many transitions, wait until all have completed, and return their results in the same order.
 
-        Unlike `propose` it waits.  All else, also its arguments and errors, is as for `Client.propose_many`; `group` is
-        by default the node's first group.
+        Unlike `propose`, it blocks.  Its arguments and errors are those of `Client.propose_many`; `group` defaults to
+        the node's first group.
         """
         driver = self._driver(self._running(), group)
         seconds(timeout)
 
         def send(requests: list[Request]) -> None:
-            loop, until = self._running(), ends_at(chosen_core.now_us(), timeout)
+            loop, until = self._running(), ends_at(self._now_us(), timeout)
             for encoded, future, *_ in requests:
                 if len(encoded) > self._settings.max_transition_bytes:
                     future.set_exception(self._too_large(encoded))
@@ -462,7 +465,7 @@ class Node(forks.OfOneProcess):
         if iscoroutinefunction(query):
             raise InvalidArgument("a function that reads must be a plain one: no async def")
         level = check_consistency(consistency)
-        until = ends_at(chosen_core.now_us(), timeout)
+        until = ends_at(self._now_us(), timeout)
         loop = self._enter(len(encoded))
         future = Future()
         driver = self._driver(loop, group)
@@ -482,7 +485,7 @@ class Node(forks.OfOneProcess):
         Args:
             query: a function that is called with the state machine, must not change it, and must keep no reference to
                 it; or plain data, the argument of the machine's `query`.
-            timeout: seconds; None is no limit: see `arguments`.
+            timeout: the longest wait, in seconds; None means no limit.
             group: the group's name; by default the node's first group.
             consistency: "linearizable"; or a weaker one.  "lease": a leader with a valid lease answers without a round
                 to the others; it needs `Settings.lease_ms` on every node, and bounded clock drift.  "stale": the state
@@ -495,7 +498,7 @@ class Node(forks.OfOneProcess):
             InvalidTransition: the query is not plain data.
             Unavailable: no leader confirmed the read in time.
             Overloaded: too many reads wait on this node.
-            InvalidArgument: no such group, `timeout` is no number of seconds, or a state machine called this.
+            InvalidArgument: no such group, `timeout` is not a number of seconds, or a state machine called this.
         """
         limit = seconds(timeout)
         threads.require_waiting("read", "read_async")
@@ -506,29 +509,29 @@ class Node(forks.OfOneProcess):
             raise Unavailable("this node is too busy to answer the read in time") from None
 
     def wait_async(self, query: Any, *, timeout: float | None = 10.0, group: str | None = None) -> Future:
-        """Ask the state machine until its answer is more than "not yet"; see `StateMachine.query` and `Wait`.
+        """Long-poll a query until the state machine returns something other than `Wait`; see `StateMachine.query`.
 
-        The first answer is linearizable; the later ones are those of this node's own state, after each change of it.
+        The first evaluation is linearizable.  Later ones use this node's local state, each time it changes.
 
         Args:
             query: plain data.
-            timeout: seconds; then the future gets the answer as it is: that of the `Wait`.  None is no limit.
+            timeout: seconds after which the future gets the value inside the `Wait`; None means no limit.
             group: the group's name; by default the node's first group.
 
         Returns: a future of the answer.  Its errors are those of `read`, and Overloaded.
 
         Raises:
-            InvalidTransition, InvalidArgument, Unavailable: nothing was asked.
+            InvalidTransition, InvalidArgument, Unavailable: the query was not submitted.
         """
         encoded = encode(query)
-        until = ends_at(chosen_core.now_us(), timeout)
+        until = ends_at(self._now_us(), timeout)
         loop, future = self._enter(len(encoded)), Future()
         driver = self._driver(loop, group)
         loop.call(driver, driver.wait, encoded, future, until)
         return future
 
     def subscribe(self, *kinds: str, callback: Callable[[Event], object] | None = None) -> Subscription:
-        """Observe the events of this node from now on: see `raftplug.node.events`.  Also before `start`.
+        """Subscribe to this node's events; see `raftplug.node.events`.  It may be called before `start`.
 
         Args:
             kinds: kinds of events, such as "leader_changed"; by default all.
@@ -542,7 +545,7 @@ class Node(forks.OfOneProcess):
         return self._events.subscribe(kinds, callback)
 
     def status(self, group: str | None = None) -> dict[str, Any]:
-        """This node's row of `raftplug status`, for a group; by default the first one.
+        """Return this node's row of `raftplug status` for a group, by default the first one.
 
         Raises:
             Unavailable: the node does not run, or did not answer within 5 seconds.
@@ -571,7 +574,7 @@ class Node(forks.OfOneProcess):
         return contextlib.nullcontext() if self._services is None else self._services.standby(reason)
 
     def rotate_key(self, key: KeyInput) -> None:
-        """Use another cluster key without a restart, or two: the first signs, both verify.
+        """Replace the cluster key without a restart.  With two keys, the first signs and both verify.
 
         Raises:
             InvalidArgument: the key is invalid, or the node was created without one.
@@ -585,9 +588,9 @@ class Node(forks.OfOneProcess):
             loop.call(None, loop.sign_with, self._keys)
 
     def client_options(self) -> dict[str, Any]:
-        """Arguments for a `Client` of this cluster: `Client(group=…, **node.client_options())`.  They hold its key.
+        """Return the arguments for a client of this cluster: `Client(group=…, **node.client_options())`.
 
-        For services that need more than their own node: the status of all, or a change of the members.
+        They include the cluster key.  Services use them to read the cluster's status or to change its membership.
 
         Raises:
             InvalidArgument: the node was given an open transport, which it does not share.
@@ -656,6 +659,12 @@ class Node(forks.OfOneProcess):
             loop.turn()
             loop.sleep()
 
+    def _idle_until(self) -> int:
+        """When a group has work next, µs."""
+        if self._loop is None or self._loop.calls.closed:
+            return NEVER
+        return min(driver.deadline() for driver in self._loop.drivers.values())
+
     def _end(self, loop: NodeLoop, storage: Storage, store: Worker, error: BaseException | None) -> None:
         """The loop has ended: by `stop`, or by an error."""
         if error is not None:
@@ -683,17 +692,17 @@ class Node(forks.OfOneProcess):
     def _finish_observers(self) -> None:
         """Wait a bounded time for observers and callbacks, unless this is one of their threads."""
         if not threads.here.is_own:
-            until = time.monotonic() + _FINISH_S
+            until = self._clock.monotonic() + _FINISH_S
             self._events.close(_FINISH_S)
-            self._callbacks.join(max(0.0, until - time.monotonic()))
+            self._callbacks.join(max(0.0, until - self._clock.monotonic()))
 
     def _finish_applies(self) -> None:
         """Wait a bounded time for running state machines and commits."""
         has_waited = self._shutdown is not None and self._shutdown.is_stuck
-        until = time.monotonic() + (0.0 if has_waited else _FINISH_S)
-        done = [worker.stop(max(0.0, until - time.monotonic())) for worker in self._workers.values()]
+        until = self._clock.monotonic() + (0.0 if has_waited else _FINISH_S)
+        done = [worker.stop(max(0.0, until - self._clock.monotonic())) for worker in self._workers.values()]
         if self._thread is not None:
-            done.append(self._thread.join_jobs(max(0.0, until - time.monotonic())))
+            done.append(self._thread.join_jobs(max(0.0, until - self._clock.monotonic())))
         self._is_idle = all(done)
         if not self._is_idle:
             text = "node %s: a state machine, or the disk, is still at work after %g s: it is left alone"
@@ -706,7 +715,7 @@ class Node(forks.OfOneProcess):
     def _new_worker(self, group: str) -> Executor:
         worker = self._workers.get(group)
         if worker is None:
-            worker = Worker(f"raftplug-apply-{self.id}-{group}", may_wait=False)
+            worker = Worker(f"raftplug-apply-{self.id}-{group}", may_wait=False, clock=self._clock)
             worker.start()
             self._workers[group] = worker
         return worker.submit

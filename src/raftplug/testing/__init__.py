@@ -1,6 +1,8 @@
 """Public tools for tests of plugins and of raftplug.
 
 nodes.py            `ThreeNodes`: a whole cluster in the process of a test
+virtual.py          `VirtualCluster`: the same on a virtual clock
+clock.py            that clock, and the threads that run on it
 timers.py           `advance`: logged time for a `Replicated` object in a unit test
 fixtures.py         pytest fixtures: a cluster on fakeredis
 kits/               what the state machine, transport or service of a plugin must hold
@@ -16,9 +18,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from raftplug.testing.nodes import ThreeNodes as ThreeNodes
     from raftplug.testing.timers import advance as advance
+    from raftplug.testing.virtual import VirtualCluster as VirtualCluster
 
-__all__ = ["ThreeNodes", "advance"]
-_HOMES = {"ThreeNodes": "nodes", "advance": "timers"}
+__all__ = ["ThreeNodes", "VirtualCluster", "advance"]
+_HOMES = {"ThreeNodes": "nodes", "VirtualCluster": "virtual", "advance": "timers"}
 
 
 def __getattr__(name: str) -> Any:

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
+from raftplug._util.threads import REAL, Clock
 from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, is_client
 from raftplug.transport.cluster import Cluster
@@ -26,6 +27,9 @@ class MemoryHub:
             message.  None loses none.
         inbox_messages: an inbox with so many messages loses every further one.
         inbox_bytes: so does an inbox with so many bytes.
+
+    Attributes:
+        clock: the clock of the nodes and clients that connect from now on.
     """
 
     _named: ClassVar[dict[str, MemoryHub]] = {}
@@ -37,6 +41,7 @@ class MemoryHub:
         inbox_bytes: int = INBOX_BYTES,
     ) -> None:
         self.drop = drop
+        self.clock = REAL
         self.inbox_messages = inbox_messages
         self.inbox_bytes = inbox_bytes
         self.members: dict[_Address, MemoryCluster] = {}
@@ -67,7 +72,7 @@ class MemoryCluster(Cluster):
         self._inbox: deque[bytes] = deque()
         self._bytes = 0
         self._lock = threading.Lock()
-        self._event = threading.Event()
+        self._event = hub.clock.event()
         self._announced: tuple[Any, Any] | None = None
         self._address = self._address_of(own_id)
         with hub.lock:
@@ -131,6 +136,14 @@ class MemoryCluster(Cluster):
 
     def _address_of(self, id: Id) -> _Address:
         return (b"" if is_client(id) else self._cluster, id)
+
+
+def clock_of(url: str | None, cluster: Cluster | None) -> Clock:
+    """The clock of a node or client on this URL or open transport: that of the hub for `memory://`, else real time."""
+    if isinstance(cluster, MemoryCluster):
+        return cluster._hub.clock
+    scheme, _, name = (url or "").partition("://")
+    return MemoryHub.named(name.strip("/")).clock if scheme == "memory" else REAL
 
 
 def open_memory(url: str, *, own_id: Id, cluster: bytes, **options: Any) -> MemoryCluster:

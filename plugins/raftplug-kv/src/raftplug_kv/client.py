@@ -234,14 +234,17 @@ class _Calls:
             renew: if False, the caller must call `renew`.
         """
         while True:
-            sent = clock()
+            sent = clock(self._client)
             found = yield from self._change({"op": "lease_grant", "ttl": ttl})
             lease = Lease(found["id"], found["ttl"])
             lease.used_with(self._client)
             if not renew:
                 return lease
-            if clock() - sent > lease.ttl / 3:  # The grant was delayed, so the owner's deadline may be near or past.
-                sent = clock()
+            if (
+                clock(self._client) - sent > lease.ttl / 3
+                # The grant was delayed, so the owner's deadline may be near or past.
+            ):
+                sent = clock(self._client)
                 if not (yield from self._renew(lease)):
                     continue
             lease.keep(self._client, sent)
@@ -305,9 +308,9 @@ class _Calls:
         for future, pid in self._starting.copy().items():
             if pid != os.getpid():  # It was sent before a fork, and never ends here.
                 self._starting.pop(future, None)
-        pending, began, pause = self._starting.copy(), clock(), 0.001
+        pending, began, pause = self._starting.copy(), clock(self._client), 0.001
         while not all(each.done() for each in pending):
-            if self._timeout is not None and clock() - began >= self._timeout:
+            if self._timeout is not None and clock(self._client) - began >= self._timeout:
                 raise Unavailable(f"no leader answered within {self._timeout:g} s")
             yield self._client.sleep_async(pause)
             pause = min(2 * pause, 0.1)

@@ -39,12 +39,12 @@ class Lease:
             self._clients.add(client)
 
     def keep(self, client: Client, sent: float | None = None) -> None:
-        """Start renewing.  `sent` is the keepalive's `clock()` before the last renewal; without it one is due now."""
+        """Start renewing.  `sent` is `clock(client)` before the last renewal; without it one is due now."""
         self.used_with(client)
         self.stop()
         if not self.lost.done():
             self._keepalive = keepalive(client, _renew)
-            self._keepalive.keep(self._hold, clock() - self.ttl / 3 if sent is None else sent)
+            self._keepalive.keep(self._hold, clock(client) - self.ttl / 3 if sent is None else sent)
 
     def stop(self) -> None:
         """Stop renewing: the lease expires after its TTL."""

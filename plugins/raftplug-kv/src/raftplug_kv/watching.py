@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from functools import partial, update_wrapper
 from types import MethodType
@@ -14,6 +13,7 @@ from raftplug import Client, Future
 from raftplug.arguments import seconds
 from raftplug.errors import QueryFailed, TooLarge
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.keepalive import clock
 from raftplug_kv.replies import OWN_ERRORS, checked
 from raftplug_kv.requests import Request
 
@@ -82,13 +82,13 @@ class Watching:
                 return found
 
     def _fragment(self) -> Steps[Request | None]:
-        client, deadline = self._client, time.monotonic() + self._idle
+        client, deadline = self._client, clock(self._client) + self._idle
         while True:
             if self.first is not None:
                 answer = yield from self._started(self.first)
                 self.first, self._query["fragment"] = None, True
             else:
-                wait = max(0.0, min(deadline - time.monotonic(), self._period))
+                wait = max(0.0, min(deadline - clock(client), self._period))
                 answer = yield client.wait_async(self._query, None if wait == math.inf else wait)
             if answer is None:  # Silence proves nothing: the client or its node may be cut off.
                 answer = yield client.read_async(self._query, timeout=self._timeout)
@@ -96,7 +96,7 @@ class Watching:
                 self._query["cursor"], found = answer
                 if found["events"] or self._events:
                     return cast("Request", found)
-            elif time.monotonic() >= deadline:
+            elif clock(client) >= deadline:
                 return None
 
     def _started(self, first: Future) -> Steps[Any]:

@@ -42,8 +42,10 @@ class _Gate(Items):
         Returns:
             False on timeout.
         """
-        until, query = end_of(seconds_of(timeout)), {"op": "map", "name": self._place}
-        return (yield from _wait_for(self._client, query, lambda items: not items, until, limit_of(until)))
+        until, query = end_of(self._client, seconds_of(timeout)), {"op": "map", "name": self._place}
+        return (
+            yield from _wait_for(self._client, query, lambda items: not items, until, limit_of(self._client, until))
+        )
 
 
 class Barrier(_Gate):
@@ -108,8 +110,8 @@ class _Meeting(Contender):
         Raises:
             NotHeld: this object has not entered.
         """
-        until, token = end_of(seconds_of(timeout)), self.token
-        limit = limit_of(until)
+        until, token = end_of(self._client, seconds_of(timeout)), self.token
+        limit = limit_of(self._client, until)
         yield from self._give(self._hold, limit=limit)
         query = {"op": "holders", "kind": self._kind, "name": self.name}
 
@@ -145,7 +147,7 @@ def _wait_for(
     client: Client, query: dict[str, Any], is_over: Callable[[Any], bool], until: float, limit: float
 ) -> Steps[bool]:
     """Watch a part of the state until `is_over` holds for it.  Returns False if it does not before `until`."""
-    asked = client.wait_async({**query, "cursor": None}, left_until(until))
+    asked = client.wait_async({**query, "cursor": None}, left_until(client, until))
     answer = yield from answered(client, bounded(client, asked, limit))
     while answer is not None and not is_over(answer[1]):
         answer = yield from waited(client, {**query, "cursor": answer[0]}, until, limit, None)

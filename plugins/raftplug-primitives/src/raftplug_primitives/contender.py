@@ -248,7 +248,7 @@ class Contender:
         hold = self._held()
         hold.require_own(f"the lease of {self.name!r}")
         ttl = hold.ttl if ttl is None else ttl_of(ttl)
-        sent = clock()
+        sent = clock(self._client)
         self._keepalive.shorten(hold, ttl, sent)
         is_there = yield self._client.propose_async({"op": "extend", "ticket": hold.id, "ttl": ttl}, hold.ttl)
         if not is_there or not hold.is_held():
@@ -300,18 +300,18 @@ class Contender:
             own = self._own(self._granted)
             if timeout is None and self._kind == "lock" and self._limit and own is not None and own.is_held():
                 raise InvalidArgument(f"deadlock: the caller already holds {self.name!r}; use an RLock")
-            return (yield from self._contend(end_of(timeout)))
+            return (yield from self._contend(end_of(self._client, timeout)))
         taking = self._taking.setdefault(os.getpid(), threading.Lock())
         if self.is_held() or not taking.acquire(blocking=False):
             raise InvalidArgument(f"this object holds {self.name!r} already, or waits for it: use one per participant")
         try:
-            return (yield from self._contend(end_of(timeout)))
+            return (yield from self._contend(end_of(self._client, timeout)))
         finally:
             taking.release()
 
     def _contend(self, until: float) -> Steps[Ticket | dict[str, Any]]:
         """Take tickets until one is granted: a ticket may expire while it waits, and a request may fail."""
-        caller, limit = self._caller(), limit_of(until)
+        caller, limit = self._caller(), limit_of(self._client, until)
         for old in self._granted.copy():
             is_replaced = self._is_single or old.owner is caller or old.is_orphan()
             is_counted = self._kind == "semaphore" and old in self._blocks  # Its block must still raise LockLost.
@@ -323,7 +323,7 @@ class Contender:
             try:
                 answer = yield from self._wait(hold, until, limit)
             except _TRANSIENT as error:
-                if clock() >= until:
+                if clock(self._client) >= until:
                     raise
                 yield self._client.sleep_async(_RETRY_S)  # Raises once the client is closed.
                 _logger.warning("still waiting for %r: %s", self.name, error)
@@ -339,7 +339,7 @@ class Contender:
 
     def _wait(self, hold: Ticket, until: float, limit: float) -> Steps[dict[str, Any] | None]:
         """Take a ticket, and wait until it is granted.  Returns the last answer about it, or None if it has ended."""
-        asked, waits, sent = None, clock() < until, clock()
+        asked, waits, sent = None, clock(self._client) < until, clock(self._client)
         try:
             asked = self._client.propose_async(self._request(hold, waits), self._patience(limit))
             answer: dict[str, Any] | None = yield from answered(self._client, asked)
@@ -348,11 +348,16 @@ class Contender:
             self._keepalive.add(hold, sent)
             has_waited = answer["token"] is None
             # `cancel` finds the ticket once it is added, so a look after that misses no call.
-            while answer is not None and answer["token"] is None and clock() < until and not self._is_cancelled:
+            while (
+                answer is not None
+                and answer["token"] is None
+                and clock(self._client) < until
+                and not self._is_cancelled
+            ):
                 answer = yield from waited(self._client, {"op": "ticket", "ticket": hold.id}, until, limit, answer)
             if answer is not None and answer["token"] is not None:
-                if clock() >= hold.deadline or (has_waited and not self._renew):
-                    sent = clock()
+                if clock(self._client) >= hold.deadline or (has_waited and not self._renew):
+                    sent = clock(self._client)
                     if not (yield from renew_tickets(self._client, [hold.id], self._patience(limit))):
                         self._keepalive.add(hold, sent)
                 hold.item = answer.get("item")
@@ -362,7 +367,7 @@ class Contender:
             self._keepalive.remove(hold)
             released = self._client.propose_async({"op": "release", "ticket": hold.id}, hold.ttl)
             with suppress(ClusterError):  # The ticket ends with its lease at the latest.
-                yield bounded(self._client, released, min(limit, clock() + TRY_S))
+                yield bounded(self._client, released, min(limit, clock(self._client) + TRY_S))
             return answer
         except QuotaExceeded:
             raise
@@ -384,7 +389,7 @@ class Contender:
         if not hold.is_held():
             self._withdraw(hold, None)
             return False
-        timeout = max(hold.ttl, left_until(until))
+        timeout = max(hold.ttl, left_until(self._client, until))
         asked = self._client.propose_async({"op": op, "ticket": hold.id}, timeout)
         if op == "release":
             with may_take_effect("the lease is no longer renewed, and ends with its TTL"):
@@ -421,7 +426,7 @@ class Contender:
 
     def _patience(self, limit: float) -> float:
         """How long to wait until a ticket is made: seconds."""
-        return min(left_until(limit), _ATTEMPT_S)
+        return min(left_until(self._client, limit), _ATTEMPT_S)
 
 
 class Reentrant(Contender):

@@ -59,7 +59,7 @@ class _Lease:
 
     def is_held(self) -> bool:
         """Whether the holder certainly has the lease.  It sends no request."""
-        return bool(self._token) and clock() < self._deadline and os.getpid() == self._pid
+        return bool(self._token) and clock(self._client) < self._deadline and os.getpid() == self._pid
 
     @property
     def token(self) -> int:
@@ -91,7 +91,7 @@ class _Lease:
         }
         answer: dict[str, Any] | None = None
         while answer is None:
-            sent = clock()
+            sent = clock(self._client)
             if (
                 yield from proposed(
                     self._client, {"op": "extend", "ticket": self._ticket, "ttl": self._ttl}, self._request_s

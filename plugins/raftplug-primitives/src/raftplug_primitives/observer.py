@@ -43,16 +43,16 @@ class _Observer(Generic[T]):
         self._convert = convert
         self._is_closed = False
         self._has_pages = True  # A node of release 0.1 has none.
-        self._asked: Future | None = self._ask(end_of(self._timeout))
+        self._asked: Future | None = self._ask(end_of(self._client, self._timeout))
 
     def _ask(self, until: float) -> Future:
         query = page_of(self._query) if self._has_pages else self._query
-        asked = self._client.wait_async(query, min(_CONTACT_S, left_until(until)))
-        return bounded(self._client, asked, limit_of(until))
+        asked = self._client.wait_async(query, min(_CONTACT_S, left_until(self._client, until)))
+        return bounded(self._client, asked, limit_of(self._client, until))
 
     def _advance(self) -> Steps[list[T]]:
         """A list with the next state; empty after the timeout."""
-        until = end_of(self._timeout)
+        until = end_of(self._client, self._timeout)
         while not self._is_closed:
             asked, self._asked = self._asked or self._ask(until), None
             if self._has_pages:
@@ -67,7 +67,7 @@ class _Observer(Generic[T]):
             if answer is not None:
                 self._query["cursor"], found = answer
                 return [self._convert(found)]
-            if not left_until(until):
+            if not left_until(self._client, until):
                 break
         return []
 
@@ -79,7 +79,7 @@ class Observer(_Observer[T]):
         """Wait for the first state, so that the caller's next write is seen as a change.  `next` raises any error."""
         if self._asked is not None and isinstance(self._asked.exception(), QueryFailed):
             self._has_pages = False
-            self._asked = self._ask(end_of(self._timeout))
+            self._asked = self._ask(end_of(self._client, self._timeout))
             self._asked.exception()
         return self
 

@@ -173,10 +173,12 @@ class _Items(_Calls):
             Unavailable, Overloaded: the group cannot be reached; the item stays in the queue.
             OutcomeUnknown: the item may or may not have been removed.
         """
-        until = end_of(0 if block is False else seconds_of(timeout))
+        until = end_of(self._client, 0 if block is False else seconds_of(timeout))
         one = _LockedItem(self._client, self.name)
         while isinstance(taken := (yield from one._contend(until)), Ticket):
-            limit = max(limit_of(until), end_of(self._request_s))  # Giving up now could lose the item.
+            limit = max(
+                limit_of(self._client, until), end_of(self._client, self._request_s)
+            )  # Giving up now could lose the item.
             if (yield from one._give(taken, "consume", limit, limit)):
                 return taken.item
         return self._no_item(block)

@@ -75,19 +75,19 @@ def completed(client: Client, query: dict[str, Any], page: Any, timeout: float |
     raise Unavailable("the listing was interrupted repeatedly: too many clients are reading large listings")
 
 
-def end_of(timeout: float | None) -> float:
+def end_of(client: Client, timeout: float | None) -> float:
     """The `clock` reading at which a timeout that starts now expires."""
-    return math.inf if timeout is None else clock() + timeout
+    return math.inf if timeout is None else clock(client) + timeout
 
 
-def left_until(end: float) -> float:
+def left_until(client: Client, end: float) -> float:
     """Seconds until a `clock` reading; never negative."""
-    return max(0.0, end - clock())
+    return max(0.0, end - clock(client))
 
 
-def limit_of(until: float) -> float:
+def limit_of(client: Client, until: float) -> float:
     """The `clock` reading at which a call that starts now, and waits up to `until`, stops waiting for replies."""
-    return until + _GRACE_S if clock() < until else clock() + TRY_S
+    return until + _GRACE_S if clock(client) < until else clock(client) + TRY_S
 
 
 def bounded(client: Client, request: Future, limit: float, *, is_write: bool = False) -> Future:
@@ -110,7 +110,7 @@ def bounded(client: Client, request: Future, limit: float, *, is_write: bool = F
         client = weak_client()
         if first.locked() or client is None or (timer is not None and timer.exception(0)):
             return  # A closed client fails the request too.
-        if left := left_until(limit):
+        if left := left_until(client, limit):
             client.sleep_async(min(left, _TIMER_S)).when_done(wake)
         else:
             finish((Unconfirmed if is_write else Unavailable)("the group did not reply within the timeout"))
@@ -123,8 +123,8 @@ def bounded(client: Client, request: Future, limit: float, *, is_write: bool = F
 def waited(client: Client, query: dict[str, Any], until: float, limit: float, last: Any) -> Steps[Any]:
     """Wait for a query up to `until`.  Returns `last`, the caller's latest answer, if no reply has come by `limit`."""
     try:
-        return (yield bounded(client, client.wait_async(query, left_until(until)), limit))
+        return (yield bounded(client, client.wait_async(query, left_until(client, until)), limit))
     except Unavailable:
-        if clock() < limit:
+        if clock(client) < limit:
             raise
         return last

@@ -53,7 +53,7 @@ class _Job:
     def is_held(self) -> bool:
         """Whether the job is certainly still reserved.  It is False during a long outage, and may be True after it."""
         has_ended = self._is_settled or self._lease.has_ended() or self._hold.lost.done()
-        return not has_ended and clock() < min(self._lease.deadline, self._hold.deadline)
+        return not has_ended and clock(self._client) < min(self._lease.deadline, self._hold.deadline)
 
     def _delete(self) -> Steps[None]:
         """Remove the finished job.  Raises JobLost if another worker has got it."""
@@ -70,7 +70,7 @@ class _Job:
     def _touch(self) -> Steps[None]:
         """Restart the time to run, as a `with` block does by itself.  Raises JobLost."""
         self._hold.require_own(f"job {self.id}")
-        request, sent = {"op": "touch", "lease": self._lease.id, "tickets": [self._hold.id]}, clock()
+        request, sent = {"op": "touch", "lease": self._lease.id, "tickets": [self._hold.id]}, clock(self._client)
         if (yield from proposed(self._client, request, self._timeout)):
             raise self._lost()
         self._hold.renewed(sent)

@@ -82,9 +82,13 @@ class _Jobs:
         names = [self.tube] if tubes is None else [tubes] if isinstance(tubes, str) else list(tubes)
         if not names:
             raise InvalidArgument("tubes must name at least one tube")
-        until = math.inf if timeout in (None, math.inf) else clock() + microseconds(timeout or 0, "timeout") / SECOND
+        until = (
+            math.inf
+            if timeout in (None, math.inf)
+            else clock(self._client) + microseconds(timeout or 0, "timeout") / SECOND
+        )
         while True:
-            limit = min(self._timeout, max(until - clock(), _TRY_S))
+            limit = min(self._timeout, max(until - clock(self._client), _TRY_S))
             try:
                 lease = yield from lease_of(self._client, self._ttl_us, limit)
                 if grant := (yield from self._try(lease, names, until, limit)):
@@ -92,24 +96,27 @@ class _Jobs:
             except LeaseExpired:
                 lease.is_refused = True
             except ClusterError:
-                if clock() >= until:
+                if clock(self._client) >= until:
                     raise
                 yield self._client.sleep_async(PAUSE_S)  # Raises if the client is closed.
 
     def _try(self, lease: Lease, tubes: list[str], until: float, limit: float) -> Steps[Grant | None]:
         """Reserve with one ticket; None if another one is needed."""
-        client, ticket, since = self._client, next(lease.tickets), clock()
+        client, ticket, since = self._client, next(lease.tickets), clock(self._client)
         holder, waits = {"lease": lease.id, "ticket": ticket}, since < until
         try:
             jobs = yield from proposed(client, {"op": "reserve", **holder, "tubes": tubes, "wait": waits}, limit)
             if jobs == [] and waits:
-                while (left := until - clock()) > 0:
+                while (left := until - clock(self._client)) > 0:
                     if (jobs := (yield client.wait_async({"op": "granted", **holder}, min(left, WAIT_S)))) is not None:
                         break
                 else:
                     raise NoJob("no job became ready in time")
-                if jobs and clock() - since > jobs[0][2] / SECOND / 3:  # Much of its time to run may have passed.
-                    since = clock()
+                if (
+                    jobs and clock(self._client) - since > jobs[0][2] / SECOND / 3
+                    # Much of its time to run may have passed.
+                ):
+                    since = clock(self._client)
                     if (yield client.propose_async({"op": "touch", "lease": lease.id, "tickets": [ticket]}, limit)):
                         return None
         except BaseException as error:

@@ -54,7 +54,7 @@ def lease_of(client: Client, ttl_us: int, timeout: float | None) -> Steps[Lease]
     """The client's lease with this TTL, granted if necessary."""
     known = _leases.setdefault(client, {})
     if ttl_us not in known or known[ttl_us].has_ended():
-        lease, sent = Lease(client, ttl_us / SECOND), clock()
+        lease, sent = Lease(client, ttl_us / SECOND), clock(client)
         yield from proposed(client, {"op": "grant", "lease": lease.id, "ttl": ttl_us}, timeout)
         if ttl_us not in known or known[ttl_us].has_ended():  # Otherwise a concurrent call won, and this one expires.
             keepalive(client, _renew).add(lease, sent)

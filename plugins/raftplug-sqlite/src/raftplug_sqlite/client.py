@@ -157,7 +157,7 @@ class _Calls:
         self.foreign_keys, self._pid = foreign_keys, os.getpid()
         if isinstance(self._target, Client):
             keeper, hold = keepalive(self._target, _renew), Hold(self._ticket, _LEASE)
-            keeper.add(hold, clock())
+            keeper.add(hold, clock(self._target))
             dropped = weakref.finalize(self, _drop, self._target, keeper, hold)
 
             def stop_renewing() -> None:

@@ -1,0 +1,224 @@
+"""`VirtualClock`: threads that run one at a time, and a time that jumps when all of them wait.
+
+A thread belongs to the clock if the clock started it, or if it is inside the clock's `with` block.  Such a thread runs
+until it waits; then it resumes the first waiting thread that is ready.  If none is, it sets the time to the next
+deadline.  So no thread is ever presumed to be idle, and the load of the host has no effect on the order of events.
+
+Idle nodes still exchange heartbeats.  To skip them, the clock leaps to shortly before the next deadline of a group, a
+request or a sleep.  To the nodes that is a pause of the whole cluster, which they tolerate.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftplug._util.threads import Clock, here
+from raftplug.constants import NEVER
+
+_SWITCH_US: Final = 10  # What a switch of threads takes, so that time also passes for threads that are always ready.
+_LEAD_US: Final = 1_000  # A leap ends so early that the nodes announce themselves again before they are needed.
+_POLL_US: Final = 5_000
+_REAL_THREADS: Final = ("raftplug-client-", "raftplug-store-")  # Each client and node in real time has one.
+
+
+@dataclass(eq=False, slots=True)
+class _Waiter:
+    is_ready: Callable[[], object]
+    until_us: float
+    is_routine: bool  # A loop's wait for its next heartbeat or check, which a leap may skip.
+    thread: threading.Thread | None  # None if the thread does not belong to the clock.
+    resumed: threading.Lock = field(default_factory=threading.Lock)
+
+
+class VirtualClock(Clock):
+    """A context manager.  Outside of it, the threads that are left go on at the pace of real time.
+
+    Attributes:
+        settle_us: no leap begins until the program's threads have waited so long, since the nodes must first notice
+            what those did, such as killing a node.
+    """
+
+    def __init__(self) -> None:
+        self.settle_us = 0
+        self._now_us = self._stirred_us = 1_000_000_000
+        self._epoch_us = time.time_ns() // 1000 - self._now_us
+        self._mutex = threading.RLock()
+        self._running: set[threading.Thread] = set()
+        self._waiters: list[_Waiter] = []
+        self._loops: list[Callable[[], int]] = []
+        self._expected: list[int] = []  # A heap of the times at which clients' sleeps end.
+        self._outer: list[Clock] = []  # Of each open `with` block, the clock that its thread had before.
+        self.now_us = lambda: self._now_us
+        self.monotonic = self.boottime = lambda: self._now_us / 1e6
+        self.wall_ms = lambda: (self._epoch_us + self._now_us) // 1000
+        self.sleep = lambda seconds: self.wait(lambda: False, seconds)
+        self.event = lambda: _Event(self)
+        self.queue = lambda: _Queue(self)
+
+    def __enter__(self) -> VirtualClock:
+        self._outer.append(here.clock)
+        here.clock = self
+        with self._mutex:
+            self._running.add(threading.current_thread())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        here.clock = self._outer.pop()
+        if here.clock is not self:
+            self._loops.clear()
+            if self._waiters:  # The caller must not be the one that waits for their deadlines.
+                self.start("leftovers", lambda: None)
+            self._leave()
+
+    def start(self, name: str, target: Callable[..., object], *arguments: Any) -> threading.Thread:
+        """Start a daemon thread of this clock; it runs once the others wait."""
+        thread = _Thread(self, f"virtual-{name}", lambda: target(*arguments))
+        thread.start()
+        return thread
+
+    def follow(self, idle_until: Callable[[], int]) -> None:
+        self._loops.append(idle_until)
+
+    def expect(self, delay_s: float | None) -> None:
+        if delay_s is not None:
+            heapq.heappush(self._expected, self._now_us + int(1e6 * delay_s))
+
+    def wait_for_future(self, is_done: Callable[[], bool], timeout_s: float | None) -> float | None:
+        if timeout_s is not None and timeout_s <= 0:
+            return timeout_s
+        if self.wait(is_done, timeout_s):
+            return 0.0
+        # A future does not know its owner, so nodes and clients in real time get the whole timeout to end it.
+        return timeout_s if any(each.name.startswith(_REAL_THREADS) for each in threading.enumerate()) else 0.0
+
+    def wait(self, is_ready: Callable[[], object], timeout_s: float | None, is_routine: bool = False) -> bool:
+        """Let the other threads run until `is_ready()` is true or the timeout is over.  Returns `is_ready()`."""
+        is_endless = timeout_s is None or timeout_s == math.inf
+        until_us = math.inf if is_endless else self._now_us + math.ceil(1e6 * (timeout_s or 0))
+        waiter = self._enqueue(
+            is_ready, until_us, is_routine, threading.current_thread() if here.clock is self else None
+        )
+        if not is_routine:
+            self._stirred_us = self._now_us
+        try:
+            self._leave()
+            waiter.resumed.acquire()
+        except BaseException:  # A signal handler raised: this thread runs beside another one until either waits.
+            with self._mutex:
+                if waiter in self._waiters:
+                    self._resume(waiter)
+            raise
+        return bool(is_ready())
+
+    def _enqueue(
+        self, is_ready: Callable[[], object], until_us: float, is_routine: bool, thread: threading.Thread | None
+    ) -> _Waiter:
+        waiter = _Waiter(is_ready, until_us, is_routine, thread)
+        waiter.resumed.acquire()
+        with self._mutex:
+            self._waiters.append(waiter)
+        return waiter
+
+    def _leave(self) -> None:
+        """The current thread stops running."""
+        with self._mutex:
+            self._running.discard(threading.current_thread())
+        self._dispatch()
+
+    def _dispatch(self) -> None:
+        """Resume threads and move the time until a thread of this clock runs, or none waits."""
+        while True:
+            with self._mutex:
+                if self._running or not self._waiters:
+                    return
+                ready = next((each for each in self._waiters if each.until_us <= self._now_us or each.is_ready()), None)
+                if ready is not None:
+                    self._now_us += _SWITCH_US
+                    self._resume(ready)
+                    continue
+                due_us = min(each.until_us for each in self._waiters)
+                if self._outer and due_us < math.inf:
+                    self._now_us = max(int(due_us), self._leap_us())
+                    continue
+                self._now_us += _POLL_US
+            time.sleep(_POLL_US / 1e6)  # The test is over, or only a thread of another clock can end a wait.
+
+    def _resume(self, waiter: _Waiter) -> None:
+        self._waiters.remove(waiter)
+        if waiter.thread is not None:
+            self._running.add(waiter.thread)
+        waiter.resumed.release()
+
+    def _leap_us(self) -> int:
+        """The time to which the clock may leap; 0 if it may not."""
+        while self._expected and self._expected[0] < self._now_us:
+            heapq.heappop(self._expected)
+        if self._now_us < self._stirred_us + self.settle_us:
+            return 0
+        own = (each.until_us for each in self._waiters if not each.is_routine)
+        work_us = min((*own, *self._expected[:1], *(idle_until() for idle_until in self._loops)), default=math.inf)
+        return 0 if work_us >= NEVER else int(work_us) - _LEAD_US
+
+
+class _Thread(threading.Thread):
+    def __init__(self, clock: VirtualClock, name: str, job: Callable[[], object]) -> None:
+        super().__init__(name=name, daemon=True)
+        self._clock, self._job, self._has_ended = clock, job, False
+
+    def start(self) -> None:
+        self._first = self._clock._enqueue(lambda: True, math.inf, False, self)
+        try:
+            super().start()
+        except RuntimeError:
+            self._clock._waiters.remove(self._first)
+            raise
+
+    def run(self) -> None:
+        here.clock = self._clock
+        self._clock._dispatch()
+        self._first.resumed.acquire()
+        try:
+            self._job()
+        finally:
+            del self._job
+            self._has_ended = True
+            self._clock._leave()
+
+    def is_alive(self) -> bool:
+        return not self._has_ended
+
+    def join(self, timeout: float | None = None) -> None:
+        self._clock.wait(lambda: self._has_ended, timeout)
+
+
+class _Event(threading.Event):
+    def __init__(self, clock: VirtualClock) -> None:
+        super().__init__()
+        self._clock = clock
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return self._clock.wait(self.is_set, timeout, is_routine=not here.may_wait)
+
+
+class _Queue:
+    """The part of `queue.SimpleQueue` that a `Worker` uses."""
+
+    def __init__(self, clock: VirtualClock) -> None:
+        self._clock = clock
+        self._items: deque[Any] = deque()
+        self.put = self._items.append
+
+    def empty(self) -> bool:
+        return not self._items
+
+    def get(self) -> Any:
+        while not self._items:
+            self._clock.wait(self._items.__len__, None, is_routine=not here.may_wait)
+        return self._items.popleft()

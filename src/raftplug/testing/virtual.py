@@ -1,0 +1,133 @@
+"""`VirtualCluster`: three nodes and a client on a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import selectors
+from collections.abc import Callable, Coroutine, Mapping
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from raftplug._util.threads import here
+from raftplug.arguments import finite
+from raftplug.core import Future
+from raftplug.settings import Settings, settings_of
+from raftplug.testing.clock import VirtualClock
+from raftplug.testing.nodes import ThreeNodes
+
+_T = TypeVar("_T")
+
+
+class VirtualCluster(ThreeNodes):
+    """As `ThreeNodes`, on a virtual clock that jumps to the next deadline whenever all threads wait.
+
+    ::
+
+        with VirtualCluster("primitives") as cluster:
+            assert Lease(cluster.client, "cleanup", ttl=3600, holder="a").obtain()
+            cluster.sleep(3601)
+            assert Lease(cluster.client, "cleanup", ttl=3600, holder="b").obtain()
+
+    Every `Node` and `Client` on its `url` uses that clock.  Their threads, the thread that entered the `with` block and
+    those of `spawn` run one at a time: the cluster makes progress only while the test waits for a future, a call or
+    `sleep`.  Clusters that are open in one thread share a clock.
+
+    Args:
+        machine: the state machine's class, another factory of it, or the name of an installed plugin.
+        settings: the settings of the nodes and the client.
+        options: the options for a factory that takes them.
+    """
+
+    def __init__(
+        self,
+        machine: Callable[..., Any] | str,
+        settings: Settings | None = None,
+        *,
+        options: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(machine, settings, options=options)
+
+    def __enter__(self) -> VirtualCluster:
+        clock = self._clock = self._hub.clock = here.clock if isinstance(here.clock, VirtualClock) else VirtualClock()
+        clock.settle_us = max(clock.settle_us, 3000 * settings_of(self._settings).election_timeout_ms)
+        with contextlib.ExitStack() as ending:
+            ending.enter_context(clock)
+            super().__enter__()
+            ending.push(self._ending)
+            self._ending = ending.pop_all()
+        return self
+
+    def now(self) -> float:
+        """Return the virtual monotonic time, in seconds."""
+        return self._clock.monotonic()
+
+    def sleep(self, delay: float | timedelta) -> None:
+        """Run the cluster for `delay` virtual seconds.  Callbacks and state machines may call it, too."""
+        self._clock.sleep(finite(delay.total_seconds() if isinstance(delay, timedelta) else delay, "delay"))
+
+    def wait_until(self, condition: Callable[[], _T], timeout: float = 60.0) -> _T:
+        """Run the cluster until `condition` returns a true value, and return that value.
+
+        Args:
+            condition: called every 10 ms of virtual time, and less often as the wait grows long.
+            timeout: the longest wait, in virtual seconds.
+
+        Raises:
+            TimeoutError: the condition was still false at the timeout.
+        """
+        began = self.now()
+        while not (result := condition()):
+            waited = self.now() - began
+            if waited >= timeout:
+                raise TimeoutError(f"the condition is still false after {timeout:g} virtual seconds")
+            self.sleep(min(max(0.01, waited / 10), timeout - waited))
+        return result
+
+    def spawn(self, function: Callable[..., _T], *args: Any, **kwargs: Any) -> Future[_T]:
+        """Call a function in a new thread that runs on the virtual clock, and return a future of its result."""
+        future: Future[_T] = Future()
+
+        def call() -> None:
+            try:
+                result = function(*args, **kwargs)
+            except BaseException as error:
+                future.set_exception(error)
+            else:
+                future.set_result(result)
+
+        self._clock.start("spawned", call)
+        return future
+
+    def run(self, main: Coroutine[Any, Any, _T]) -> _T:
+        """As `asyncio.run`, on the virtual clock, which also drives `asyncio.sleep`, timeouts and `to_thread`."""
+        with asyncio.Runner(loop_factory=lambda: _EventLoop(self)) as runner:
+            return runner.run(main)
+
+
+class _Selector(selectors.DefaultSelector):  # type: ignore[misc, valid-type, unused-ignore]
+    def __init__(self, clock: VirtualClock) -> None:
+        super().__init__()
+        self._clock = clock
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        poll = super().select
+        self._clock.wait(lambda: poll(0), timeout)
+        return poll(0)
+
+
+class _EventLoop(asyncio.SelectorEventLoop):
+    def __init__(self, cluster: VirtualCluster) -> None:
+        self._cluster = cluster
+        super().__init__(_Selector(cluster._clock))
+
+    def time(self) -> float:
+        return self._cluster.now()
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: concurrent.futures.Executor | None, func: Callable[..., _T], *args: Any
+    ) -> asyncio.Future[_T]:
+        if executor is not None:
+            return super().run_in_executor(executor, func, *args)
+        return asyncio.wrap_future(self._cluster.spawn(func, *args), loop=self)  # type: ignore[arg-type, unused-ignore]

@@ -1,0 +1,248 @@
+"""`VirtualCluster`: time passes only while all threads wait, and idle hours cost no real time."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+import time
+from datetime import timedelta
+
+import pytest
+from raftplug_kv import KV, AsyncKV
+from raftplug_primitives import AsyncLock, Lease, Lock
+from raftplug_queue import Jobs, NoJob
+
+import raftplug
+from raftplug import Client, Future, Node, logged
+from raftplug.errors import Unavailable
+from raftplug.testing import ThreeNodes, VirtualCluster
+from support.processes import story
+from support.world import Counter
+
+HOUR = 3600
+
+
+def leader_and_term(cluster):
+    (seen,) = {(row["leader"], row["term"]) for row in (node.status() for node in cluster.nodes.values())}
+    return seen
+
+
+def expire_a_lease():
+    with VirtualCluster("primitives") as cluster:
+        first, second = (Lease(cluster.client, "cleanup", ttl=HOUR, holder=holder) for holder in "ab")
+        assert first.obtain()
+        before = leader_and_term(cluster)
+        cluster.sleep(0.9 * HOUR - 1)
+        assert first.is_held()
+        cluster.sleep(0.1 * HOUR)
+        assert not first.is_held() and not second.obtain()
+        cluster.sleep(2)
+        assert second.obtain() and leader_and_term(cluster) == before
+
+
+def test_a_lease_of_an_hour_ends_on_time_and_costs_no_election(core):
+    story(core, expire_a_lease)
+
+
+def count_messages():
+    with VirtualCluster("kv") as cluster:
+        kv, messages = KV(cluster.client), []
+        lease = kv.grant(HOUR)
+        kv.put(b"a", b"1", lease.id)
+        cluster._hub.drop = lambda *message: messages.append(message)
+        cluster.sleep(timedelta(hours=2))
+        assert kv.get(b"a") == b"1" and not lease.lost.done()
+        assert len(messages) < 5_000, "the heartbeats of two hours are 400,000 messages"
+
+
+def test_renewals_keep_a_lease_for_hours_whose_heartbeats_are_skipped(core):
+    story(core, count_messages)
+
+
+def test_time_stands_still_while_a_thread_is_busy():
+    with VirtualCluster(Counter) as cluster:
+
+        def work():
+            began = cluster.now()
+            time.sleep(0.05)
+            return cluster.now() - began
+
+        assert cluster.spawn(work).result(0.001) == work() == 0
+
+
+def test_threads_wake_in_the_order_of_their_deadlines_and_their_errors_arrive():
+    with VirtualCluster(Counter) as cluster:
+        woken, began = [], cluster.now()
+
+        def sleep(hours):
+            cluster.sleep(hours * HOUR)
+            woken.append(round(cluster.now() - began, 2))
+            return 1 / (hours - 2)
+
+        futures = [cluster.spawn(sleep, hours) for hours in (3, 1, 2)]
+        assert [type(each.exception()) for each in futures] == [type(None), type(None), ZeroDivisionError]
+        assert woken == [HOUR, 2 * HOUR, 3 * HOUR]
+
+
+def test_a_killed_leader_is_replaced_before_idle_time_is_skipped():
+    with VirtualCluster(Counter) as cluster:
+        cluster.client.propose({"add": 1})
+        cluster.sleep(HOUR)
+        killed = leader_and_term(cluster)[0]
+        cluster.kill(killed)
+        cluster.sleep(HOUR)
+        assert leader_and_term(cluster)[0] not in (killed, None)
+        cluster.restart(killed)
+        assert cluster.nodes[killed].read(None) == 1
+
+
+def test_timeouts_are_virtual():
+    with VirtualCluster(Counter) as cluster:
+        cluster.kill("n1")
+        cluster.kill("n2")
+        began = cluster.now()
+        with pytest.raises(Unavailable):
+            cluster.client.read(None, 20)
+        with pytest.raises(Unavailable):
+            cluster.nodes["n3"].read(None, timeout=20)
+        with pytest.raises(TimeoutError, match="still false after 20 virtual seconds"):
+            cluster.wait_until(lambda: False, 20)
+        assert cluster.now() - began == pytest.approx(60, abs=0.1)
+
+
+def test_a_waiting_thread_gets_the_lock_of_a_closed_client_after_its_ttl():
+    with VirtualCluster("primitives") as cluster:
+        with Client(cluster.url) as other:
+            assert Lock(other, "printer", ttl=6).acquire()
+            waiting = cluster.spawn(Lock(cluster.client, "printer").acquire)
+            cluster.sleep(10)
+            assert not waiting.done()
+        closed_at = cluster.now()
+        assert waiting.result() and 4 <= cluster.now() - closed_at <= 6.1
+
+
+def test_a_delayed_job_becomes_ready_on_time():
+    with VirtualCluster("queue") as cluster:
+        jobs = Jobs(cluster.client, "mail")
+        id = jobs.put("later", delay=HOUR)
+        cluster.sleep(HOUR - 1)
+        with pytest.raises(NoJob):
+            jobs.reserve(0)
+        assert jobs.reserve(1.1).id == id
+
+
+class Alarm(raftplug.Replicated):
+    def __init__(self):
+        self.rings = 0
+
+    @raftplug.replicated
+    def set(self, delay: float) -> None:
+        logged.call_later(delay, self._ring)
+
+    def _ring(self) -> None:
+        self.rings += 1
+
+
+def test_the_timer_of_a_replicated_object_fires_on_time():
+    with VirtualCluster(Alarm) as cluster:
+        raftplug.proxy(Alarm, cluster.client).set(HOUR)
+        cluster.sleep(HOUR - 1)
+        assert cluster.nodes["n1"].read(lambda alarm: alarm.rings) == 0
+        cluster.sleep(2)
+        assert cluster.nodes["n1"].read(lambda alarm: alarm.rings) == 1
+
+
+def use_asyncio():
+    async def main(cluster):
+        async with Client(cluster.url) as client:
+            kv = AsyncKV(client)
+            await kv.put(b"a", b"", (await kv.grant(HOUR, renew=False)).id)
+            await asyncio.sleep(HOUR - 10)
+            deletions = kv.watch(b"a")
+            assert await asyncio.to_thread(KV(client).get, b"a") == b""
+            assert (await asyncio.wait_for(anext(deletions), 11)).is_delete
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(Future(), HOUR)
+
+    with VirtualCluster("kv") as cluster:
+        cluster.run(main(cluster))
+
+
+def test_asyncio_sleeps_and_times_out_in_virtual_time(core):
+    story(core, use_asyncio)
+
+
+def test_a_task_holds_a_lock_while_it_sleeps():
+    async def main(client):
+        async with AsyncLock(client, "printer", ttl=HOUR) as lock:
+            await asyncio.sleep(1.5 * HOUR)
+            return lock.is_held()
+
+    with VirtualCluster("primitives") as cluster:
+        assert cluster.run(main(cluster.client))
+
+
+def test_a_further_node_joins_takes_over_and_tells_its_observer(tmp_path):
+    with VirtualCluster(Counter) as cluster:
+        cluster.client.propose({"add": 1})
+        with Node("n4", url=cluster.url, data_dir=tmp_path, state_machine=Counter(), join=True) as node:
+            cluster.client.change_members("add", "n4")
+            cluster.client.wait_for_voter("n4")
+            seen = []
+            node.subscribe("leader_changed", callback=lambda event: seen.append(event.details["leader"]))
+            assert cluster.client.transfer_leadership("n4") == "n4" == seen[-1]
+        assert cluster.nodes["n1"].leader not in ("n4", None), "it has handed the leadership over"
+
+
+def test_a_cluster_in_real_time_is_unaffected():
+    with ThreeNodes("primitives") as real, VirtualCluster("primitives") as virtual:
+        leases = [Lease(each.client, "a", ttl=ttl, timeout=60) for each, ttl in ((real, HOUR), (virtual, 2))]
+        lock = Lock(real.client, "b", ttl=HOUR)
+        assert all(lease.obtain() for lease in leases) and lock.acquire()
+        virtual.sleep(2 * HOUR)
+        assert [each.is_held() for each in (*leases, lock)] == [True, False, True]
+        began = time.monotonic()
+        assert real.client.sleep_async(0.3).result(30) is None and time.monotonic() - began >= 0.3
+
+
+def test_clusters_of_one_thread_share_a_clock():
+    with VirtualCluster(Counter) as first:
+        with VirtualCluster(Counter) as second:
+            assert [each.client.propose({"add": 1}) for each in (first, second)] == [1, 1]
+            assert first.now() == second.now()
+        first.sleep(HOUR)
+        assert first.client.propose({"add": 1}) == 2
+
+
+def test_no_thread_is_left_once_a_forgotten_client_is_closed():
+    before = set(threading.enumerate())
+    with VirtualCluster(Counter) as cluster:
+        forgotten = Client(cluster.url)
+        forgotten.propose({"add": 1})
+    with pytest.raises(Unavailable):
+        forgotten.read(None, 0.01)
+    forgotten.close()
+    for thread in set(threading.enumerate()) - before:
+        threading.Thread.join(thread, 60)
+    assert set(threading.enumerate()) <= before
+
+
+def test_a_signal_handler_ends_an_endless_wait_and_the_cluster_goes_on():
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    before = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        with VirtualCluster(Counter) as cluster:
+
+            def send():
+                cluster.sleep(1)
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+            cluster.spawn(send)
+            with pytest.raises(KeyboardInterrupt):
+                Future().result()
+            assert cluster.client.propose({"add": 1}) == 1
+    finally:
+        signal.signal(signal.SIGUSR1, before)
