@@ -20,8 +20,6 @@ import base64
 import json
 import os
 import random
-import subprocess
-import sys
 import tempfile
 import time
 import urllib.request
@@ -35,6 +33,7 @@ import click
 from figures import spread, write
 from peers import start_etcd
 
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 
 IDS = ("n1", "n2", "n3")
@@ -140,16 +139,10 @@ def processes() -> dict[int, float]:
 def start_ours(stack: ExitStack, made: Path, scheme: str = "http") -> list[str]:
     """Start three nodes, which end with the stack.  Returns: their URLs."""
     server = stack.enter_context(EmbeddedServer(real=True))
-    urls = []
-    for id in IDS:
-        port = 20_000 + random.SystemRandom().randrange(20_000)
-        urls.append(f"{scheme}://127.0.0.1:{port}")
-        options = {"id": id, "peers": ",".join(IDS), "redis": server.url, "machine": "kv", "data-dir": str(made / id)}
-        words = [f"--{name}={value}" for name, value in {**options, "serve": urls[-1]}.items()]
-        process = subprocess.Popen([sys.executable, "-m", "raftplug", "node", "--bootstrap", *words])
-        stack.callback(process.wait)
-        stack.callback(process.terminate)
-    return urls
+    urls = {id: f"{scheme}://127.0.0.1:{20_000 + random.SystemRandom().randrange(20_000)}" for id in IDS}
+    nodes = NodeProcesses("kv", IDS, url=server.url, directory=made, options=lambda id: ("--serve", urls[id]))
+    stack.enter_context(nodes)
+    return list(urls.values())
 
 
 def wait_for(url: str) -> None:

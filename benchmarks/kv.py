@@ -38,6 +38,7 @@ from raftplug_kv.client import compare, get, put
 
 from raftplug import Client, Node
 from raftplug.bench.record import present_cores
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 
 BATCH = 128
@@ -177,17 +178,8 @@ def calls_of_etcd(client: Any) -> dict[str, Call]:
 @contextmanager
 def processes(*ids: str) -> Iterator[Client]:
     """A client of nodes in processes."""
-    with ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
-        url = stack.enter_context(EmbeddedServer(real=True)).url
-        for id in ids:
-            options = ["--id", id, "--peers", ",".join(ids), "--bootstrap", "--machine", "kv", "--redis", url]
-            command = [sys.executable, "-m", "raftplug", "node", *options, "--data-dir", f"{directory}/{id}"]
-            process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
-            stack.callback(process.kill)
-        client = stack.enter_context(Client(url))
-        client.read({"op": "status"}, timeout=30)
-        yield client
+    with EmbeddedServer(real=True) as server, NodeProcesses("kv", ids, url=server.url) as cluster:
+        yield cluster.client
 
 
 async def etcd_client(urls: list[str]) -> Any:

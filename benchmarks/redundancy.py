@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import tempfile
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
@@ -15,9 +14,10 @@ from pathlib import Path
 
 import click
 from figures import write
-from rolling import IDS, Load, start, wait_for
+from rolling import IDS, Load, wait_for
 
 from raftplug import Client, Future
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 
 WINDOWS = (1, 32, 256)
@@ -27,12 +27,10 @@ WINDOWS = (1, 32, 256)
 def cluster(count: int) -> Iterator[tuple[Client, EmbeddedServer]]:
     """Three node processes on `count` servers.  Yields a client and the first server."""
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         servers = [stack.enter_context(EmbeddedServer(real=True)) for _ in range(count)]
-        more = ["--peers", ",".join(IDS), "--bootstrap", *(f"--redis={each.url}" for each in servers[1:])]
-        for id in IDS:
-            stack.callback(stack.enter_context(start(id, directory, servers[0].url, *more)).kill)
-        client = stack.enter_context(Client([each.url for each in servers], "g"))
+        more = [f"--url={each.url}" for each in servers[1:]]
+        stack.enter_context(NodeProcesses("kv", IDS, url=servers[0].url, options=lambda id: more))
+        client = stack.enter_context(Client([each.url for each in servers]))
         for id in IDS:
             wait_for(client, id)
         yield client, servers[0]

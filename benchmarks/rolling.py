@@ -24,8 +24,6 @@ import json
 import shutil
 import signal
 import statistics
-import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -40,6 +38,7 @@ from rich.progress import Progress
 from raftplug import Client
 from raftplug.bench.record import machine
 from raftplug.errors import RaftplugError
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 
 IDS = ("n1", "n2", "n3")
@@ -81,13 +80,6 @@ class Load:
         return 1000 * gap, 1000 * max(ended - began for began, ended in met)
 
 
-def start(id: str, directory: Path, url: str, *more: str) -> subprocess.Popen[bytes]:
-    """Start a node by its command."""
-    options = ["--id", id, "--machine", "kv", "--group", "g", "--redis", url, "--data-dir", str(directory / id), *more]
-    with (directory / f"{id}.log").open("ab") as log:
-        return subprocess.Popen([sys.executable, "-m", "raftplug", "node", *options], stdout=log, stderr=log)
-
-
 def wait_for(client: Client, id: str | None = None) -> int:
     """Wait until there is a leader, and until node `id` reports its lag.
 
@@ -113,35 +105,25 @@ def spread(values: list[float]) -> dict[str, float]:
 
 def measure(rounds: int, writers: int, directory: Path) -> dict[str, Any]:
     """The figures of `rounds` rolling restarts."""
-    nodes: dict[str, subprocess.Popen[bytes]] = {}
     restarts: list[tuple[float, float]] = []
-    with EmbeddedServer(real=True) as server, Client(url=server.url, group="g") as client:
-        try:
-            for id in IDS:
-                nodes[id] = start(id, directory, server.url, "--peers", ",".join(IDS), "--bootstrap")
-            term = wait_for(client)
-            load = Load(client, writers)
-            try:
-                time.sleep(2)
-                began = time.monotonic()
-                with Progress(console=Console(stderr=True), transient=True) as progress:
-                    for id in progress.track(list(IDS) * rounds, description="restarts"):
-                        since = time.monotonic()
-                        nodes[id].send_signal(signal.SIGTERM)
-                        if nodes[id].wait(PATIENCE_S) != 0:
-                            raise click.ClickException(f"{id} ended with {nodes[id].returncode}")
-                        nodes[id] = start(id, directory, server.url)
-                        wait_for(client, id)
-                        restarts.append((since, time.monotonic()))
-                        time.sleep(0.5)
-                elapsed = time.monotonic() - began
-                terms = wait_for(client) - term
-            finally:
-                load.end()
-        finally:
-            for process in nodes.values():
-                process.kill()
-                process.wait()
+    with EmbeddedServer(real=True) as server, NodeProcesses("kv", IDS, url=server.url, directory=directory) as cluster:
+        client = cluster.client
+        term = wait_for(client)
+        load = Load(client, writers)
+        cluster.callback(load.end)
+        time.sleep(2)
+        began = time.monotonic()
+        with Progress(console=Console(stderr=True), transient=True) as progress:
+            for id in progress.track(list(IDS) * rounds, description="restarts"):
+                since = time.monotonic()
+                if code := cluster.nodes[id].end(signal.SIGTERM):
+                    raise click.ClickException(f"{id} ended with {code}")
+                cluster.start(id)
+                wait_for(client, id)
+                restarts.append((since, time.monotonic()))
+                time.sleep(0.5)
+        elapsed = time.monotonic() - began
+        terms = wait_for(client) - term
     longest = [load.longest_ms(*restart) for restart in restarts]
     return {
         "restarts": len(restarts),

@@ -9,11 +9,9 @@ nodes' peak memory while a large database is written and then reaches a new node
 from __future__ import annotations
 
 import asyncio
-import importlib
 import json
 import sqlite3
 import statistics
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -28,7 +26,8 @@ from raftplug_kv import KV
 from raftplug_sqlite.client import AsyncDatabase, checked
 from raftplug_sqlite.dbapi import connect
 
-sys.path.append(str(Path(__file__).parents[1] / "plugins/raftplug-sqlite/tests"))
+from raftplug.testing import NodeProcesses
+
 TABLE, INSERT, ROW = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)", "INSERT INTO t(v) VALUES(?)", ["x" * 20]
 Figures = dict[str, list[float]]
 
@@ -54,7 +53,7 @@ async def in_flight(client: Any, each: int) -> float:
     return 256 * each / (time.perf_counter() - began)
 
 
-def speed(cluster: Any, kv: KV, found: Figures, scale: float) -> None:
+def speed(cluster: NodeProcesses, kv: KV, found: Figures, scale: float) -> None:
     db = connect(cluster.client, autocommit=True)
     with closing(sqlite3.connect(cluster.directory / "local.db", isolation_level=None)) as local:
         local.executescript(f"PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; {TABLE}")
@@ -73,7 +72,7 @@ def speed(cluster: Any, kv: KV, found: Figures, scale: float) -> None:
         found[f"of_{count}_us"].append(statistics.mean(times))
 
 
-def large(cluster: Any, found: Figures, megabytes: int) -> None:
+def large(cluster: NodeProcesses, found: Figures, megabytes: int) -> None:
     client, db = cluster.client, connect(cluster.client, autocommit=True)
     term = client.status()["term"]
     for _ in range(megabytes):
@@ -108,10 +107,9 @@ def large(cluster: Any, found: Figures, megabytes: int) -> None:
 @click.option("--json", "file", type=Path)
 def main(scale: float, megabytes: int, file: Path | None) -> None:
     found: Figures = defaultdict(list)
-    make = importlib.import_module("sql_cluster").Cluster
-    with make() as cluster:
+    with NodeProcesses("sqlite") as cluster:
         connect(cluster.client, autocommit=True).execute(TABLE)
-        with make("kv") as other:
+        with NodeProcesses("kv") as other:
             speed(cluster, KV(other.client), found, scale)
         if megabytes:
             large(cluster, found, megabytes)

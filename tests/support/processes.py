@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -18,6 +16,7 @@ from click.testing import CliRunner
 
 from raftplug import Client
 from raftplug.cli import main
+from raftplug.testing import NodeProcesses, Process
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.waiting import wait_until
 
@@ -94,59 +93,19 @@ LOG_LINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z (DEBUG|INF
 """What a line of a node's log begins with; the node and what happened follow."""
 
 
-class Running:
-    """A `raftplug` process that was started and runs; what it prints goes to files."""
-
-    def __init__(self, directory: Path, *arguments: str, stdin: Any = subprocess.DEVNULL, **environment: str) -> None:
-        directory.mkdir(exist_ok=True, parents=True)
-        number = len(list(directory.iterdir()))
-        self._out = directory / f"{number}.out"
-        self._err = directory / f"{number}.err"
-        with self._out.open("wb") as out, self._err.open("wb") as err:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "raftplug", *arguments],
-                stdin=stdin,
-                stdout=out,
-                stderr=err,
-                env=_environment(environment),
-            )
-
-    def stdout(self) -> str:
-        return self._out.read_text()
-
-    def stderr(self) -> str:
-        return self._err.read_text()
-
-    def wait_for_line(self, pattern: str) -> str:
-        """Wait until a line on stderr, less time and level, matches; fail at once when the process ends without."""
-
-        def look() -> str | None:
-            ended = self.process.poll() is not None
-            lines = [LOG_LINE.sub("", line) for line in self.stderr().splitlines()]
-            found = next((line for line in lines if re.search(pattern, line)), None)
-            assert found or not ended, f"ended with {self.process.returncode}: {self.stderr()}"
-            return found
-
-        return str(wait_until(look, f"a line like {pattern!r}"))
-
-    def end(self, number: int = signal.SIGKILL) -> int:
-        """Send a signal, wait for the end, and return the exit code."""
-        if self.process.poll() is None:
-            self.process.send_signal(number)
-        return self.wait()
-
-    def wait(self) -> int:
-        return self.process.wait(PATIENCE_S)
+Running = Process
 
 
 class Cluster:
-    """Three nodes of the group "g" with the kv machine, each with its directory, on one server."""
+    """Three nodes of the group "g" with the kv machine or another, each with its directory, on one server."""
 
-    def __init__(self, server: EmbeddedServer, directory: Path, prefix: str = "raftplug") -> None:
+    def __init__(self, server: EmbeddedServer, directory: Path, prefix: str = "raftplug", machine: str = "kv") -> None:
         self.prefix = prefix
         self.server = server
         self.directory = directory
-        self.nodes: dict[str, Running] = {}
+        self.processes = NodeProcesses(machine, (), url=server.url, directory=directory, group="g", prefix=prefix)
+        self.nodes, self.kill = self.processes.nodes, self.processes.kill
+        self.hold, self.held = self.processes.pause, self.processes.paused
         self.others: list[Running] = []
 
     @property
@@ -157,39 +116,10 @@ class Cluster:
         self, *names: str, bootstrap: bool = False, join: bool = False, core: str = "auto", **environment: str
     ) -> None:
         """Start nodes, and wait until each is ready."""
+        more = ("--peers", ",".join(PEERS), "--bootstrap") if bootstrap else ("--join",) if join else ()
         for name in names:
-            more = ("--peers", ",".join(PEERS), "--bootstrap") if bootstrap else ("--join",) if join else ()
-            data_dir = str(self.directory / name)
-            options = ("--id", name, "--machine", "kv", "--data-dir", data_dir)
-            more += () if core == "auto" else ("--core", core)
-            words = ("node", *options, *self.options, *more)
-            self.nodes[name] = Running(self.directory / f"{name}.log", *words, **environment)
-        for name in names:
-            self.nodes[name].wait_for_line(rf"^{name}: node of group g, ")
-
-    def kill(self, *names: str) -> None:
-        for name in names:
-            assert self.nodes.pop(name).end() == -signal.SIGKILL
-
-    def hold(self, *names: str) -> None:
-        """Suspend nodes until they get a SIGCONT.
-
-        It takes effect once the thread that takes the signal has its turn: on a busy machine others go on until then.
-        """
-        for name in names:
-            self.nodes[name].process.send_signal(signal.SIGSTOP)
-        for name in names:
-            os.waitid(os.P_PID, self.nodes[name].process.pid, os.WSTOPPED)
-
-    @contextlib.contextmanager
-    def held(self, *names: str) -> Iterator[None]:
-        """Suspend nodes meanwhile."""
-        self.hold(*names)
-        try:
-            yield
-        finally:
-            for name in names:
-                self.nodes[name].process.send_signal(signal.SIGCONT)
+            self.processes.start(name, *more, *(() if core == "auto" else ("--core", core)), **environment)
+        self.processes.wait_for(*names)
 
     def run(self, command: str, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         words = command.split()  # "members list": the options follow both.
@@ -229,6 +159,7 @@ class Cluster:
     def end(self) -> None:
         for running in [*self.nodes.values(), *self.others]:
             running.end()
+        self.processes.close()
 
 
 def succeeded(done: subprocess.CompletedProcess[str]) -> subprocess.CompletedProcess[str]:

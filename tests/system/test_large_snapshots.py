@@ -17,8 +17,9 @@ import pytest
 
 from raftplug import Client
 from raftplug.storage.disk import DirectoryStorage
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.processes import Running, installed, server
+from support.processes import installed, server
 from support.waiting import wait_until
 
 __all__ = ["server"]
@@ -92,7 +93,8 @@ class Large:
         self.path = installed(directory, "large", MACHINE)
         self.server = server
         self.directory = directory
-        self.nodes: dict[str, Running] = {}
+        self.processes = NodeProcesses("large", (), url=server.url, directory=directory, group="g")
+        self.nodes = self.processes.nodes
         self.client = Client(server.url, group="g")
         self.written = 0
         self.longest_s = 0.0
@@ -100,17 +102,13 @@ class Large:
         self._writing = False
 
     def start(self, *names: str, bootstrap: bool = False) -> None:
+        options = ["--peers", ",".join(NODES), "--bootstrap"] if bootstrap else []
+        # A snapshot when the test says so; and a busy machine changes no leader: the next one needs no snapshot.
+        more = {"SNAPSHOT_ENTRIES": "0", "KEEP_ENTRIES": "0", "ELECTION_TIMEOUT_MS": "2000"}
+        environment = {f"RAFTPLUG_{key}": value for key, value in more.items()}
         for name in names:
-            options = ["--id", name, "--machine", "large", "--data-dir", str(self.directory / name)]
-            options += ["--redis", self.server.url, "--group", "g"]
-            options += ["--peers", ",".join(NODES), "--bootstrap"] if bootstrap else []
-            # A snapshot when the test says so; and a busy machine changes no leader: the next one needs no snapshot.
-            more = {"SNAPSHOT_ENTRIES": "0", "KEEP_ENTRIES": "0", "ELECTION_TIMEOUT_MS": "2000"}
-            environment = {f"RAFTPLUG_{key}": value for key, value in more.items()}
-            log = self.directory / f"{name}.log"
-            self.nodes[name] = Running(log, "node", *options, PYTHONPATH=self.path, **environment)
-        for name in names:
-            self.nodes[name].wait_for_line(rf"^{name}: node of group g, ")
+            self.processes.start(name, *options, PYTHONPATH=self.path, **environment)
+        self.processes.wait_for(*names)
 
     def row(self, name: str) -> dict[str, Any]:
         rows = {row["id"]: row for row in self.client.status()["nodes"]}

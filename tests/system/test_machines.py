@@ -50,19 +50,15 @@ class Odd:
 
     def __init__(self, server: EmbeddedServer, directory: Path) -> None:
         self.path = installed(directory, "odd", MACHINE)
-        self.cluster = Cluster(server, directory)
+        self.cluster = Cluster(server, directory, machine="odd")
         self.server = server
         self.directory = directory
 
     def start(self, **environment: dict[str, str]) -> None:
-        nodes = self.cluster.nodes
         for name in PEERS:
-            options = ("--id", name, "--machine", "odd", "--data-dir", str(self.directory / name), "--bootstrap")
-            options += ("--peers", ",".join(PEERS), *self.cluster.options)
             more = {"PYTHONPATH": self.path, "RAFTPLUG_DIGEST_ENTRIES": "20", **environment.get(name, {})}
-            nodes[name] = Running(self.directory / f"{name}.log", "node", *options, **more)
-        for name in PEERS:
-            nodes[name].wait_for_line(rf"^{name}: node of group g, ")
+            self.cluster.processes.start(name, "--bootstrap", "--peers", ",".join(PEERS), **more)
+        self.cluster.processes.wait_for(*PEERS)
         wait_until(lambda: self.status()["leader"], "a leader")
 
     def status(self) -> dict[str, Any]:

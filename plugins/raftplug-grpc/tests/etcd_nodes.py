@@ -1,6 +1,5 @@
 """Node processes that serve etcd's gRPC API, and clients for them."""
 
-import os
 import subprocess
 import sys
 import tempfile
@@ -10,12 +9,10 @@ from pathlib import Path
 import grpc
 from aetcd import rpc
 
-from raftplug import Client
-from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.testing import NodeProcesses
 
 sys.path += [str(Path(__file__).parents[3] / each) for each in ("tests", "plugins/raftplug-http/tests")]
 from support.ports import free_ports
-from support.waiting import wait_until
 
 
 class Stubs(rpc.KVStub, rpc.WatchStub, rpc.LeaseStub, rpc.ClusterStub, rpc.MaintenanceStub, rpc.AuthStub):
@@ -28,53 +25,32 @@ class Stubs(rpc.KVStub, rpc.WatchStub, rpc.LeaseStub, rpc.ClusterStub, rpc.Maint
             stub.__init__(self, self.channel)
 
 
-class Nodes:
-    def __init__(self, redis, directory, count, options, settings):
-        self.redis, self.directory, self.options, self.processes = redis, directory, options, {}
+class Nodes(NodeProcesses):
+    def __init__(self, directory, count, options, settings):
         self.addresses = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(count), 1)}
         self.address = self.addresses["n1"]
-        (directory / "settings.toml").write_text(f"[raftplug]\n{settings}")
+        (file := directory / "settings.toml").write_text(f"[raftplug]\n{settings}")
+        words = {id: ["--config", str(file), "--serve", f"etcd://{at}{options}"] for id, at in self.addresses.items()}
+        super().__init__("kv", list(words), directory=directory, options=words.get)
 
-    def start(self, id):
-        words = f"-m raftplug node --machine kv --bootstrap --id {id} --data-dir {id} --config settings.toml".split()
-        words += ["--redis", self.redis, "--peers", ",".join(self.addresses)]
-        words += ["--serve", f"etcd://{self.addresses[id]}{self.options}"]
-        with (self.directory / f"{id}.log").open("w") as log:
-            env = {**os.environ, "TMPDIR": str(self.directory)}
-            self.processes[id] = subprocess.Popen([sys.executable, *words], cwd=self.directory, stderr=log, env=env)
+    def start(self, id, *options):
+        return super().start(id, *options, TMPDIR=str(self.directory))
 
     def log(self, id="n1"):
-        return (self.directory / f"{id}.log").read_text()
+        return self.nodes[id].stderr()
 
     def wait(self, id):
-        wait_until(lambda: "serves etcd" in self.log(id) or self.processes[id].poll() is not None, "the service")
-        assert self.processes[id].poll() is None, self.log(id)
-
-    def kill(self, id):
-        self.processes[id].kill()
-        self.processes[id].wait()
-
-    def leader(self):
-        with Client(self.redis) as client:
-            client.read({"op": "status"}, timeout=60)
-            return wait_until(lambda: client.status()["leader"], "a leader")
+        self.nodes[id].wait_for_line("serves etcd")
 
 
 @contextmanager
 def nodes(count=1, options="", settings=""):
-    with EmbeddedServer() as server, tempfile.TemporaryDirectory() as directory:
-        cluster = Nodes(server.url, Path(directory), count, options, settings)
-        try:
-            for step in (cluster.start, cluster.wait):
-                for id in cluster.addresses:
-                    step(id)
-            cluster.leader()
-            yield cluster
-            for id in cluster.addresses:
-                assert "Traceback" not in cluster.log(id), cluster.log(id)
-        finally:
-            for id in cluster.processes:
-                cluster.kill(id)
+    with tempfile.TemporaryDirectory() as directory, Nodes(Path(directory), count, options, settings) as cluster:
+        for id in cluster.addresses:
+            cluster.wait(id)
+        yield cluster
+        for id in cluster.nodes:
+            assert "Traceback" not in cluster.log(id), cluster.log(id)
 
 
 def etcdctl_command(address, words):

@@ -150,13 +150,13 @@ def test_the_quota_raises_an_alarm_and_streams_are_limited():
         assert not etcd.Alarm(rpc.AlarmRequest()).alarms
         with watching(etcd, key=b"a") as stream:
             assert refusal(next, etcd.Watch(iter([]))) == (8, "etcdserver: too many requests")
-            cluster.processes["n1"].terminate()
-            assert refusal(next, stream)[0] == 14 and cluster.processes["n1"].wait() == 0
+            cluster.nodes["n1"].process.terminate()
+            assert refusal(next, stream)[0] == 14 and cluster.nodes["n1"].process.wait() == 0
 
 
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")
 def test_idle_connections_displace_no_watcher_and_shut_out_no_client(cluster, etcd):
-    resource.prlimit(cluster.processes["n1"].pid, resource.RLIMIT_NOFILE, (256, 256))
+    resource.prlimit(cluster.nodes["n1"].process.pid, resource.RLIMIT_NOFILE, (256, 256))
     with watching(etcd, key=b"idle") as stream, ExitStack() as idle:
         for _ in range(300):
             each = idle.enter_context(socket.create_connection(tuple(cluster.address.split(":"))))

@@ -27,13 +27,12 @@ from typing import Any
 
 import click
 
-from raftplug import Client
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.ports import free_ports
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
-from support.processes import Running
 from support.waiting import wait_until
 
 IDS = ("n1", "n2", "n3")
@@ -50,31 +49,18 @@ def tell(text: str) -> None:
 wait_for = partial(wait_until, timeout=PATIENCE_S)
 
 
-class Nodes:
+class Nodes(NodeProcesses):
     """Three nodes with gateways."""
 
-    def __init__(self, directory: Path, server: EmbeddedServer, stack: ExitStack) -> None:
-        self._directory = directory
-        self._server = server
+    def __init__(self, directory: Path, server: EmbeddedServer) -> None:
         self.addresses = dict(zip(IDS, (f"127.0.0.1:{port}" for port in free_ports(3)), strict=True))
-        self._running: dict[str, Running] = {}
-        for id in IDS:
-            self.start(id, "--peers", ",".join(IDS), "--bootstrap")
-            stack.callback(lambda id=id: self._running[id].end())
-        self.client = stack.enter_context(Client(server.url))
-        self.client.read({"op": "status"}, timeout=60)
-
-    def start(self, id: str, *more: str) -> None:
-        """Start a node, or start it again."""
-        words = ["node", "--id", id, "--machine", "kv", "--data-dir", str(self._directory / id)]
-        words += ["--redis", self._server.url, "--serve", f"http://{self.addresses[id]}", *more]
-        self._running[id] = Running(self._directory / f"{id}.log", *words)
-
-    def kill_leader(self) -> str:
-        """Kill the leader.  Returns its id."""
-        leader: str = wait_for(lambda: self.client.status()["leader"], "the nodes have a leader")
-        self._running[leader].end()
-        return leader
+        super().__init__(
+            "kv",
+            IDS,
+            url=server.url,
+            directory=directory,
+            options=lambda id: ("--serve", f"http://{self.addresses[id]}"),
+        )
 
 
 class Postgres:
@@ -191,7 +177,7 @@ def fail_over(both: list[Postgres], nodes: Nodes, writer: Writer, with_leader: b
     leader = ""
     if with_leader:
         time.sleep(TTL_S - 4)
-        leader = nodes.kill_leader()
+        nodes.kill(leader := nodes.leader())
         tell(f"killed {leader}, which led the nodes")
     wait_for(new.is_primary, f"{new.name} is promoted")
     tell(f"{new.name} is the primary, {time.monotonic() - killed_at:.1f} s later")
@@ -218,7 +204,7 @@ def main(rounds: int, patroni: str, keep: bool) -> None:
             tell(f"logs are in {directory}")
         else:
             stack.callback(shutil.rmtree, directory, ignore_errors=True)
-        nodes = Nodes(directory, stack.enter_context(EmbeddedServer()), stack)
+        nodes = stack.enter_context(Nodes(directory, stack.enter_context(EmbeddedServer())))
         both = []
         for name in ("a", "b"):
             both.append(Postgres(name, directory, nodes, patroni, binaries))

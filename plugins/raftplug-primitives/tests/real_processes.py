@@ -29,11 +29,11 @@ from raftplug_primitives import Lock
 
 from raftplug import Client
 from raftplug.errors import ClusterError
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
-from support.processes import Running
 from support.waiting import wait_until
 
 IDS = ("n1", "n2", "n3")
@@ -134,18 +134,12 @@ class Run:
         self.database = database
         self.server = server
         self.redis = stack.enter_context(redis.Redis.from_url(server.url))
-        self.directory = directory
         self.stack = stack
-        self.nodes: dict[str, Running] = {}
-        self.workers: list[subprocess.Popen[bytes]] = []
-        self.client = stack.enter_context(Client(server.url, "locks"))
-
-    def start(self, id: str, *options: str) -> None:
-        place = ("--redis", self.server.url, "--group", "locks", "--data-dir", str(self.directory / id))
-        self.nodes[id] = Running(
-            self.directory / "log", "node", "--id", id, "--machine", "primitives", *place, *options
+        self.nodes = stack.enter_context(
+            NodeProcesses("primitives", url=server.url, directory=directory, group="locks")
         )
-        self.stack.callback(self.nodes[id].end)
+        self.workers: list[subprocess.Popen[bytes]] = []
+        self.client = self.nodes.client
 
     def employ(self, file: Path) -> None:
         """Start the holders, and wait until they work."""
@@ -169,9 +163,9 @@ class Run:
     def kill_leader(self) -> None:
         leader = self.client.status()["leader"]
         if leader is not None:
-            self.nodes[leader].end()
+            self.nodes.kill(leader)
             time.sleep(0.5)
-            self.start(leader)
+            self.nodes.start(leader)
 
     def suspend_holders(self) -> None:
         """Until others have got their locks."""
@@ -199,9 +193,6 @@ def run(seconds: float) -> Outcome:
         database = stack.enter_context(closing(sqlite3.connect(file)))
         database.executescript(f"PRAGMA journal_mode = WAL; {TABLES}")
         run = Run(stack.enter_context(EmbeddedServer()), directory, database, stack)
-        for id in IDS:
-            run.start(id, "--peers", ",".join(IDS), "--bootstrap")
-        run.client.propose({"op": "release", "ticket": 0}, timeout=60)
         run.employ(file)
         ends_at = time.monotonic() + seconds
         for fault in itertools.cycle((run.suspend_holders, run.kill_leader, run.flush)):

@@ -69,8 +69,8 @@ def run(broker, count, aof):
             elif client:
                 while not (leader := client.status(30)["leader"]):
                     time.sleep(0.1)
-                kill(processes.nodes[leader])
-                processes.node(leader)
+                processes.nodes.kill(leader)
+                processes.nodes.start(leader)
         producing.result()
         wait_for(count, 120)  # The Redis broker looks for expired tasks every 100 s.
         time.sleep(1.2 * TTL_S)

@@ -8,7 +8,7 @@ import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from raftplug import Client
+from raftplug.testing import NodeProcesses
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
@@ -37,7 +37,7 @@ class Processes(ExitStack):
     def __init__(self, directory):
         super().__init__()
         self.directory = Path(directory)
-        self.nodes, self.ports = {}, {}
+        self.ports = {}
 
     def run(self, name, *command, **environment):
         with open(self.directory / f"{name}.log", "ab") as log:
@@ -54,25 +54,14 @@ class Processes(ExitStack):
 
     def cluster(self, url, count=3, options=""):
         """Start nodes that serve beanstalkd on `ports`, and return a client."""
-        self.url, self.options = url, options
+        self.url = url
         self.ports = {f"n{number}": port for number, port in enumerate(free_ports(count), 1)}
-        for id in self.ports:
-            self.node(id, "--bootstrap", "--peers", ",".join(self.ports))
+        serve = {id: ("--serve", f"beanstalkd://127.0.0.1:{port}{options}") for id, port in self.ports.items()}
+        nodes = NodeProcesses("queue", list(serve), url=url, directory=self.directory, group="queue", options=serve.get)
+        self.nodes = self.enter_context(nodes)
         for port in self.ports.values():
             wait_for_port(port)
-        client = self.enter_context(Client(url, "queue"))
-        client.read({"op": "totals"}, 60)
-        return client
-
-    def node(self, id, *more):
-        options = ["--id", id, "--redis", self.url, "--group", "queue", "--machine", "queue"]
-        options += [
-            "--data-dir",
-            self.directory / id,
-            "--serve",
-            f"beanstalkd://127.0.0.1:{self.ports[id]}{self.options}",
-        ]
-        self.nodes[id] = self.run(id, sys.executable, "-m", "raftplug", "node", *options, *more)
+        return nodes.client
 
     def worker(self, app, name, *options):
         """Start a worker for an application of `queue_tasks.make`."""

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import beanstalkd_oracle
 import pytest
-from queue_cluster import Processes, Wire, kill, wait_for_port
+from queue_cluster import Processes, Wire, wait_for_port
 from raftplug_queue.beanstalkd.service import listener_of
 
 from raftplug.errors import InvalidArgument
@@ -25,7 +25,7 @@ def processes(tmp_path_factory):
     with EmbeddedServer() as server, Processes(tmp_path_factory.mktemp("nodes")) as processes:
         processes.cluster(server.url, 1, "?ttl=5s")
         yield processes
-    assert "Traceback" not in (processes.directory / "n1.log").read_text()
+    assert "Traceback" not in "".join(each.read_text() for each in processes.directory.glob("n1.log/*"))
 
 
 @pytest.fixture
@@ -112,8 +112,8 @@ def test_the_jobs_of_a_killed_node_return_with_its_lease(processes, port, connec
     wire = connect()
     wire("put 0 0 3600 1\r\nx")
     reserved = wire("reserve")
-    kill(processes.nodes["n1"])
-    processes.node("n1")
+    processes.nodes.kill("n1")
+    processes.nodes.start("n1")
     wait_for_port(port)
     assert connect()("reserve") == reserved
 

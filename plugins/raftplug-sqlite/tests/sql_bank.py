@@ -11,11 +11,15 @@ import time
 import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import sqlalchemy as sa
 from raftplug_sqlite.dbapi import CommitUnknown
-from sql_cluster import Cluster
 from sqlalchemy.orm import Session, declarative_base
+
+from raftplug.testing import NodeProcesses
+
+sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
 from support.waiting import wait_until
 
@@ -78,7 +82,7 @@ def verify(cluster, outcomes, id):
 
 
 def run(seconds):
-    with Cluster() as cluster, ThreadPoolExecutor(8) as pool:
+    with NodeProcesses("sqlite") as cluster, ThreadPoolExecutor(8) as pool:
         engine = sa.create_engine("sqlite+raftplug://", connect_args={"url": cluster.server.url}, pool_size=8)
         cluster.callback(engine.dispose)
         Base.metadata.create_all(engine)

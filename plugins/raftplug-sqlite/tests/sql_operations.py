@@ -10,11 +10,15 @@ import signal
 import subprocess
 import sys
 import tempfile
+from pathlib import Path
 from unittest.mock import patch
 
 import apsw
 from raftplug_sqlite import connect
-from sql_cluster import Cluster
+
+from raftplug.testing import NodeProcesses
+
+sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
 from support.waiting import wait_until
 
@@ -29,7 +33,7 @@ def check_rows(cluster, ids, expected):
 
 
 def full_disk():
-    with Cluster() as cluster:
+    with NodeProcesses("sqlite") as cluster:
         small, db = cluster.directory / "n4", connect(cluster.client, autocommit=True)
         small.mkdir()
         subprocess.check_call(["mount", "-t", "tmpfs", "-o", "size=60m", "tmpfs", small])
@@ -59,7 +63,7 @@ def restart_each(cluster, *options):
 
 def upgrade(site):
     subprocess.check_call([sys.executable, "-m", "pip", "install", "-q", "--target", site, f"apsw=={EARLIER}.*"])
-    with patch.dict(os.environ, PYTHONPATH=site), Cluster() as cluster:
+    with patch.dict(os.environ, PYTHONPATH=site), NodeProcesses("sqlite") as cluster:
         del os.environ["PYTHONPATH"]
         db = connect(cluster.client, autocommit=True)
         db.execute("CREATE TABLE t(v, data)")

@@ -9,9 +9,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from sql_cluster import Cluster
 from sqlalchemy.testing import exclusions
 from sqlalchemy.testing.requirements import SuiteRequirements
+
+from raftplug.testing import NodeProcesses
 
 UNSUPPORTED = {
     "schemas": "ATTACH is refused",
@@ -42,7 +43,7 @@ FILES = {
 }
 
 if __name__ == "__main__":
-    with Cluster() as cluster:
+    with NodeProcesses("sqlite") as cluster:
         for name, text in FILES.items():
             (cluster.directory / name).write_text(text)
         url = f"sqlite+raftplug:///default?timeout=5&url={cluster.server.url}"

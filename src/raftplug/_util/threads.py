@@ -49,9 +49,10 @@ class Clock:
         self.monotonic: Callable[[], float] = time.monotonic
         self.boottime: Callable[[], float] = time.monotonic if boot is None else partial(time.clock_gettime, boot)
         self.wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
-        self.sleep: Callable[[float], object] = time.sleep
-        self.event: Callable[[], threading.Event] = threading.Event
-        self.queue: Callable[[], Any] = queue.SimpleQueue
+        # Looked up at each call: gevent may replace these after raftplug was imported.
+        self.sleep: Callable[[float], object] = lambda seconds: time.sleep(seconds)
+        self.event: Callable[[], threading.Event] = lambda: threading.Event()
+        self.queue: Callable[[], Any] = lambda: queue.SimpleQueue()
 
     def start(self, name: str, target: Callable[..., object], *arguments: Any) -> threading.Thread:
         """Start a thread that uses this clock, as the function `start` does."""

@@ -3,6 +3,7 @@
 nodes.py            `ThreeNodes`: a whole cluster in the process of a test
 virtual.py          `VirtualCluster`: the same on a virtual clock
 clock.py            that clock, and the threads that run on it
+processes.py        `NodeProcesses`: a cluster whose nodes are processes
 timers.py           `advance`: logged time for a `Replicated` object in a unit test
 fixtures.py         pytest fixtures: a cluster on fakeredis
 kits/               what the state machine, transport or service of a plugin must hold
@@ -17,11 +18,19 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from raftplug.testing.nodes import ThreeNodes as ThreeNodes
+    from raftplug.testing.processes import NodeProcesses as NodeProcesses
+    from raftplug.testing.processes import Process as Process
     from raftplug.testing.timers import advance as advance
     from raftplug.testing.virtual import VirtualCluster as VirtualCluster
 
-__all__ = ["ThreeNodes", "VirtualCluster", "advance"]
-_HOMES = {"ThreeNodes": "nodes", "VirtualCluster": "virtual", "advance": "timers"}
+__all__ = ["NodeProcesses", "Process", "ThreeNodes", "VirtualCluster", "advance"]
+_HOMES = {
+    "NodeProcesses": "processes",
+    "Process": "processes",
+    "ThreeNodes": "nodes",
+    "VirtualCluster": "virtual",
+    "advance": "timers",
+}
 
 
 def __getattr__(name: str) -> Any:

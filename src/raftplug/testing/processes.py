@@ -1,0 +1,201 @@
+"""`NodeProcesses`: a cluster whose nodes are `raftplug node` processes, for tests and benchmarks."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final, Self
+
+from raftplug.client.client import Client
+from raftplug.transport.embedded_server import EmbeddedServer
+
+_PATIENCE_S: Final = 60.0
+_TIME_AND_LEVEL: Final = re.compile(r"^\S+Z (DEBUG|INFO|WARNING|ERROR) ", re.MULTILINE)
+
+
+class Process:
+    """Starts `raftplug ARGUMENTS` with this interpreter, and writes its output to files.
+
+    Args:
+        directory: where the files are created; several processes may share it.
+        arguments: the command and its options.
+        stdin: as for `subprocess.Popen`.
+        environment: variables to add to the environment.
+
+    Attributes:
+        process: the `subprocess.Popen` object.
+    """
+
+    def __init__(self, directory: Path, *arguments: str, stdin: Any = subprocess.DEVNULL, **environment: str) -> None:
+        directory.mkdir(exist_ok=True, parents=True)
+        number = len(list(directory.iterdir()))
+        self._out, self._err = directory / f"{number}.out", directory / f"{number}.err"
+        command = [sys.executable, "-m", "raftplug", *arguments]
+        env = {**os.environ, "PYTHONWARNINGS": "default", **environment}
+        with self._out.open("wb") as out, self._err.open("wb") as err:
+            self.process = subprocess.Popen(command, stdin=stdin, stdout=out, stderr=err, env=env)
+
+    def stdout(self) -> str:
+        """Return what the process has written to its standard output so far."""
+        return self._out.read_text()
+
+    def stderr(self) -> str:
+        """Return what the process has written to its standard error so far; for a node, its log."""
+        return self._err.read_text()
+
+    def wait_for_line(self, pattern: str) -> str:
+        """Wait for a line of the standard error that matches a regular expression; return it without time and level.
+
+        Raises:
+            AssertionError: the process ended without such a line, or a minute passed.
+        """
+        until = time.monotonic() + _PATIENCE_S
+        while True:
+            code, text = self.process.poll(), self.stderr()
+            for line in _TIME_AND_LEVEL.sub("", text).splitlines():
+                if re.search(pattern, line):
+                    return line
+            if code is not None or time.monotonic() > until:
+                state = "still runs" if code is None else f"ended with {code}"
+                raise AssertionError(f"no line matches {pattern!r}, and the process {state}:\n{text}")
+            time.sleep(0.01)
+
+    def end(self, number: int = signal.SIGKILL) -> int:
+        """Send a signal unless the process has ended, and `wait`."""
+        self.process.send_signal(number)
+        return self.wait()
+
+    def wait(self) -> int:
+        """Wait up to a minute until the process has ended, and return its exit code."""
+        return self.process.wait(_PATIENCE_S)
+
+
+class NodeProcesses(contextlib.ExitStack):
+    """Nodes in processes of their own.  The `with` block begins once they have a leader, and its end kills them.
+
+    ::
+
+        with NodeProcesses("kv") as cluster:
+            cluster.kill(leader := cluster.leader())
+            KV(cluster.client).put(b"a", b"1")
+            cluster.start(leader)
+
+    It is a `contextlib.ExitStack`, so further resources can be closed with it.
+
+    Args:
+        machine: the name of an installed state machine.
+        ids: the initial voters; with none, the block begins without nodes.
+        url: the transport's URL; by default an `EmbeddedServer` is started.
+        directory: holds the data directories and logs; by default a temporary one, which the end removes.
+        group: the group's name.
+        prefix: the prefix of every Redis key.
+        options: returns further options of `raftplug node` for an id, such as `--serve`; called at each start.
+
+    Attributes:
+        nodes: the last `Process` of each node that was started and not killed, by id.
+        url, directory: as given, or as chosen when the block begins.
+        server: the `EmbeddedServer`, if no `url` was given.
+    """
+
+    server: EmbeddedServer
+
+    def __init__(
+        self,
+        machine: str,
+        ids: Sequence[str] = ("n1", "n2", "n3"),
+        *,
+        url: str | None = None,
+        directory: Path | None = None,
+        group: str = "default",
+        prefix: str = "raftplug",
+        options: Callable[[str], Sequence[str]] = lambda id: (),
+    ) -> None:
+        super().__init__()
+        self.nodes: dict[str, Process] = {}
+        self.url, self.directory = url or "", directory or Path()
+        self._machine, self._ids, self._group, self._prefix, self._options = machine, ids, group, prefix, options
+        self._is_temporary = directory is None
+
+    def __enter__(self) -> Self:
+        try:
+            if self._is_temporary:
+                self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-")))
+            if not self.url:
+                self.server = self.enter_context(EmbeddedServer())
+                self.url = self.server.url
+            for id in self._ids:
+                self.start(id, "--bootstrap", "--peers", ",".join(self._ids))
+            self.wait_for(*self._ids)
+            if self._ids:
+                self.client.members(_PATIENCE_S)
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    @cached_property
+    def client(self) -> Client:
+        """A client of the group, in this process."""
+        return self.enter_context(Client(self.url, self._group, prefix=self._prefix))
+
+    def start(self, id: str, *options: str, **environment: str) -> Process:
+        """Start or restart a node, without waiting for it.
+
+        Args:
+            id: the node's id, which is also the name of its data directory.
+            options: further options of `raftplug node`, such as `--auto-join` for a new node.
+            environment: variables to add to its environment.
+        """
+        words = ["node", "--id", id, "--machine", self._machine, "--data-dir", str(self.directory / id)]
+        words += ["--url", self.url, "--group", self._group, "--prefix", self._prefix, *self._options(id), *options]
+        process = Process(self.directory / f"{id}.log", *words, stdin=subprocess.DEVNULL, **environment)
+        self.callback(process.end)
+        self.nodes[id] = process
+        return process
+
+    def wait_for(self, *ids: str) -> None:
+        """Wait until these nodes have started.  Raises AssertionError, with its log, for one that does not."""
+        for id in ids:
+            self.nodes[id].wait_for_line(rf"^{re.escape(id)}: node of ")
+
+    def kill(self, *ids: str) -> None:
+        """Kill nodes with SIGKILL.  Their data directories remain.  Raises AssertionError for one that had ended."""
+        for id in ids:
+            process = self.nodes.pop(id)
+            if (code := process.end()) != -signal.SIGKILL:
+                raise AssertionError(f"{id} had ended with {code}:\n{process.stderr()}")
+
+    def pause(self, *ids: str) -> None:
+        """Suspend nodes with SIGSTOP, and wait until they are stopped."""
+        for id in ids:
+            self.nodes[id].process.send_signal(signal.SIGSTOP)
+        for id in ids:
+            os.waitpid(self.nodes[id].process.pid, os.WUNTRACED)
+
+    @contextlib.contextmanager
+    def paused(self, *ids: str) -> Iterator[None]:
+        """Suspend nodes for the duration of a `with` block."""
+        self.pause(*ids)
+        try:
+            yield
+        finally:
+            for id in ids:
+                self.nodes[id].process.send_signal(signal.SIGCONT)
+
+    def leader(self) -> str:
+        """Wait up to a minute until one of `nodes` leads, and return its id.  Raises AssertionError otherwise."""
+        until = time.monotonic() + _PATIENCE_S
+        while (leader := str(self.client.status()["leader"])) not in self.nodes:
+            if time.monotonic() > until:
+                raise AssertionError("no leader was elected within a minute")
+            time.sleep(0.02)
+        return leader
