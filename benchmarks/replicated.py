@@ -19,6 +19,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -131,9 +132,9 @@ def under_load(items: int) -> dict[str, float]:
         writer = threading.Thread(target=keep_writing)
         writer.start()
         began = time.monotonic()
-        for id in PEERS:
-            client.snapshot(id, 600)
-        snapshot_s = (time.monotonic() - began) / len(PEERS)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda id: client.snapshot(id, 600), PEERS))
+        snapshot_s = time.monotonic() - began
         collection_s = max(client.read(["collect"], 60, at=id) for id in PEERS)
         done.set()
         writer.join()

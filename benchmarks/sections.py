@@ -316,7 +316,7 @@ def replicated(smoke: bool) -> Section:
     size = found["bytes.tracked"]
     text = (
         f"A record takes {number(size)} bytes, {times([size / found['bytes.bare']])}"
-        f" as many as in the bare class. With {items:,} records on three node processes, a snapshot takes "
+        f" as many as in the bare class. With {items:,} records on three node processes, their snapshots take "
         f"{number(found['snapshot_s'], 2)} s and a full garbage collection {number(found['collection_ms'], 2)} ms. "
         f"Meanwhile the slowest write takes {number(found['write_ms'], 2)} ms; elections: {found['elections']}."
     )

@@ -33,6 +33,8 @@ _SEEN, _NEW = 0, 1
 _CLASSES: Final = tuple(TRACKED.values())  # A snapshot has their positions: only append.
 _POSITIONS: Final = {kind: position for position, kind in enumerate(_CLASSES)}
 _PART_BYTES: Final = 16 << 10
+_BATCH: Final = 15  # Values that are packed as one list, whose header of one byte is dropped.
+_SHARDS: Final = 31
 _FEW: Final = 128
 _AT_ONCE: Final = 4_096  # Values that are loaded without giving other threads a turn.
 
@@ -55,7 +57,10 @@ class Capture:
     ) -> None:
         self._types, self._factory_name = types, factory_name
         self._table: list[Any] = [subject, *roots]
-        self._numbers = {id(each): number for number, each in enumerate(self._table)}
+        # By id, in many dicts: growing or freeing a single one would hold the GIL for too long.
+        self._numbers: list[dict[int, int]] = [{} for _ in range(_SHARDS)]
+        for number, each in enumerate(self._table):
+            self._numbers[id(each) % _SHARDS][id(each)] = number
         self._written = 1
         self._preserved: dict[int, tuple[Tracked, Any]] = {}
         self._lock = threading.Lock()
@@ -63,7 +68,7 @@ class Capture:
     def preserve(self, target: Tracked) -> None:
         """Keep the content of an object that is about to change, unless it is kept or written already."""
         key = id(target)
-        number = self._numbers.get(key)
+        number = self._numbers[key % _SHARDS].get(key)
         if key not in self._preserved and (number is None or number >= self._written):
             with self._lock:
                 self._preserved[key] = target, target._content_()
@@ -77,25 +82,29 @@ class Capture:
                 kept = self._preserved.pop(id(target), None)
                 content = kept[1] if kept else target if type(target) is dict else target._content_()
                 self._written += 1
-            if type(content) is list:
-                part += pack(len(content))
-            else:
-                if self._types.hidden and isinstance(target, Record):
-                    content = self._types.visible(content, target.__class__)
-                part += pack(2 * len(content))
-                content = chain.from_iterable(content.items())
-            for value in content:
-                part += pack(value)
+            if self._types.hidden and isinstance(target, Record):
+                content = self._types.visible(content, target.__class__)
+            count = len(content)
+            if type(content) is not list:
+                count, content = 2 * count, chain.from_iterable(content.items())
+            values = iter(content)
+            batch = [count, *islice(values, _BATCH - 1)]
+            while batch:
+                part += pack(batch)[1:]
                 if len(part) >= _PART_BYTES:
                     yield bytes(part)
                     part.clear()
+                batch = [*islice(values, _BATCH)] if len(batch) == _BATCH else []
         done(len(self._table))
+        for numbers in self._numbers:
+            numbers.clear()
         yield bytes(part)
 
     def _form(self, value: Any) -> Any:
         if not isinstance(value, Tracked):
             return immutable_form(value, self._types)
-        number = self._numbers.setdefault(id(value), len(self._table))
+        key = id(value)
+        number = self._numbers[key % _SHARDS].setdefault(key, len(self._table))
         if number < len(self._table):
             return {_SEEN: number}
         self._table.append(value)
