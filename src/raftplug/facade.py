@@ -48,7 +48,7 @@ Steps = Generator["Future", Any, T]
 
 
 def sync(steps: Callable[P, Steps[T]]) -> Callable[P, T]:
-    """Make a function that waits for each future, and returns what the generator returns.
+    """Turn a generator function into a blocking function that waits for each yielded future.
 
     The function raises InvalidArgument where a thread must not wait, as the methods of `Client` do.
     """
@@ -74,7 +74,7 @@ def sync(steps: Callable[P, Steps[T]]) -> Callable[P, T]:
 
 
 def coroutine(steps: Callable[P, Steps[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Make a coroutine function that awaits each future, and returns what the generator returns."""
+    """Turn a generator function into a coroutine function that awaits each yielded future."""
 
     @wraps(steps)
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:

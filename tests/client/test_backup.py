@@ -301,7 +301,7 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_is_restore
     with Backup(file) as backup:
         backup.verify()
         assert backup.snapshot.digest.hex() == done["digest"]
-    refused(three.run("backup", str(file)), 2, "is there already")
+    refused(three.run("backup", str(file)), 2, "already exists")
     propose(three, {"op": "put", "key": "after", "value": "the backup"})
     succeeded(three.run("backup", str(file), "--force"))
     with Backup(file) as backup:
@@ -342,7 +342,7 @@ def test_a_restore_into_a_used_directory_or_from_no_backup_is_one_line(three: Cl
     arguments = ("--id", "n1", "--peers", "n1", "--data-dir")
     refused(invoke("restore", str(file), *arguments, str(tmp_path / "n1")), 2, "is not empty")
     file.write_bytes(b"something else")
-    refused(invoke("restore", str(file), *arguments, str(tmp_path / "new")), 1, "no backup")
+    refused(invoke("restore", str(file), *arguments, str(tmp_path / "new")), 1, "not a raftplug backup")
     assert not (tmp_path / "new").exists()
 
 

@@ -405,7 +405,7 @@ def test_insisting_on_a_missing_extension_is_an_error() -> None:
 
 def test_a_core_that_does_not_exist_is_refused() -> None:
     result = run(SAY, RAFTPLUG_CORE="rust")
-    assert "InvalidArgument: RAFTPLUG_CORE=rust cannot be: use auto, cython or python" in result.stderr
+    assert "InvalidArgument: invalid RAFTPLUG_CORE=rust: use auto, cython or python" in result.stderr
     with pytest.raises(InvalidArgument, match="'rust'"):
         cores.load("rust")
 

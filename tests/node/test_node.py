@@ -159,7 +159,7 @@ def test_a_node_that_was_restarted_has_its_state_with_and_without_bootstrap(
     [
         ({"id": "n 1"}, "id 'n 1'"),
         ({"peers": ["n2", "n3"]}, "itself is missing"),
-        ({"peers": ["n1", "n1"]}, "stands twice"),
+        ({"peers": ["n1", "n1"]}, "duplicate id"),
         ({"redis": None}, "give either url="),
         ({"data_dir": None}, "data directory"),
         ({"state_machine": None}, "state machine"),

@@ -155,12 +155,10 @@ def test_a_service_that_ends_is_started_again_later_each_time_and_the_others_go_
         assert service(node, "b")["restarts"] == 0
     pauses = [later - earlier for earlier, later in pairwise(starts)]
     assert all(pause >= least for pause, least in zip(pauses, (0.1, 0.2, 0.4, 0.8), strict=True)), pauses
-    said = [record.getMessage() for record in caplog.records if "started again" in record.getMessage()]
+    said = [record.getMessage() for record in caplog.records if "is restarting" in record.getMessage()]
     errors = ("ValueError: no luck", "SystemExit: 3", "CancelledError", "ValueError: invalid literal for int() with")
     assert len(said) == 4
-    assert all(
-        each.startswith(f"service fails://x is started again: {e}") for each, e in zip(said, errors, strict=True)
-    )
+    assert all(each.startswith(f"service fails://x is restarting: {e}") for each, e in zip(said, errors, strict=True))
 
 
 def test_a_task_of_a_service_that_exits_ends_no_other_service(tmp_path: Path) -> None:
@@ -229,7 +227,7 @@ def test_a_service_that_does_not_end_holds_up_the_stop_of_its_node_for_a_bounded
             assert runs.wait(PATIENCE_S)
         with pytest.raises(Unavailable):
             node.propose(1)
-        assert "a service is still at work 0.2 s after it was cancelled" in caplog.text
+        assert "a service is still running 0.2 s after it was cancelled" in caplog.text
     finally:
         released.set()
     wait_until(lambda: not set(threading.enumerate()) - threads, "its thread ends")
@@ -376,8 +374,8 @@ def no_service(node: Node, group: str, url: str) -> None: ...
         (["echo://x?group=c"], "names the group 'c', which this node does not carry; it carries: a, b"),
         (["echo://x?group=a&group=b"], "names the group 'a,b', which"),
         (["echo://x?group="], "names the group '', which"),
-        (["echo://x", "echo://x"], "a URL stands twice in serve="),
-        ("echo://x", "serve= is a list of URLs"),
+        (["echo://x", "echo://x"], "serve= has a duplicate URL"),
+        ("echo://x", "serve= must be a list of URLs"),
         (["echo:hunter2"], "expected SCHEME://HOST:PORT"),
         (["hunter2"], "invalid serve= URL"),
         ([""], "invalid serve= URL"),
@@ -472,7 +470,7 @@ def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: 
     serves = ("--serve", f"appends://{port}?group=g", "--serve", f"appends://{tmp_path}/missing/port")
     node = Running(tmp_path / "log", "node", *options, *where, *serves, PYTHONPATH=path)
     try:
-        node.wait_for_line("missing/port is started again: FileNotFoundError")
+        node.wait_for_line("missing/port is restarting: FileNotFoundError")
         number = int(wait_until(lambda: port.exists() and port.read_text(), "it listens"))
         with socket.create_connection(("127.0.0.1", number), PATIENCE_S) as client:
             assert client.recv(100) == b"'x'"

@@ -200,6 +200,6 @@ def test_a_client_that_never_learns_the_cluster_id_is_named_while_it_asks(core):
     for _ in range(5):
         world.nodes[leader].cluster.send_message(leader, sender.encode(leader, []))
         world.run(1_000)
-    assert "release 5ebeb5a" in world.driver(leader).status()["problems"][0]
+    assert "release 0.1.0" in world.driver(leader).status()["problems"][0]
     world.run(9_000)
     assert not world.driver(leader).status()["problems"]

@@ -999,7 +999,7 @@ def test_a_disk_that_does_not_give_what_is_there_is_not_called_damage(
     state(path)
     said = opened_under(path, *failures("read", "EIO", when))
     assert "INJECTED" in (tmp_path / "trace").read_text()
-    assert said.startswith("StorageFailed") and "damaged" not in said and "look at the disk" in said, said
+    assert said.startswith("StorageFailed") and "damaged" not in said and "check the disk" in said, said
     assert opened_under(path) == f"value {0 if state is closed else 19}"
 
 
@@ -1019,7 +1019,7 @@ def test_whatever_call_fails_first_the_next_start_finds_everything(
 
 @pytest.mark.skipif(not Path("/proc/self/mem").exists(), reason="there is no file whose first read fails")
 def test_a_backup_that_the_disk_does_not_give_is_not_called_damage() -> None:
-    with pytest.raises(errors.StorageFailed, match="look at the disk"):
+    with pytest.raises(errors.StorageFailed, match="check the disk"):
         Backup("/proc/self/mem")
 
 
@@ -1147,7 +1147,7 @@ def test_a_restore_takes_the_place_of_one_that_was_killed_and_of_nothing_else(tm
     half.mkdir()
     (half / "theirs").write_text("keep")
     before = tree(tmp_path)
-    with pytest.raises(errors.InvalidArgument, match="holds something else"):
+    with pytest.raises(errors.InvalidArgument, match="not from an interrupted restore"):
         restore(tmp_path / "file", tmp_path / "n2", id="n1", peers=["n1"])
     with pytest.raises(errors.InvalidArgument, match="not empty"):
         restore(tmp_path / "file", tmp_path / "n1", id="n1", peers=["n1"])

@@ -104,7 +104,7 @@ def test_an_apply_of_two_seconds_on_every_replica_costs_no_election(odd: Odd, cl
     assert [future.result(0) for future in futures] == [None, None]
     assert client.read(None) == 3
     for name in PEERS:
-        wait_until(lambda name=name: "thread of its own" in odd.problems(name, "notes"), f"{name} says that it is slow")
+        wait_until(lambda name=name: "its own thread" in odd.problems(name, "notes"), f"{name} says that it is slow")
         assert odd.problems(name) == "", "it needs no action"
     assert {row["term"] for row in client.status()["nodes"]} == {row["term"] for row in before["nodes"]}
 

@@ -299,7 +299,7 @@ class Worker:
                     self._clock.start(self._name, self._relieve, claim)
             except Unavailable as error:
                 if not self._retry_at:
-                    _logger.error("%s: %s; what it has to do waits", self._name, error)
+                    _logger.error("%s: %s; its work is delayed", self._name, error)
                 self._retry_at = self._clock.monotonic() + RETRY_S
 
     def stop(self, timeout_s: float | None = None) -> bool:

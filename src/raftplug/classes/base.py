@@ -20,7 +20,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def unchecked(function: F) -> F:
-    """Exempt a function, and what only it calls, from the check for clocks, randomness and I/O.
+    """Exempt a function, and the functions that only it calls, from the check for clocks, randomness and I/O.
 
     Use it where these affect neither the state nor a result, such as a timing that is only logged.
     """
@@ -88,7 +88,7 @@ def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[...,
 
 
 class Replicated(Tracked, metaclass=_Meta):
-    """The base of a plain class that runs as a state machine.
+    """Base class of a plain class that runs as a state machine.
 
     ::
 
@@ -104,7 +104,7 @@ class Replicated(Tracked, metaclass=_Meta):
             def count(self, name):
                 return self.items.get(name, 0)
 
-    The attributes are the state.  Only methods with the mark can change it, and a call that raises changes nothing.
+    The attributes are the state.  Only `@replicated` methods can change it, and a call that raises changes nothing.
     Other public methods are reads.  `raftplug.logged` provides time, ids, random numbers and timers.  A method
     `migrate(self, old_version)` is called once for each version that the state passes.
 
@@ -119,7 +119,7 @@ class Replicated(Tracked, metaclass=_Meta):
     _tag_ = 1
 
     version: ClassVar[int] = 1
-    """Raise it with each change that gives a call other effects, or adds methods, attributes or fields."""
+    """Increase it with each change that gives a call different effects, or adds methods, attributes or fields."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in self.__dict__ and hasattr(type(getattr(type(self), name, None)), "__set__"):

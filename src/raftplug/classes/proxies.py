@@ -57,10 +57,10 @@ def proxy(
 
     Args:
         machine: a class with replicated methods, which the nodes run.
-        client: a client of the group or, for a `Replicated` class, a node that carries it.
-        timeout: seconds for each call; None is no limit.
-        consistency: of the reads; see `Node.read`.
-        group: the group of a node; by default its first.
+        client: a client of the group or, for a `Replicated` class, a node that hosts it.
+        timeout: seconds for each call; None means no limit.
+        consistency: the consistency level of the reads; see `Node.read`.
+        group: the group's name, if `client` is a node; by default its first group.
 
     Raises:
         InvalidArgument: the class has no replicated method.
@@ -242,14 +242,14 @@ def wait(method: Callable[[*Ts], Awaitable[R]], /, *args: *Ts, timeout: float | 
 @overload
 def wait(method: Callable[[*Ts], R], /, *args: *Ts, timeout: float | None = 10.0) -> R: ...
 def wait(method: Any, /, *args: *Ts, timeout: float | None = 10.0) -> Any:
-    """Wait until a method that reads returns a true value, and return that; at the timeout, return the false one.
+    """Wait until a read method returns a true value, and return it.  On timeout, return the last false value.
 
     A node calls the method again after each change of the state, so the caller does not poll.
 
     Args:
-        method: of a proxy, as in `raftplug.wait(shop.is_paid, order_id)`; with that of an `AsyncProxy`, await the call.
+        method: a proxy's method, as in `raftplug.wait(shop.is_paid, order_id)`; with an `AsyncProxy`, await the call.
         args: its arguments.
-        timeout: seconds; None is no limit.
+        timeout: seconds; None means no limit.
     """
     run = _wait_async if inspect.iscoroutinefunction(method) else _wait
     return run(*_read_of(method, args), None, seconds(timeout))
@@ -279,13 +279,13 @@ def watch(method: Callable[[*Ts], Awaitable[R]], /, *args: *Ts, timeout: float |
 @overload
 def watch(method: Callable[[*Ts], R], /, *args: *Ts, timeout: float | None = None) -> Changes[R]: ...
 def watch(method: Any, /, *args: *Ts, timeout: float | None = None) -> Any:
-    """Iterate over the answers of a method that reads: the present one, then each that differs from the last.
+    """Iterate over the results of a read method: first the current one, then each change.
 
     A slow consumer gets the newest answer, and skips those between.
 
     Args:
-        method: of a proxy, as in `for count in raftplug.watch(stock.count, "apples")`.
+        method: a proxy's method, as in `for count in raftplug.watch(stock.count, "apples")`.
         args: its arguments.
-        timeout: seconds without a change after which the iteration ends; None is no limit.
+        timeout: seconds without a change after which the iteration ends; None means no limit.
     """
     return Changes(*_read_of(method, args), seconds(timeout))

@@ -68,7 +68,7 @@ def describe(file: str, group: str, snapshot: StoredSnapshot) -> dict[str, Any]:
 
 
 class Archive:
-    """One backup of several groups.  A file gets its name at the end of the block::
+    """A backup of several groups in one file, which appears under its name when the block ends::
 
         with Archive("all.backup", groups=2) as archive:
             accounts.backup(archive)
@@ -80,7 +80,7 @@ class Archive:
         overwrite: whether an existing file is replaced.
 
     Raises:
-        InvalidArgument: the file exists, or the block did not back up so many different groups.
+        InvalidArgument: the file exists, or the block did not back up that many different groups.
     """
 
     def __init__(self, file: File, groups: int = 1, *, overwrite: bool = False) -> None:
@@ -89,14 +89,14 @@ class Archive:
             if os.path.exists(file) and not os.path.isfile(file):  # Renaming would replace a device or a pipe.
                 raise InvalidArgument(f"{self.name} is not a regular file: give another name, or stream the backup")
             if not overwrite:
-                raise InvalidArgument(f"{self.name} is there already: give another name, or overwrite=True")
+                raise InvalidArgument(f"{self.name} already exists: give another name, or overwrite=True")
         self._file = file
         self._left = groups
         self._groups: set[str] = set()
         self._writer: StreamWriter | None = None
 
     def begin(self, group: str, snapshot: StoredSnapshot) -> StreamWriter:
-        """Write the head of the next group; returns the writer of its bytes."""
+        """Write the header of the next group, and return a writer for its data."""
         if group in self._groups or self._left < 1:
             raise InvalidArgument(f"{self.name} already holds group {group!r}, or all of its groups")
         self._groups.add(group)
@@ -288,13 +288,13 @@ class Backup:
         if len(fixed) < _HEAD.size or fixed[: len(_MAGIC)] != _MAGIC:
             if previous is not None:
                 raise MalformedMessage(f"{self.path} is cut off or damaged after group {previous.group!r}")
-            raise MalformedMessage(f"{self.path} is no backup of raftplug's")
+            raise MalformedMessage(f"{self.path} is not a raftplug backup")
         _, version, length = _HEAD.unpack(fixed)
         if version not in (_VERSION, _VERSION_FOLLOWED):
             raise MalformedMessage(f"{self.path} is a backup of version {version}, this raftplug reads 1 and 2")
         data = self._file.read(min(length, _HEAD_BYTES))
         if self._file.read(_DIGEST_BYTES) != _digest(fixed + data):
-            raise MalformedMessage(f"{self.path} is damaged: its head has another digest")
+            raise MalformedMessage(f"{self.path} is damaged: its header fails its checksum")
         head = codec.decode(data)  # The digest matches, so the fields are those that `StreamWriter` wrote.
         self.group: str = head["group"]
         self.made_at_ms: int = head["made_at_ms"]

@@ -213,7 +213,7 @@ class Runner:
                 # A transport may raise anything.  The pending requests end, and the next turn may work.
                 failures += 1
                 if failures == 1:
-                    log_raised(_logger, error, "a turn of a client failed; what was pending was ended")
+                    log_raised(_logger, error, "the client's event loop failed; pending requests were aborted")
                 loop.abort(error)
                 threads.release_waiting()
                 self.clock.sleep(min(1.0, 0.01 * failures))

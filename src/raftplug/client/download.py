@@ -60,7 +60,7 @@ class Download:
                 reader, self._reader = self._reader, None
                 reader.set_result(data)
             elif now >= self._deadline or fetch.gone:
-                what = "has the snapshot no more" if fetch.gone else "did not give all of the snapshot in time"
+                what = "no longer has the snapshot" if fetch.gone else "did not send the whole snapshot in time"
                 self.abandon(Unavailable(f"{self.source} {what}: try again"))
         if self.is_over:
             return [encode_end(fetch.snapshot)]  # So that the node need not keep it for us.

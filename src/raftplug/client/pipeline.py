@@ -45,16 +45,16 @@ class _Later(Future):
 
 
 class Pipeline:
-    """Operations that are sent together; `Client.pipeline` makes it.
+    """A batch of operations that are sent together; see `Client.pipeline`.
 
-    It is no transaction: each operation has its own outcome, and when one fails, the others are executed all the same.
+    It is not a transaction: each operation has its own outcome, and if one fails, the others are still executed.
     They may be executed in another order when the leader changes, is overloaded, or a message is lost; and a read need
     not show the writes of the same pipeline.  Only one thread or task uses a pipeline at a time.
 
     Args:
         loop: sends the operations.
         send: hands over requests, each with a function of the loop and its further arguments.
-        settings: have the bounds.
+        settings: the source of the size limits.
     """
 
     def __init__(self, loop: ClientLoop, send: Callable[[list[Request]], None], settings: Settings) -> None:
@@ -85,7 +85,7 @@ class Pipeline:
         return self._add(self._loop.read, query, check_consistency(consistency), node)
 
     def _execute(self, *, return_exceptions: bool = False) -> Steps[list[Any]]:
-        """Send the operations, wait until all have ended, and return their results in the order of the calls.
+        """Send the operations, wait until all have completed, and return their results in the order of the calls.
 
         After that the pipeline is empty, and can be used again.
 

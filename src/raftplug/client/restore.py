@@ -85,9 +85,9 @@ def restore(
     with os_errors(directory, "read"):
         if os.path.lexists(directory):
             if not os.path.isdir(directory):
-                raise InvalidArgument(f"{directory} is no directory: give one that is not there yet")
+                raise InvalidArgument(f"{directory} is not a directory: give a path that does not exist yet")
             if os.listdir(directory):
-                raise InvalidArgument(f"{directory} is not empty: give a directory that is not there yet")
+                raise InvalidArgument(f"{directory} is not empty: give a path that does not exist yet")
             if os.path.ismount(directory):
                 raise InvalidArgument(f"{directory} is a mount point: give a directory in it")
         directory = os.path.realpath(directory)
@@ -175,7 +175,7 @@ def _remove_unfinished(path: str) -> None:
     with contextlib.closing(Directory(path, FILE_NAME)) as unfinished:
         if unfinished.lock():
             if set(os.listdir(path)) - unfinished.parts():
-                raise InvalidArgument(f"{path} holds something else than a restore that did not end: move it away")
+                raise InvalidArgument(f"{path} holds files that are not from an interrupted restore: move it away")
             shutil.rmtree(path)
 
 

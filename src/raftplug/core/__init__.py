@@ -83,7 +83,7 @@ def load(name: str) -> SimpleNamespace:
     if name == "python":
         return _PythonCore()
     if name != "cython":
-        raise InvalidArgument(f"core {name!r} cannot be: use 'cython' or 'python'")
+        raise InvalidArgument(f"invalid core {name!r}: use 'cython' or 'python'")
     try:
         return _compiled()
     except _Unusable as reason:
@@ -94,7 +94,7 @@ def _choose() -> tuple[str, str]:
     """The name of the core to use, and the reason in a sentence."""
     wanted = os.environ.get("RAFTPLUG_CORE", "").strip().lower() or "auto"
     if wanted not in ("auto", "cython", "python"):
-        raise InvalidArgument(f"RAFTPLUG_CORE={wanted} cannot be: use auto, cython or python")
+        raise InvalidArgument(f"invalid RAFTPLUG_CORE={wanted}: use auto, cython or python")
     if wanted != "auto":
         return wanted, f"RAFTPLUG_CORE={wanted} asks for it"
     try:

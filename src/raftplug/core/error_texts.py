@@ -234,6 +234,6 @@ def no_state(witness: Id) -> InvalidArgument:
 
 
 DIVERGED_REMEDY = (
-    "stop this node, remove its data directory, and let it join again, once its state machine is mended; if several "
+    "stop this node, remove its data directory, and let it join again, once its state machine is fixed; if several "
     "replicas have diverged, this one may be right: keep a copy of the directory"
 )

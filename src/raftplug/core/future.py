@@ -130,12 +130,12 @@ _here = threading.local()  # `released`: of the asyncio loop that ran in this th
 @cython.trashcan(True)
 @cython.cclass
 class Future:
-    """The outcome of a transition or a read that is under way.  Any thread may call all methods but the setters.
+    """The outcome of a pending transition or read.  Any thread may call all methods but the setters.
 
     It has the interface of `concurrent.futures.Future` and can be awaited in any running asyncio loop, by any number of
     tasks.  It is never cancelled: a proposed transition may be executed in any case.
-    `concurrent.futures.wait` and `as_completed` look inside the standard class and do not take it; `asyncio.gather`,
-    `asyncio.wait_for`, `asyncio.wrap_future` and `add_done_callback` do.
+    `concurrent.futures.wait` and `as_completed` depend on the standard class's internals, and do not accept it;
+    `asyncio.gather`, `asyncio.wait_for`, `asyncio.wrap_future` and `add_done_callback` do.
 
     In annotations, `Future[int]` has a result of type int, and plain `Future` means `Future[Any]`.
 
@@ -204,9 +204,9 @@ class Future:
 
         Raises:
             TimeoutError: it is not done in time; the operation continues.
-            InvalidArgument: `timeout` is no number of seconds; or the future is not done and would never end while this
-                thread waits (a state machine's thread, for example), or in this forked process.
-            RaftplugError: the error with which it ended.
+            InvalidArgument: `timeout` is not a number of seconds; or the future is not done and would never end while
+                this thread waits (a state machine's thread, for example), or in this forked process.
+            RaftplugError: the error with which it failed.
         """
         if timeout is not None:
             timeout = seconds(timeout, past=True)
@@ -290,7 +290,7 @@ class Future:
 
     @cython.ccall
     def set_result(self, value: Any) -> None:
-        """End with `value`.  Called once, by one thread.
+        """Complete the future with `value`.  Called once, by one thread.
 
         Raises:
             InvariantViolated: it is done already.
@@ -302,7 +302,7 @@ class Future:
             self._drain()
 
     def set_exception(self, error: BaseException) -> None:
-        """End with `error`.  Called once, by one thread.
+        """Fail the future with `error`.  Called once, by one thread.
 
         Raises:
             InvariantViolated: it is done already.

@@ -35,13 +35,13 @@ If a future fails or the function raises a RaftplugError, all the leases are ret
 """
 
 BELIEF: Final = 0.9
-"""A holder believes in its lease for this part of the TTL, since clocks may run at speeds that differ by 10 %."""
+"""The fraction of the TTL for which a holder may rely on its lease, since clock rates may differ by 10%."""
 _PERIOD: Final = 1 / 3  # Of the TTL, between renewals.
 _PAUSE: Final = 1 / 30  # Of the TTL, after a renewal that failed.
 
 
 def clock(client: Client | None = None) -> float:
-    """Return monotonic time in seconds, including suspensions of the machine where the system reports them.
+    """Return monotonic time in seconds, including suspension of the host where the platform supports that.
 
     Args:
         client: the client whose clock to read, which is virtual in a `VirtualCluster`; None reads the current thread's.
@@ -55,18 +55,18 @@ def _clock_of(client: object) -> Callable[[], float]:
 
 
 class Hold:
-    """A lease of this client.  `Keepalive` changes it.
+    """The client's state of one lease, which `Keepalive` updates.
 
     Args:
         id: identifies the lease in the state machine.
-        ttl: seconds.
+        ttl: the time to live, in seconds.
 
     Attributes:
         token: the fencing token; 0 until the client knows that the lease is granted.
-        deadline: of `clock`: from then on the client must not believe that it holds the resource.
+        deadline: the `clock` time from which the client must treat the lease as expired.
         renews: whether the lease is renewed.
-        renew_at: of `clock`: when it is to be renewed; infinity while a renewal is under way.
-        lost: ends once the resource is lost, and not if it is released.
+        renew_at: the `clock` time of the next renewal; infinity while one is in flight.
+        lost: a future that completes when the lease is lost, but not when it is released.
     """
 
     __slots__ = ("_clock", "deadline", "id", "lost", "pid", "renew_at", "renews", "token", "ttl")
@@ -83,7 +83,7 @@ class Hold:
         self._clock: Callable[[], float] = clock
 
     def is_held(self) -> bool:
-        """Whether the client may believe that it holds the resource.  A forked child may not."""
+        """Whether the client may rely on the lease.  Always False in a forked child."""
         return bool(self.token) and not self.lost.done() and self._clock() < self.deadline and os.getpid() == self.pid
 
     def is_inherited(self) -> bool:
@@ -96,19 +96,20 @@ class Hold:
             raise forks.refusal(what, "only that process may renew or end it")
 
     def renewed(self, sent: float) -> None:
-        """The group has renewed the lease, by a request that was sent at `sent`."""
+        """Record a successful renewal whose request was sent at `sent`."""
         self.deadline = max(self.deadline, sent + BELIEF * self.ttl)
         self.renew_at = sent + _PERIOD * self.ttl
 
     def next(self) -> float:
-        """When there is something to do for it."""
+        """The `clock` time of the next renewal or deadline."""
         return min(self.renew_at if self.renews else math.inf, self.deadline if self.token else math.inf)
 
 
 class Keepalive:
     """Renews the leases of one client, in batches, until they are removed.  Any thread may call it.
 
-    It holds no reference to the client: when that is garbage, the leases are lost.  A forked child starts without any.
+    It holds no reference to the client: when that is garbage-collected, the leases are lost.  A forked child starts
+    without any.
     """
 
     def __init__(self, client: Client, renew: Renew) -> None:
@@ -134,11 +135,11 @@ class Keepalive:
         self.add(hold, sent)
 
     def find(self, id: int) -> Hold | None:
-        """The lease with this id; None if it was removed, lost or never added."""
+        """Return the lease with this id, or None if it was removed, lost or never added."""
         return self._holds.get(id)
 
     def add(self, hold: Hold, sent: float) -> None:
-        """Keep a lease alive, which a request made that was sent at `sent`."""
+        """Start renewing a lease.  `sent` is when the request that created it was sent."""
         with self._mutex:
             hold._clock = self._clock
             hold.renewed(sent)
@@ -146,12 +147,12 @@ class Keepalive:
         self._wake_at(hold.next())
 
     def grant(self, hold: Hold, token: int, renew: bool) -> bool:
-        """The lease is granted: from now on it can be lost.  Returns False if it may have ended meanwhile.
+        """Mark the lease as granted, so that it can be lost.  Return False if it may have expired meanwhile.
 
         Args:
             hold: the lease.
             token: its fencing token.
-            renew: whether it is to be renewed further on.
+            renew: whether to keep renewing it.
         """
         with self._mutex:
             if self._holds.get(hold.id) is not hold or self._clock() >= hold.deadline:
@@ -161,14 +162,14 @@ class Keepalive:
         return True
 
     def shorten(self, hold: Hold, ttl: float, sent: float) -> None:
-        """The lease may begin again with another TTL from now on: if that is shorter, believe no longer than it."""
+        """Announce a renewal with another TTL.  If that is shorter, the deadline moves earlier accordingly."""
         with self._mutex:
             if ttl < hold.ttl:
                 hold.ttl, hold.deadline = ttl, min(hold.deadline, sent + BELIEF * ttl)
         self._wake_at(hold.next())
 
     def extend(self, hold: Hold, ttl: float, sent: float) -> None:
-        """The lease has begun again with another TTL, by a request that was sent at `sent`."""
+        """Record a renewal with another TTL, whose request was sent at `sent`."""
         with self._mutex:
             hold.ttl, hold.deadline = ttl, 0.0
             hold.renewed(sent)
@@ -180,7 +181,7 @@ class Keepalive:
             return not hold.token and self._holds.pop(hold.id, None) is not None
 
     def remove(self, hold: Hold) -> None:
-        """The lease is given back: it is neither renewed nor lost any more."""
+        """Forget a released lease: it is no longer renewed or reported as lost."""
         with self._mutex:
             self._holds.pop(hold.id, None)
 
@@ -270,6 +271,6 @@ _keepalives: weakref.WeakKeyDictionary[Client, dict[Renew, Keepalive]] = weakref
 
 
 def keepalive(client: Client, renew: Renew) -> Keepalive:
-    """The shared `Keepalive` for a client and a module-level `renew` function.  It lives as long as the client."""
+    """Return the shared `Keepalive` of a client and a module-level `renew` function.  It lives with the client."""
     known = _keepalives.setdefault(client, {})  # No lock, which a fork could copy: `setdefault` is atomic.
     return known.get(renew) or known.setdefault(renew, Keepalive(client, renew))

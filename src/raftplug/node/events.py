@@ -53,12 +53,12 @@ LOST: Final = "lost"
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something that happened.
+    """An event of a node; see `Node.subscribe`.
 
     Args:
-        kind: one of `KINDS`, or LOST.
+        kind: the name of an observer hook without "raftplug_", or "lost" if events were dropped.
         group: the group's name; None for an event of the node.
-        node: id of the node that saw it.
+        node: the id of the node that observed it.
         details: the other arguments of the hook of that name.
     """
 
@@ -83,7 +83,7 @@ class Subscription(OfOneProcess):
     def __init__(self, node: Id, kinds: Collection[str] = (), most: int = _QUEUE) -> None:
         for kind in kinds:
             if type(kind) is not str or kind not in KINDS:
-                raise InvalidArgument(f"no event {short(kind)}: there are {', '.join(KINDS)}")
+                raise InvalidArgument(f"unknown event {short(kind)}: choose from {', '.join(KINDS)}")
         self.kinds = frozenset(kinds or KINDS)
         self._node = node
         self._most = whole(most, "most", 1, _MOST_EVENTS)
@@ -227,7 +227,7 @@ class Events:
             Unavailable: no thread could be started for the callback.
         """
         if callback is not None and not callable(callback):
-            raise InvalidArgument(f"a function of an event is wanted, not {type_name(callback)}")
+            raise InvalidArgument(f"callback must be callable, not {type_name(callback)}")
         if iscoroutinefunction(callback):
             raise InvalidArgument("callback is async: write a plain function, or iterate with async for")
         subscription = Subscription(self._node, kinds)

@@ -109,7 +109,7 @@ class Founding:
 
     def __post_init__(self) -> None:
         if len(set(self.peers)) != len(self.peers):
-            raise InvalidArgument("an id stands twice in peers=")
+            raise InvalidArgument("peers= has a duplicate id")
         if self.bootstrap and self.id not in self.peers and not (self.auto_join and self.peers):
             raise InvalidArgument(
                 f"{self.id!r} itself is missing in peers=: name every first member, the same on every node"
@@ -212,7 +212,7 @@ class Founding:
         if new and not (self.bootstrap or self.join or self.auto_join):
             raise InvalidArgument(
                 f"the data directory carries no group {new[0]!r}; it carries: {listed(carried)}; to found another one, "
-                "give bootstrap=True and peers=, alike on every node"
+                "give bootstrap=True and peers=, the same on every node"
             )
         if self.bootstrap and carried and carried.isdisjoint(self.groups):
             raise WrongDirectory(f"the data directory is in use already, for other groups: {listed(carried)}")
@@ -222,7 +222,7 @@ class Founding:
             storage.create_all(new, codec.encode(first.plain()))
         left = carried.difference(self.groups)
         if left:
-            _logger.warning("the data directory carries groups that were not given and stay down: %s", listed(left))
+            _logger.warning("the data directory has groups that were not given, and are not started: %s", listed(left))
         for group in self.groups if peers and not self.join else ():
             stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
             if stored.voters and set(peers) != set(stored.members()):

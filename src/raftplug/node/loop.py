@@ -329,7 +329,7 @@ class NodeLoop:
         text = f"{self.id} was removed from group {driver.group!r}"
         if len(self.drivers) == 1:
             raise Removed(text)
-        _logger.warning("%s: it goes on with its other groups", text)
+        _logger.warning("%s: it continues with its other groups", text)
         driver.close()
         self._turn.remove(driver)
         del self._leaders[driver.group]

@@ -219,7 +219,7 @@ class LoopThread:
         except Unavailable as error:
             self._unwatched.append(None)
             if not self._retry_at:
-                _logger.error("%s: %s; until then a job that takes long holds up heartbeats", self._name, error)
+                _logger.error("%s: %s; until then a slow job delays heartbeats", self._name, error)
             self._retry_at = self._monotonic() + threads.RETRY_S
         else:
             self._retry_at = 0.0

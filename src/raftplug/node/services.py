@@ -101,12 +101,12 @@ class Services:
 
     def __init__(self, node: _Node, urls: Iterable[str], groups: Machines, plugins: Plugins) -> None:
         if isinstance(urls, str):
-            raise InvalidArgument("serve= is a list of URLs")
+            raise InvalidArgument("serve= must be a list of URLs")
         self._node, self._groups, self._plugins = node, groups, plugins
         self._standby: Services | None = None
         self._services = [_Service(url, groups, plugins) for url in urls]
         if len({each.url for each in self._services}) < len(self._services):
-            raise InvalidArgument("a URL stands twice in serve=")
+            raise InvalidArgument("serve= has a duplicate URL")
         self._may_run = threading.Event()
         self._stopping = False
         self._beat_at = 0.0
@@ -174,7 +174,7 @@ class Services:
         if timeout_s and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
             if self._thread.is_alive():
-                text = "node %s: a service is still at work %g s after it was cancelled: it is left alone"
+                text = "node %s: a service is still running %g s after it was cancelled: not waiting for it"
                 _logger.error(text, self._node.id, timeout_s)
 
     def status(self, group: str) -> list[dict[str, Any]]:
@@ -249,7 +249,7 @@ class Services:
             service.error = text
             if text != logged:
                 logged = text
-                _logger.error("service %s is started again: %s", service.shown, text)
+                _logger.error("service %s is restarting: %s", service.shown, text)
                 if trace:
                     _logger.debug("%s", trace)
             with contextlib.suppress(asyncio.CancelledError):

@@ -546,7 +546,7 @@ class Applier:
                 raise
             raise MachineFailed(
                 f"group {self._group}: {method} of {name} raised {type_name(raised)}: {text_of(raised)}; how "
-                "much of the batch was applied nobody can tell: it must return a transition's exception as its result"
+                "much of the batch was applied is unknown: it must return a transition's exception as its result"
             ) from raised
         if type(results) is not list or len(results) != count:
             found = f"{len(results)} results" if type(results) is list else type_name(results)
@@ -603,7 +603,7 @@ class Applier:
             found = self.machine.applied_index()
         if type(found) is not int or found < 0:
             raise MachineFailed(
-                f"group {self._group}: applied_index of {name} returned {short(found)}, which is no index"
+                f"group {self._group}: applied_index of {name} returned {short(found)}, which is not an index"
             )
         if found > last:
             raise WrongDirectory(

@@ -114,16 +114,16 @@ class MachineJob:
     def _change_thread(self, own_thread: Callable[[str], Executor]) -> None:
         if not self.pace.on_thread:
             self._executor = self._loop_executor
-            _logger.info("group %s: the state machine is fast again: it is back in the event loop", self._group)
+            _logger.info("group %s: the state machine is fast again; moving it back to the event loop", self._group)
             return
         took_ms = self.pace.took_ms
         try:
             self._executor = own_thread(self._group)
         except Unavailable as error:
             self.pace.stay()
-            text = "group %s: the state machine took %d ms for one thing, and stays in the event loop: %s"
+            text = "group %s: a state machine call took %d ms, but it stays in the event loop: %s"
             _logger.error(text, self._group, took_ms, error)
             return
-        text = "group %s: the state machine took %d ms for one thing: it gets a thread of its own"
+        text = "group %s: a state machine call took %d ms; moving it to its own thread"
         _logger.warning(text, self._group, took_ms)
         self._on_event("raftplug_slow_apply", index=self._applier.applied, took_ms=took_ms)

@@ -40,11 +40,11 @@ class Replica:
     """One member of one Raft group.
 
     Args:
-        id: this replica, int or str.
-        peer_ids: the others.
-        cluster: sends and receives; may be the same object as the state machine.
-        state_machine: the machine.
-        snapshot_delta: a snapshot is made after so many applied transitions; 0 for never.
+        id: this replica's id, an int or a str.
+        peer_ids: the ids of the other replicas.
+        cluster: the transport; may be the same object as the state machine.
+        state_machine: the state machine.
+        snapshot_delta: the number of applied transitions between snapshots; 0 disables them.
         noop_transition: given to the machine when a leader begins its term.
         heartbeat_timeout: seconds between a leader's heartbeats.
         election_timeout_range: (min, max) seconds; two to three heartbeats at least.
@@ -124,11 +124,12 @@ class Replica:
         self._pending: deque[Any] = deque()
 
     def start(self, recv_msg: queue.SimpleQueue[Any], recv_transition: queue.SimpleQueue[Any]) -> None:
-        """Run until the cluster's `halt` says so.
+        """Run until `Cluster.halt` returns True.
 
         Args:
-            recv_msg: an item means that `Cluster.receive_messages` has something.
-            recv_transition: an item means that `StateMachine.get_pending_transitions` has something; may be the same.
+            recv_msg: a queue; an item means that `Cluster.receive_messages` has something.
+            recv_transition: a queue; an item means that `StateMachine.get_pending_transitions` has something; it may be
+                `recv_msg`.
         """
         try:
             while not self._cluster.halt():

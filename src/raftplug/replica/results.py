@@ -74,8 +74,8 @@ def stopping(group: str, machine: object, error: BaseException) -> BaseException
         advice = "start this node again once the cause is gone"
         if is_a(error, RecursionError):
             advice = (
-                "raise the recursion limit (sys.setrecursionlimit) alike on every node, or let the machine go less "
-                "deep, and start this node again"
+                "raise the recursion limit (sys.setrecursionlimit) equally on every node, or reduce the "
+                "machine's recursion, and start this node again"
             )
         error.add_note(
             f"group {group}: {type_name(machine)} raised it here, and perhaps not on the other replicas, so this one "
@@ -83,8 +83,8 @@ def stopping(group: str, machine: object, error: BaseException) -> BaseException
         )
         return error
     made = MachineFailed(
-        f"group {group}: {type_name(machine)} raised {described(error)}: that is no result, since other replicas may "
-        "have gone on, so this one stops: correct the machine, and start this node again"
+        f"group {group}: {type_name(machine)} raised {described(error)}: that is not a result, as other replicas may "
+        "have continued, so this one stops: correct the machine, and start this node again"
     )
     made.__cause__ = error
     return made

@@ -158,7 +158,7 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
         yield Problem("quota_reached", f"the state uses {state:,} bytes of its quota of {quota:,}")
     entries = driver.applied - raft.log.base_index
     if not driver.applier.abilities.snapshots and entries > driver.settings.snapshot_entries > 0:
-        yield Problem("no_snapshots", "the state machine makes no snapshots: the log grows without end")
+        yield Problem("no_snapshots", "the state machine makes no snapshots: the log is never compacted")
     if driver.compaction.failed:
         yield Problem("snapshot_failed", "the state machine failed to make a snapshot")
     if driver.applier.problem is not None:
@@ -214,7 +214,7 @@ def status(driver: _Driver) -> dict[str, Any]:
     raft = driver.raft
     notes = driver.versions.notes()
     if driver.on_thread:
-        notes.append(f"the state machine took {driver.job.pace.took_ms} ms for one thing: it has a thread of its own")
+        notes.append(f"a state machine call took {driver.job.pace.took_ms} ms; it runs in its own thread")
     contact = None
     if raft.role != LEADER and raft.leader is not None:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000

@@ -82,7 +82,7 @@ def missing(path: str) -> list[str]:
     found: list[str] = []
     while not exists(path):
         if os.path.islink(path):
-            raise StorageFailed(f"{path} is a symbolic link that leads nowhere: make the directory that it names")
+            raise StorageFailed(f"{path} is a dangling symbolic link: create the directory that it names")
         found.append(path)
         path = os.path.dirname(path)
     return found[::-1]
@@ -159,11 +159,11 @@ def os_errors(where: str, done: str) -> Iterator[None]:
 def os_error(error: OSError, where: str, done: str) -> StorageError:
     """Return the DiskFull or StorageFailed for an OSError: see `os_errors`."""
     if error.errno in _FULL:
-        return DiskFull(f"{where}: no space left on the disk, nothing was written: make some")
+        return DiskFull(f"{where}: no space left on the disk, nothing was written: free some space")
     reason = error.strerror or str(error)
     if error.errno == errno.EIO:
-        return StorageFailed(f"{where} could not be {done} ({reason}): look at the disk")
-    return StorageFailed(f"{where} could not be {done} ({reason}): look at its path and permissions")
+        return StorageFailed(f"{where} could not be {done} ({reason}): check the disk")
+    return StorageFailed(f"{where} could not be {done} ({reason}): check its path and permissions")
 
 
 _Seen = tuple[int, int, int, int]

@@ -282,7 +282,7 @@ class Journal(Transactional):
         needed = start + written_bytes(start, len(body)) + reserve
         if needed > header.size:
             if reserve <= _LINK:
-                raise DiskFull(f"{self.where}: no space left on the disk, and the reserve is used up: make some")
+                raise DiskFull(f"{self.where}: no space left on the disk, and the reserve is used up: free some space")
             self._turn(needed - start + 2 * BLOCK)
             sequence, lane, start, header = self._next()
         elif self._newest == self._pair and start <= header.size // 2 < needed:
@@ -318,7 +318,7 @@ class Journal(Transactional):
             files.sync(name)
         except OSError as error:  # Also for ENOSPC: the kernel may have dropped any of the pages.
             raise StorageFailed(
-                f"{self.where} could not be synced ({error.strerror or error}): look at the disk"
+                f"{self.where} could not be synced ({error.strerror or error}): check the disk"
             ) from None
 
     # -------------------------------------------------------- usual transactions

@@ -208,7 +208,7 @@ class RecordStorage(Storage):
         extends = bool(groups.intersection(used)) and not groups.issubset(used)
         record = self._unsealed("node", "")
         if record is None and used:
-            raise Corrupt(f"{where}: the row that says whose it is is gone: {REPLACE}")
+            raise Corrupt(f"{where}: the node's identity record is missing: {REPLACE}")
         found: Identity | None = None
         if record is not None:
             found, heard = self._read_identity(record)
@@ -312,7 +312,7 @@ class RecordStorage(Storage):
         if isinstance(error, DiskFull):
             raise error
         text = str(error) if isinstance(error, StorageError) else f"{type(error).__name__}: {error}"
-        self._failed = f"an earlier commit failed, restart the node once the disk is mended: {text}"
+        self._failed = f"an earlier commit failed, restart the node once the disk is fixed: {text}"
         if isinstance(error, StorageFailed) or not isinstance(error, Exception):
             raise error
         raise StorageFailed(text) from error

@@ -43,18 +43,18 @@ class ThreeNodes:
             three.kill(three.client.status()["leader"])
             assert three.client.propose({"add": 1}) == 2
 
-    The nodes have threads, real time, and data directories in a temporary one, which the end removes.
+    The nodes use threads, real time, and temporary data directories that are removed on exit.
 
     Args:
-        machine: makes the state machine of each node: a class or another factory, or the name of an installed plugin's.
-        settings: those of the nodes and the client.
-        options: for a factory that asks for them.
-        url: of a Redis or another transport to use instead.
-        prefix: of the keys there; clusters on one Redis need different ones.
+        machine: the factory of each node's state machine, such as a class, or the name of an installed one.
+        settings: the settings of the nodes and the client.
+        options: passed to a factory that requires them.
+        url: the URL of a Redis or another transport to use instead.
+        prefix: the prefix of the keys in Redis; clusters on one Redis need different ones.
 
     Attributes:
-        url: the transport's, for further clients.
-        prefix: of the keys, for further clients.
+        url: the transport's URL, for further clients.
+        prefix: the key prefix, for further clients.
         nodes: the nodes that run, by their ids "n1", "n2" and "n3".
         client: a client of the group.
     """
@@ -97,7 +97,7 @@ class ThreeNodes:
         self._ending.close()
 
     def kill(self, id: Id) -> None:
-        """End a node as a crash does: without a hand-over of leadership or a snapshot.  Its data directory remains."""
+        """Stop a node as a crash would, without a leadership transfer or a snapshot.  Its data directory remains."""
         node = self.nodes.pop(id)
         self._killed.add(id)
         cast("_Node", node).is_killed = True

@@ -11,13 +11,13 @@ from raftplug.errors import InvalidArgument
 
 
 def advance(subject: Replicated, delay: float | timedelta) -> None:
-    """Let logged time pass at once for an object in a unit test, and call the timers that become due.
+    """Advance logged time for an object in a unit test, and run the timers that become due.
 
     The exception of a timer is raised here.
 
     Args:
         subject: an instance of a `Replicated` class that no node runs.
-        delay: seconds.
+        delay: seconds, or a timedelta.
     """
     if not isinstance(subject, Replicated) or driven(subject).is_attached:
         raise InvalidArgument(f"expected a Replicated object that no node runs, not {short(subject)}")

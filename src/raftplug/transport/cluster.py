@@ -48,8 +48,8 @@ class Cluster:
     Addresses: nodes have an id in their cluster.  Ids of clients begin with "~" and are unique without a cluster.
 
     Attributes:
-        largest_message: bytes of the largest message that is delivered, at least 2 MB.  Set it in the class if that is
-            less than the default, 8 MB.
+        largest_message: the maximum size of a message in bytes, at least 2 MiB.  Set it in the class if that is
+            less than the default, 8 MiB.
     """
 
     largest_message: int = LARGEST_MESSAGE
@@ -57,7 +57,7 @@ class Cluster:
     def send_message(self, to_id: Id, message: bytes) -> None:
         """Send `message` to the process `to_id`.  Called from the owner's loop, many times a turn.
 
-        It must not block.  It may lose the message without an error: the rules send again.
+        It must not block.  It may lose the message without an error: Raft retransmits.
 
         Args:
             to_id: the id of a node of this cluster, or of a client.
@@ -68,7 +68,7 @@ class Cluster:
     def receive_messages(self) -> list[bytes]:
         """Return the messages that arrived since the last call, oldest first.  Called from the owner's loop, each turn.
 
-        It must not block.  The owner drops duplicates, and accepts messages that were overtaken.
+        It must not block.  The owner drops duplicates, and accepts reordered messages.
         """
         raise NotImplementedError(f"{type(self).__name__} must override receive_messages()")
 
@@ -77,7 +77,7 @@ class Cluster:
         return False
 
     def register_leader(self, leader_id: Id | None) -> None:
-        """Take note of the leader; None while none is known.  Called from the loop of a node when the leader changes.
+        """Receive the leader's id; None while none is known.  Called from the loop of a node when the leader changes.
 
         With several groups it is the leader of one of them.
         """
@@ -92,13 +92,13 @@ class Cluster:
         """
 
     def set_members(self, ids: frozenset[Id]) -> None:
-        """Take note of the other nodes: for a node those that share a group with it, for a client its group's.
+        """Receive the ids of the other nodes: for a node those that share a group with it, for a client its group's.
 
         Called from the owner's loop when they may have changed.  A hint: messages also come from and go to others.
         """
 
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """Take secrets that only holders of the cluster key know.  Called before the first `wait`, and on rotation.
+        """Receive secrets that only holders of the cluster key know.  Called before the first `wait`, and on rotation.
 
         Args:
             secrets: 32 bytes for each key; none without a key.  Prove the first to peers, and accept any.
@@ -112,7 +112,7 @@ class Cluster:
         return None
 
     def on_peer_gone(self, report: Callable[[Id], None]) -> None:
-        """Take a function to call, from any thread, with the id of a node whose process has evidently ended.
+        """Receive a function to call, from any thread, with the id of a node whose process has evidently ended.
 
         A report speeds up failover; a false one does not affect safety.
         """
@@ -196,12 +196,12 @@ class Cluster:
         return True
 
     def believe(self, is_believed: Callable[[dict[str, Any]], bool]) -> None:
-        """Take a function that judges records: a transport with a bound on records keeps the believed ones first.
+        """Receive a function that verifies discovery records.  If records are limited, keep the verified ones first.
 
         Called together with `set_secrets`.
 
         Args:
-            is_believed: returns whether the owner believes a record.  Call it only within calls of the owner.
+            is_believed: returns whether a record is authentic.  Call it only within calls of the owner.
         """
 
     def problems(self) -> list[str]:
@@ -225,7 +225,7 @@ class Cluster:
         return None
 
     def close(self) -> None:
-        """Withdraw the record of this process and release all resources.  Called once, last; half a second at most."""
+        """Withdraw the record of this process and release all resources.  Called once, last; it may block for 0.5 s."""
 
 
 def _woken(cluster: Cluster) -> threading.Event:

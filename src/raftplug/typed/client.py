@@ -29,9 +29,9 @@ class TypedClient:
     other errors are those of the `Client` methods of the same names.
 
     Args:
-        types: those of the group's state machine.
-        client: a client of the group, or a node that carries it.
-        group: the group of a node; by default its first.
+        types: the `Types` of the group's state machine.
+        client: a client of the group, or a node that hosts it.
+        group: the group's name, if `client` is a node; by default its first group.
     """
 
     def __init__(self, types: Types, client: Client | Node, *, group: str | None = None) -> None:
@@ -74,7 +74,7 @@ class TypedClient:
         return self.reading(self.types.encode(query), timeout, consistency)
 
     def _wait(self, query: Any, timeout: float | None = 10.0) -> Steps[Any]:
-        """Return the answer to a query once it is more than "not yet", or at the timeout."""
+        """Return the answer to a query once it is no longer a `Wait`, or on timeout."""
         return self.waiting(self.types.encode(query), timeout)
 
     propose = sync(_propose)

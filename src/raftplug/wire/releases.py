@@ -99,7 +99,7 @@ class Releases:
         if len(self._strangers) > _MOST:
             self._strangers.clear()
         if now - self._strangers.setdefault((source, nonce), now) >= _LEARNS_US and self._nonce_of(source) != nonce:
-            text = "does not learn the cluster id: it runs release 5ebeb5a, which is too old, or it receives nothing"
+            text = "does not learn the cluster id: it runs release 0.1.0, which is too old, or it receives nothing"
             self._refuse(f"{'a client' if is_client(source) else source} {text}", now)
 
     def status(self, members: Iterable[Id], protocol: int, now: int) -> tuple[list[str], list[str]]:

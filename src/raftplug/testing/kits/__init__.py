@@ -25,7 +25,7 @@ SKIPPED: Final = "skipped"
 
 
 class CheckFailed(AssertionError):
-    """A part breaks its contract; the text says how, in one line."""
+    """The plugin breaks its contract; the message says how, in one line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +34,9 @@ class Check:
 
     Attributes:
         name: the property that holds, as a short sentence, unique in its kit.
-        function: raises `CheckFailed` if it does not hold; any other exception is a failure of the part, too.  It
-            raises `unittest.SkipTest`, which pytest knows, if it cannot judge.  It releases whatever it opened.
+        function: raises `CheckFailed` if it does not hold; any other exception is a failure too.  It
+            raises `unittest.SkipTest`, which pytest knows, if the check does not apply.  It releases whatever it
+            opened.
     """
 
     name: str
@@ -53,7 +54,7 @@ class Outcome(NamedTuple):
     """The outcome of one check.
 
     Attributes:
-        check: its name.
+        check: the check's name.
         result: PASSED, FAILED or SKIPPED.
         why: the reason in one line; empty if it passed.
     """

@@ -61,13 +61,13 @@ def checks(
     """Return the checks for a state machine.  Those about methods that it does not have are left out.
 
     Args:
-        make: makes a state machine, as for a node: a class or a function at the top level of a module, since other
-            processes look for it there; or the name of an installed state machine.
+        make: the state machine's factory: a class or a function at the top level of a module, so that other processes
+            can import it; or the name of an installed state machine.
         transitions: a function that takes a `random.Random` and returns an example, a Hypothesis strategy of examples,
             or a list of them, which are used in their order; None: the machine has `example_transition`.
         queries: likewise; None: the machine has `example_query`, or no queries are asked.
-        seed: another one gives another log.
-        options: for a factory that asks for them.  One that asks for a directory gets scratch directories.
+        seed: the seed of the generated log.
+        options: passed to a factory that requires them.  One that requires a directory gets a temporary one.
 
     Raises:
         InvalidArgument: `make` is not found by its name, makes no state machine, or there are no examples.

@@ -41,7 +41,7 @@ def checks(serve: Serve, machine: Callable[[], Any] | str, url: str) -> list[Che
 
     Args:
         serve: the async function of the plugin.
-        machine: makes the state machine of its group; or the name of an installed one.
+        machine: the factory of its group's state machine, or the name of an installed one.
         url: the address that it serves; for port 0 each check takes a free one.  Without a port no connection is tried.
     """
     return [

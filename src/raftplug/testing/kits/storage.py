@@ -56,7 +56,7 @@ def checks(place: Place) -> list[Check]:
     """Return the checks of a storage.
 
     Args:
-        place: returns a new, empty place at each call.
+        place: returns an `Open` function for a new, empty storage at each call.
     """
     return [Check(each.__name__.strip("_").replace("_", " "), partial(_run, place, each)) for each in _CHECKS]
 

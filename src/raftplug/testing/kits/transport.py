@@ -53,7 +53,7 @@ def checks(url: _URL, plugins: Plugins | None = None) -> list[Check]:
     Args:
         url: where it connects, such as redis://localhost:6379; or a function that returns the URL of a process from
             its id and the 16 bytes of its cluster.  Nodes are n1, n2 and n3; each check has a new cluster.
-        plugins: have its scheme; None for the installed ones.
+        plugins: the registry that provides its scheme; by default the installed plugins.
     """
     return [Check(each.__name__.strip("_").replace("_", " "), partial(_run, url, plugins, each)) for each in _CHECKS]
 

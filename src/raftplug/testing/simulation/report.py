@@ -34,11 +34,11 @@ class Report:
     """The result of a run.
 
     Args:
-        seed: of the run.
-        events: how many there were.
+        seed: the run's seed.
+        events: the number of simulated events.
         violation: None, or the invariant that does not hold, and the number of the event.
-        faults: how often each happened.
-        chosen: the faults that could happen.
+        faults: how often each fault was injected.
+        chosen: the faults that were enabled.
         acknowledged, unknown: how many operations of clients had that outcome.
         history: every client operation: see `raftplug.testing.linearizability`.
         trace_sha256: the checksum of the trace, which is the same on both cores.

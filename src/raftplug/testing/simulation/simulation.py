@@ -31,13 +31,13 @@ class Simulation(World):
     """One seeded run.
 
     Args:
-        seed: decides everything.
-        core: one of the two cores; None is the process's.
-        nodes: how many first members the group has.
-        events: how many before the liveness phase.
-        operations: of clients, the least number before the liveness phase.
-        faults: the names of those that may happen; None lets the seed choose.
-        clients: how many.
+        seed: determines the whole run.
+        core: one of the two cores; by default the one in use.
+        nodes: the number of initial members.
+        events: the number of events before the liveness phase.
+        operations: the minimum number of client operations before the liveness phase.
+        faults: the names of the enabled faults; None lets the seed choose.
+        clients: the number of clients.
         keep_trace: whether the report holds the trace's lines.
     """
 
