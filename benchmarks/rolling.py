@@ -110,20 +110,22 @@ def measure(rounds: int, writers: int, directory: Path) -> dict[str, Any]:
         client = cluster.client
         term = wait_for(client)
         load = Load(client, writers)
-        cluster.callback(load.end)
-        time.sleep(2)
-        began = time.monotonic()
-        with Progress(console=Console(stderr=True), transient=True) as progress:
-            for id in progress.track(list(IDS) * rounds, description="restarts"):
-                since = time.monotonic()
-                if code := cluster.nodes[id].end(signal.SIGTERM):
-                    raise click.ClickException(f"{id} ended with {code}")
-                cluster.start(id)
-                wait_for(client, id)
-                restarts.append((since, time.monotonic()))
-                time.sleep(0.5)
-        elapsed = time.monotonic() - began
-        terms = wait_for(client) - term
+        try:
+            time.sleep(2)
+            began = time.monotonic()
+            with Progress(console=Console(stderr=True), transient=True) as progress:
+                for id in progress.track(list(IDS) * rounds, description="restarts"):
+                    since = time.monotonic()
+                    if code := cluster.nodes[id].end(signal.SIGTERM):
+                        raise click.ClickException(f"{id} ended with {code}")
+                    cluster.start(id)
+                    wait_for(client, id)
+                    restarts.append((since, time.monotonic()))
+                    time.sleep(0.5)
+            elapsed = time.monotonic() - began
+            terms = wait_for(client) - term
+        finally:
+            load.end()
     longest = [load.longest_ms(*restart) for restart in restarts]
     return {
         "restarts": len(restarts),

@@ -90,21 +90,20 @@ def test_a_follower_that_takes_nothing_is_sent_a_window_and_then_only_heartbeats
         wait_until(lambda: caught_up(cluster), "it has caught up")
 
 
-def test_a_follower_that_is_a_little_behind_needs_no_snapshot_and_one_that_is_far_behind_does(cluster: Cluster) -> None:
-    compacting = Settings(snapshot_entries=50, keep_entries=200)
-    with leading(cluster, compacting) as node:
+def test_a_follower_that_is_a_little_behind_needs_no_snapshot_and_one_that_is_far_behind_does() -> None:
+    with virtually_leading(Settings(snapshot_entries=50, keep_entries=200)) as (cluster, node):
         for count, installs in ((150, False), (600, True)):
             cluster.kill("n3")
-            for each in [node.propose(put(number, 10), timeout=60) for number in range(count)]:
-                each.result(60)
-            wait_until(lambda: is_compacted(node), "the log is compacted")
-            cluster.start("n3")
-            wait_until(lambda: caught_up(cluster), "it has caught up")
-            assert ("snapshot installed" in cluster.nodes["n3"].stderr()) is installs, count
+            node.propose_many([put(number, 10) for number in range(count)])
+            cluster.wait_until(lambda: is_compacted(node))
+            cluster.restart("n3")
+            with cluster.nodes["n3"].subscribe("snapshot") as events:
+                cluster.wait_until(lambda: cluster.nodes["n3"].status()["applied"] == node.status()["commit"])
+            assert ("installed" in [event.details["kind"] for event in events]) is installs, count
 
 
 def is_compacted(node: Node) -> bool:
-    log = inside(node).loop.drivers["g"].raft.log
+    log = inside(node).loop.drivers["default"].raft.log
     return bool(log.base_index > log.last_index - 300)
 
 

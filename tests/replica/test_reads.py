@@ -2,39 +2,40 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import raftplug
-from raftplug import Client, Settings
+from raftplug import Client, Node, Settings
 from raftplug.errors import InvalidArgument, NotLeader, QueryFailed, RaftplugError, Unavailable
-from support.leaders import leading, node_of, put, virtually_leading
-from support.processes import PEERS, Cluster, cluster, server
+from support.leaders import put, virtually_leading
 from support.servers import inside
 from support.world import World
-
-__all__ = ["cluster", "server"]
 
 GET = {"op": "get", "key": "k"}
 
 
-def test_followers_and_learners_answer_linearizably(cluster: Cluster) -> None:
-    cluster.start(*PEERS, bootstrap=True)
-    with node_of(cluster, "n4", join=True) as learner, Client(cluster.server.url, group="g") as client:
-        client.propose(put(0), timeout=30)
-        client.change_members("learn", "n4", timeout=30)
+def test_followers_and_learners_answer_linearizably(tmp_path: Path) -> None:
+    with (
+        virtually_leading() as (cluster, _),
+        Node("n4", url=cluster.url, data_dir=tmp_path, machine="kv", join=True) as learner,
+    ):
+        client = cluster.client
+        client.change_members("learn", "n4")
         for value in range(50):
-            client.propose(put(value), timeout=30)
-            assert learner.read(GET, timeout=30) == value
+            client.propose(put(value))
+            assert learner.read(GET) == value
         assert client.members()["learners"] == ["n4"]
 
 
-def test_reads_that_come_together_share_a_round(cluster: Cluster) -> None:
-    with leading(cluster) as node:
-        node.read(GET, timeout=30)
+def test_reads_that_come_together_share_a_round() -> None:
+    with virtually_leading() as (_, node):
+        node.read(GET)
         loop = inside(node).loop
         before = loop.inspect().frames
-        answers = [node.read_async(GET, timeout=30) for _ in range(2_000)]
-        assert [answer.result(30) for answer in answers] == [0] * 2_000
+        answers = [node.read_async(GET) for _ in range(2_000)]
+        assert [answer.result() for answer in answers] == [0] * 2_000
         # A round of its own for each would be 4,000 frames; heartbeats and announcements are among these.
         assert loop.inspect().frames - before < 400
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument, NotLeader, OutcomeUnknown, Unavailable
-from support.processes import PEERS, Cluster, Running, invoke, raftplug, refused, succeeded
+from support.processes import PEERS, Cluster, invoke, raftplug, refused, succeeded
 from support.processes import cluster as cluster
 from support.processes import server as server
 from support.waiting import wait_until
@@ -140,10 +140,7 @@ def test_a_node_that_was_down_when_it_was_removed_disturbs_nobody_and_stops(thre
     three.kill(removed)
     members(three, "remove", removed)
     before = three.status()
-    directory = three.directory / f"{removed}.log"
-    options = ("--id", removed, "--machine", "kv", "--data-dir", str(three.directory / removed), *three.options)
-    process = Running(directory, "node", *options)
-    three.others.append(process)
+    process = three.processes.start(removed)
     assert process.wait() == 0, process.stderr()
     assert "was removed" in process.stderr()
     after = three.status()

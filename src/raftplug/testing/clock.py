@@ -25,6 +25,7 @@ from raftplug.constants import NEVER
 _SWITCH_US: Final = 10  # What a switch of threads takes, so that time also passes for threads that are always ready.
 _LEAD_US: Final = 1_000  # A leap ends so early that the nodes announce themselves again before they are needed.
 _POLL_US: Final = 5_000
+_SIGNAL_S: Final = 0.25  # The longest delay of a signal that arrives just before the main thread blocks.
 _REAL_THREADS: Final = ("raftplug-client-", "raftplug-store-")  # Each client and node in real time has one.
 
 
@@ -109,7 +110,8 @@ class VirtualClock(Clock):
             self._stirred_us = self._now_us
         try:
             self._leave()
-            waiter.resumed.acquire()
+            while not waiter.resumed.acquire(timeout=_SIGNAL_S):
+                pass
         except BaseException:  # A signal handler raised: this thread runs beside another one until either waits.
             with self._mutex:
                 if waiter in self._waiters:
