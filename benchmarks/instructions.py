@@ -48,11 +48,12 @@ from raftplug.settings import Settings
 from raftplug.storage import disk
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer
+from raftplug.transport.redis import connections
 from raftplug.transport.redis import streams as redis_streams
 
 IDS = ("n1", "n2", "n3")
 ROLES = ("leader", "followers", "client")
-INTERVALS = ((disk, "_LOOK_S"), (redis_streams, "_OWED_S"), (redis_streams, "TEND_S"))
+INTERVALS = ((disk, "_LOOK_S"), (redis_streams, "_OWED_S"), (redis_streams, "TEND_S"), (connections, "TEND_S"))
 KV_OPERATIONS = {"op": "put", "key": b"key", "value": 100 * b"v"}, {"op": "range", "key": b"key"}
 SHIM = """
 #include <valgrind/callgrind.h>
