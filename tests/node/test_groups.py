@@ -421,7 +421,7 @@ def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_
     [
         ({"groups": {}}, "of one group at least"),
         ({"groups": {"a": Adder()}, "machine": "kv"}, "give the state machine of each group in groups="),
-        ({"groups": {"a b": Adder()}}, "group 'a b' cannot be"),
+        ({"groups": {"a b": Adder()}}, "invalid group name 'a b'"),
         ({}, "give either state_machine=, a state machine, or machine="),
     ],
 )
