@@ -88,7 +88,7 @@ def test_who_waits_for_events_is_told_of_the_end() -> None:
 
 
 def test_an_unknown_kind_is_refused() -> None:
-    with pytest.raises(InvalidArgument, match="no event 'leader'"):
+    with pytest.raises(InvalidArgument, match="unknown event 'leader'"):
         Subscription("n1", ("leader",))
 
 

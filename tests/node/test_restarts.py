@@ -43,6 +43,7 @@ def test_a_clean_stop_leaves_a_snapshot_of_every_group(tmp_path: Path) -> None:
 def test_kill_leaves_no_snapshot() -> None:
     with ThreeNodes(Counter) as three:
         assert three.nodes["n1"].propose({"add": 1}).result(10) == 1
+        assert three.nodes["n1"].read(None) == 1  # A follower gets the result before it has applied the entry.
         three.restart("n1")
         assert three.nodes["n1"].status()["metrics"]["snapshot_index"] == 0
         assert three.nodes["n1"].read(None, consistency="stale") == 1

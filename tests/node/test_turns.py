@@ -12,7 +12,7 @@ from raftplug.constants import APPEND, FOLLOWER, PUT_OFF_ENTRIES, PUT_OFF_US
 from raftplug.core import Future
 from raftplug.errors import DiskFull, Unavailable, WrongDirectory
 from raftplug.ids import NO_CLUSTER
-from raftplug.node.loop import _FRAME_BYTES
+from raftplug.node.assembly import _FRAME_BYTES
 from raftplug.operations import ChangeMembers
 from raftplug.replica.stuck import TIMEOUTS
 from raftplug.settings import Settings

@@ -113,7 +113,7 @@ class Client(forks.OfOneProcess):
         check_group(group)
         url = transport_url(url, redis, cluster)
         if not isinstance(prefix, str):
-            raise InvalidArgument(f"prefix {short(prefix)} cannot be: it must be text")
+            raise InvalidArgument(f"invalid prefix {short(prefix)}: it must be a str")
         settings = settings_of(settings)
         if cluster is None and id is not None:
             raise InvalidArgument("id= belongs to a transport that you opened: leave it out, or give cluster=")

@@ -22,6 +22,10 @@ from raftplug_primitives.locks import Lock
 _LONGEST_GRACE_S: Final = 5.0
 
 
+class _Signalled(KeyboardInterrupt):
+    """Not a SystemExit, which would only be logged if it were raised within the callback of a future."""
+
+
 def run_locked(lock: Lock, command: Sequence[str], hold_at_least: float) -> int:
     """Acquire the lock, run the command until its whole process group has ended, and return its exit code.
 
@@ -29,8 +33,19 @@ def run_locked(lock: Lock, command: Sequence[str], hold_at_least: float) -> int:
         NotAcquired, LockLost, ClusterError: as `with lock`.
         SystemExit: a signal ended the wait for the lock.
     """
+    try:
+        return _run_locked(lock, command, hold_at_least)
+    except _Signalled as signalled:
+        sys.exit(128 + signalled.args[0])
+
+
+def _interrupt(number: int) -> None:
+    raise _Signalled(number)
+
+
+def _run_locked(lock: Lock, command: Sequence[str], hold_at_least: float) -> int:
     signals: list[int] = []
-    with _handling(lambda number: sys.exit(128 + number)), lock, _handling(signals.append):
+    with _handling(_interrupt), lock, _handling(signals.append):
         until = clock() + hold_at_least
         code = _run(lock, command, signals)
         left = until - clock()
