@@ -12,8 +12,8 @@ CLUSTER = b"sixteen bytes id"
 GROUP = "default"
 
 
-def founded(path: Path) -> DirectoryStorage:
-    opened = DirectoryStorage(path, "n1", cluster=CLUSTER, bootstrap=True)
+def founded(path: Path, cluster: bytes = CLUSTER) -> DirectoryStorage:
+    opened = DirectoryStorage(path, "n1", cluster=cluster, bootstrap=True)
     opened.create(GROUP, codec.encode(raftplug.core.Configuration(["n1"]).plain()))
     return opened
 

@@ -27,9 +27,11 @@ import raftplug
 from raftplug.cli import output
 from raftplug.client.status import has_quorum
 from raftplug.errors import InvalidArgument, TransportError, Unavailable
+from raftplug.ids import names_digest
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers
+from support.directories import founded
 from support.ports import REFUSED, REFUSED_URL
 from support.processes import LOG_LINE, Running, installed
 from support.processes import raftplug as run_raftplug
@@ -181,9 +183,9 @@ def test_100_000_foreign_records_keep_no_client_and_no_new_node_from_the_group(
         wait_until(lambda: joining.leader is not None, "n4 follows")
 
 
-def test_two_live_nodes_of_one_id_both_say_so(start: Start, valkey_server: EmbeddedServer) -> None:
-    # A new directory is refused beside a running node, so this one exists already.
-    start("n1", valkey_server.url, peers=("n1",), place="elsewhere", prefix="other").stop()
+def test_two_live_nodes_of_one_id_both_say_so(start: Start, valkey_server: EmbeddedServer, tmp_path: Path) -> None:
+    # A running node keeps out a new directory, and that of another cluster.  This one exists, and has never run.
+    founded(tmp_path / "elsewhere", names_digest("default", ["n1"])).close()
     first = start("n1", valkey_server.url, peers=("n1",))
     assert first.propose(1, timeout=30).result(timeout=31) == 1
     second = start("n1", valkey_server.url, peers=("n1",), place="elsewhere")
@@ -434,7 +436,7 @@ def test_no_error_of_the_library_names_an_option() -> None:
             "give --bootstrap to found a cluster, or --join",
         ),
         (("node", "--id", "n1", "--bootstrap", "--peers", "n2"), "'n1' itself is missing in --peers: name every"),
-        (("node", "--id", "n1", "--bootstrap", "--peers", "n1,n1"), "an id stands twice in --peers"),
+        (("node", "--id", "n1", "--bootstrap", "--peers", "n1,n1"), "--peers has a duplicate id"),
         (
             ("node", "--id", "n1"),
             "is new: start with --bootstrap and --peers to found a cluster, or with --join to become",
