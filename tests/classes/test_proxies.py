@@ -10,7 +10,7 @@ from decimal import Decimal
 from functools import wraps
 
 import pytest
-from fastapi import HTTPException
+from starlette.exceptions import HTTPException
 
 import raftplug
 from raftplug import constants, errors, failures

@@ -17,6 +17,7 @@ import pkgutil
 import re
 import tomllib
 from collections.abc import Iterator
+from enum import EnumType
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -182,6 +183,8 @@ def test_every_recorded_name_and_argument_still_works(release):
     assert "raftplug.Client.propose" in record
     for name, old in record.items():
         value = find(name)
+        if isinstance(value, EnumType):
+            old = old._replace(arguments=None)  # The signature is Python's own, and differs between its versions.
         found = ["is gone"] if value is MISSING else incompatibilities(old, describe(name, value))
         faults += [f"{name}: {text}" for text in found]
     assert faults == []
