@@ -23,7 +23,7 @@ NAMES: Final = "_replicated_methods"
 
 _logger = logging.getLogger("raftplug")
 _DELETED: Final = "raftplug.deleted"  # In a snapshot: the attributes that `__init__` makes and a method has deleted.
-_CONTAINERS: Final = (list, dict, set, deque)
+CONTAINERS: Final = (list, dict, set, deque)
 _OWN: Final = frozenset({"apply_transition", "query", "create_snapshot", "set_snapshot"})
 
 
@@ -80,6 +80,11 @@ def restored(initial: dict[str, Any], stored: dict[str, Any]) -> dict[str, Any]:
     return {**stored, **{name: each for name, each in initial.items() if name not in stored and name not in deleted}}
 
 
+def class_body(kind: type) -> dict[str, Any]:
+    """The members in the bodies of a class and its bases, as attribute access would find them."""
+    return {name: each for base in reversed(kind.__mro__) for name, each in vars(base).items()}
+
+
 @cache
 def _queries(machine: Any) -> frozenset[str]:
     """The public methods of a class that are not replicated."""
@@ -91,10 +96,9 @@ def _queries(machine: Any) -> frozenset[str]:
 @cache
 def _class_containers(machine: Any) -> dict[str, Any]:
     """Copies of the containers in the bodies of a class and its bases, as they were at its first use."""
-    members = {name: each for base in reversed(machine.__mro__) for name, each in vars(base).items()}
     found = {}
-    for name, each in members.items():
-        if isinstance(each, _CONTAINERS) and not name.startswith("__"):
+    for name, each in class_body(machine).items():
+        if isinstance(each, CONTAINERS) and not name.startswith("__"):
             with suppress(Exception):  # What cannot be copied is no state.
                 if (copy := deepcopy(each)) == each:
                     found[name] = copy

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-from collections import deque
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
@@ -21,7 +20,6 @@ from raftplug.typed.types import Types
 
 MIGRATE: Final = "migrate"
 _HOOKS: Final = (MIGRATE, "example_transition", "example_query", "state_gauges", "state_sizes")
-_CONTAINERS: Final = (list, dict, set, deque)
 _MOST_FINDINGS: Final = 10
 _OWN: Final = "_raftplug_definition"
 
@@ -92,12 +90,11 @@ class Definition:
         scan = Scan(kind, [*self.writes, MIGRATE], self.types.classes().values())
         _require_safe(kind, scan)
         self.constants = list(scan.containers.values())
-        members = {name: each for base in reversed(kind.__mro__) for name, each in vars(base).items()}
         self.defaults = {
             name: each
-            for name, each in members.items()
+            for name, each in bare.class_body(kind).items()
             if not (name.startswith("__") or name.isupper() or callable(each) or hasattr(each, "__get__"))
-            and (isinstance(each, _CONTAINERS) or (name in scan.assigned and name != "version"))
+            and (isinstance(each, bare.CONTAINERS) or (name in scan.assigned and name != "version"))
         }
         self.interface = {
             "writes": {name: list(each.parameters) for name, each in self.writes.items()},
