@@ -50,7 +50,7 @@ from mutants import AREAS, EQUIVALENT, MUTANTS
 from mutants.mutant import Mutant
 
 ROOT = Path(__file__).parents[2]
-SOURCES = (ROOT / "src", *sorted(ROOT.glob("plugins/*/src")))
+SOURCE = ROOT / "src"
 SEEDS = 500
 FAULT_SEEDS = 100  # Of those with only the faults that a mutant names.
 PATIENCE_S = 900
@@ -155,9 +155,7 @@ class _Tree(NamedTuple):
 
 def _copied(directory: str) -> Path:
     tree = Path(directory).resolve() / "src"
-    for source in SOURCES:
-        ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
-        shutil.copytree(source, tree, ignore=ignored, dirs_exist_ok=True)
+    shutil.copytree(SOURCE, tree, ignore=shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so"))
     return tree
 
 

@@ -173,15 +173,8 @@ def test_a_planted_bug_is_found(name):
 
 @pytest.mark.parametrize("compiles", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_every_mutant_changes_one_place_of_the_sources_as_they_are(compiles: bool) -> None:
-    sources = mutation_gate.SOURCES
-    texts = {
-        str(path.relative_to(each)): path.read_text()
-        for each in sources
-        for path in each.rglob("*.p[xy]*")
-        if path.suffix != ".pyc"
-    }
     for mutant in (*MUTANTS, *EQUIVALENT):
-        text = texts[mutant.file]
+        text = (mutation_gate.SOURCE / mutant.file).read_text()
         changed = mutant.plant(text)  # Raises, unless the place is there exactly once.
         if mutant.is_compiled:
             ast.parse(f"({mutant.old}), ({mutant.new})", mutant.name)

@@ -5,7 +5,6 @@ from mutants.mutant import Mutant
 DIRECTORY = "storage/directory.py"
 DISK = "storage/disk.py"
 LOOP = "node/loop.py"
-NODE = "node/node.py"
 _TESTS = "tests/storage/test_directory.py::test_"
 
 MUTANTS = (
@@ -136,5 +135,13 @@ MUTANTS = (
         '                    self._files.remove(name + ".new")\n                    raise',
         "                    raise",
         tests=(_TESTS + "a_copy_that_fails_in_the_middle_is_removed",),
+    ),
+    Mutant(
+        "a child keeps the lock on its parent's directory",
+        DIRECTORY,
+        "Directory.__init__",
+        "        follow(self)\n",
+        "",
+        tests=("tests/node/test_forks.py::test_a_child_that_outlives_its_parent_holds_nothing_and_spoils_nothing",),
     ),
 )

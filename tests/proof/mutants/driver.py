@@ -798,4 +798,42 @@ MUTANTS = (
         faults=("rotten_follower", "crash"),
         tests=("tests/replica/test_repair.py::test_the_disk_remembers_a_repair_that_is_not_over[python]",),
     ),
+    Mutant(
+        "a machine is told of what it was handed within the turn",
+        "replica/transition_states.py",
+        "TransitionStates.note",
+        "self.notes.append((index, kind, term, payload, state))",
+        "self._applier.tell(index, kind, term, payload, state)",
+        tests=("tests/node/test_callbacks.py::test_a_state_machine_that_sleeps_costs_no_leadership",),
+    ),
+    Mutant(
+        "a machine is slow by the clock",
+        "replica/pace.py",
+        "Pace.did",
+        "min(took, cpu - self._cpu)",
+        "took",
+        tests=(
+            "tests/replica/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
+        ),
+    ),
+    Mutant(
+        "a machine that waits is never slow",
+        "replica/pace.py",
+        "Pace.end",
+        "self._waited_us = idle",
+        "pass",
+        tests=(
+            "tests/replica/test_apply.py::test_a_machine_that_waits_is_slow_once_it_holds_up_the_loop_or_does_so_again_and_again",
+        ),
+    ),
+    Mutant(
+        "a wait of the interpreter is the machine's",
+        "replica/pace.py",
+        "Pace.end",
+        " - (held_up_us - self._held_up_us)",
+        "",
+        tests=(
+            "tests/replica/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
+        ),
+    ),
 )

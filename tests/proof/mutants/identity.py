@@ -4,7 +4,6 @@ from mutants.mutant import Mutant
 
 FOUNDING = "replica/cluster_identity.py"
 SENDERS = "node/incarnations.py"
-DRIVER = "replica/driver.py"
 LOOP = "node/loop.py"
 RAFT = "core/raft.py"
 RECOVERY = "node/recovery.py"

@@ -16,7 +16,7 @@ class Mutant:
 
     Args:
         name: what the bug is, in a few words; no two have the same.
-        module: its file, below `src/raftplug`; or one of a plugin's, such as "raftplug_primitives/keepalive.py".
+        module: its file, below `src/raftplug`.
         function: the qualified name of a function, method or class, such as "Driver._write"; "" is the whole module.
         old: text that stands once in `function`; as short as tells the place. "" changes nothing.
         new: what takes its place.
@@ -39,7 +39,7 @@ class Mutant:
     @property
     def file(self) -> str:
         """Its file, as a path of imports has it."""
-        return self.module if self.module.startswith("raftplug_") else f"raftplug/{self.module}"
+        return f"raftplug/{self.module}"
 
     @property
     def is_compiled(self) -> bool:

@@ -5,10 +5,8 @@ from mutants.mutant import Mutant
 LOOP = "node/loop.py"
 PEERS = "node/peers.py"
 COMMIT = "node/group_commit.py"
-NODE = "node/node.py"
 FRAMES = "wire/frames.py"
 SENDERS = "node/incarnations.py"
-EVENTS = "node/events.py"
 THREADS = "_util/threads.py"
 LOOP_THREAD = "node/loop_thread.py"
 AGENDA = "node/deadlines.py"
@@ -110,20 +108,6 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "an observer that raises ends what tells it",
-        EVENTS,
-        "call_for_each",
-        "except BaseException as raised:",
-        "except LookupError as raised:",
-    ),
-    Mutant(
-        "an observer is not told how many events it lost",
-        EVENTS,
-        "Subscription.put",
-        "                self._dropped += 1\n",
-        "",
-    ),
-    Mutant(
         "a leader whose disk is full goes on to lead",
         LOOP,
         "NodeLoop.commit_failed",
@@ -172,54 +156,6 @@ MUTANTS = (
         "if size and size + len(body) > self._frame_bytes:",
         "if False:",
         tests=("tests/node/test_turns.py::test_no_frame_is_longer_than_it_may_be_however_much_there_is_to_say",),
-    ),
-    Mutant(
-        "calls that wait for the loop are unbounded",
-        NODE,
-        "Node._enter",
-        "if not loop.calls.admit(size, self._settings.max_pending, self._settings.max_uncommitted_bytes):",
-        "if False:",
-        tests=("tests/node/test_node_life.py::test_calls_that_the_loop_does_not_come_to_are_bounded",),
-    ),
-    Mutant(
-        "a leader that stops does not hand over",
-        NODE,
-        "Node._hand_over.begin",
-        "driver.raft.transfer(None)",
-        "pass",
-        tests=("tests/node/test_node_life.py::test_a_leader_that_stops_has_a_successor_before_it_is_gone",),
-    ),
-    Mutant(
-        "at a stop nothing is answered",
-        NODE,
-        "Node._end",
-        "loop.close,",
-        "",
-        tests=("tests/node/test_node_life.py::test_a_stop_ends_everything_that_somebody_waits_for",),
-    ),
-    Mutant(
-        "observers of a node that failed wait on",
-        NODE,
-        "Node._end",
-        "self._events.close,",
-        "",
-        tests=("tests/node/test_node_life.py::test_a_node_that_fails_ends_everything_that_somebody_waits_for",),
-    ),
-    Mutant(
-        "a start that fails keeps the directory",
-        NODE,
-        "Node.start",
-        "storage.close()",
-        "pass",
-        tests=("tests/node/test_node_life.py::test_a_start_that_is_refused_keeps_no_hold_of_the_directory",),
-    ),
-    Mutant(
-        "reasons of refusals pile up",
-        "node/refusals.py",
-        "Refusals.add",
-        "len(self.counts) > _MOST_REASONS",
-        "False",
-        tests=("tests/node/test_turns.py::test_what_a_node_remembers_of_frames_that_it_refused_is_bounded",),
     ),
     Mutant(
         "who lost the loop goes on with it",
@@ -278,54 +214,6 @@ MUTANTS = (
         tests=("tests/node/test_threads.py::test_a_job_that_fails_tells_its_own_error_and_the_next_one_is_run",),
     ),
     Mutant(
-        "a slow observer's events pile up",
-        EVENTS,
-        "Subscription.put",
-        "while len(self._waiting) >= self._most or self._bytes > _QUEUE_BYTES:",
-        "if False:",
-        tests=("tests/node/test_events.py::test_a_slow_observer_loses_the_oldest_and_is_told_how_many",),
-    ),
-    Mutant(
-        "who waits for events is not told of the end",
-        EVENTS,
-        "Subscription.close",
-        "news.set_result(None)",
-        "pass",
-        tests=("tests/node/test_events.py::test_who_waits_for_events_is_told_of_the_end",),
-    ),
-    Mutant(
-        "closed subscriptions stay",
-        EVENTS,
-        "Events.subscribe",
-        "(*(each for each in self._subscriptions if not each.is_closed()), subscription)",
-        "(*self._subscriptions, subscription)",
-        tests=("tests/node/test_events.py::test_a_closed_subscription_is_gone_and_costs_no_transition_anything",),
-    ),
-    Mutant(
-        "plugins' observers do not end",
-        EVENTS,
-        "Events.close",
-        "(*self._subscriptions, *self._of_plugins.values())",
-        "self._subscriptions",
-        tests=("tests/node/test_events.py::test_the_end_of_a_node_is_the_end_of_every_observer",),
-    ),
-    Mutant(
-        "who subscribes after the end waits for ever",
-        EVENTS,
-        "Events.subscribe",
-        "subscription.close()",
-        "pass",
-        tests=("tests/node/test_events.py::test_whoever_subscribes_after_the_end_waits_for_nothing",),
-    ),
-    Mutant(
-        "what was lost is told of again and again",
-        EVENTS,
-        "Subscription._take",
-        "count, self._dropped = self._dropped, 0",
-        "count = self._dropped",
-        tests=("tests/node/test_events.py::test_what_was_lost_is_told_once",),
-    ),
-    Mutant(
         "a deadline that moved later is forgotten",
         AGENDA,
         "Agenda.take",
@@ -357,6 +245,42 @@ MUTANTS = (
         "",
         tests=(
             "tests/node/test_fake_clock.py::test_followers_of_a_leader_that_hears_nothing_elect_another_one_in_time",
+        ),
+    ),
+    Mutant(
+        "fragments are joined in the wrong order",
+        "wire/lanes.py",
+        "Lanes._assemble",
+        "join(parts)",
+        "join(parts[::-1])",
+        faults=("slow_link",),
+    ),
+    Mutant(
+        "cursor not reset",
+        "transport/redis/stream_ids.py",
+        "Cursor.compare",
+        "if self.id is not None and number(last) < number(self.id):",
+        "if False:",
+        faults=("redis_rewind",),
+    ),
+    Mutant(
+        "the loop is given to a thread that cannot be started",
+        LOOP_THREAD,
+        "LoopThread._watch",
+        "                self._start_watching()\n                return True\n",
+        "                threads.start(self._name, self._serve, False)\n                continue\n",
+        tests=(
+            "tests/node/test_thread_limit.py::test_a_loop_that_is_held_up_goes_on_although_no_thread_can_be_started",
+        ),
+    ),
+    Mutant(
+        "a loop that nothing watches stays so",
+        LOOP_THREAD,
+        "LoopThread.begin_turn",
+        "self._start_watching()",
+        "pass",
+        tests=(
+            "tests/node/test_thread_limit.py::test_a_loop_without_a_watch_gets_one_as_soon_as_a_thread_can_be_started",
         ),
     ),
 )

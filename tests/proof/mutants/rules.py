@@ -533,4 +533,20 @@ MUTANTS = (
         "if False:",
         tests=(_STORY + "[python-lost_entries_behind_a_snapshot]",),
     ),
+    Mutant(
+        "a report shortens a candidate's wait despite leases",
+        "node/succession.py",
+        "Succession.on_report",
+        " and not self._settings.lease_ms",
+        "",
+        tests=("tests/node/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
+    ),
+    Mutant(
+        "a doubt shortens a voter's refusal despite leases",
+        RAFT,
+        "Raft.doubt_leader",
+        "not self._lease",
+        "True",
+        tests=("tests/node/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
+    ),
 )

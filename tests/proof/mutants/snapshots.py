@@ -199,4 +199,20 @@ MUTANTS = (
         "size != snapshot.size",
         tests=("tests/replica/test_snapshots.py::test_other_bytes_have_another_digest",),
     ),
+    Mutant(
+        "a piece is requested again while it arrives",
+        "storage/snapshot_transfer.py",
+        "SnapshotDownload.on_progress",
+        "self._retry_at = now + self._timeout_us",
+        "pass",
+        tests=("tests/replica/test_slow_links.py::test_a_snapshot_is_sent_once",),
+    ),
+    Mutant(
+        "a download does not back off",
+        "storage/snapshot_transfer.py",
+        "SnapshotDownload.wanted",
+        "2 * self._timeout_us",
+        "self._timeout_us",
+        tests=("tests/replica/test_slow_links.py::test_a_download_backs_off_while_nothing_arrives",),
+    ),
 )

@@ -1,19 +1,10 @@
-"""Planted bugs of logged time, waiting queries, watches, and leases that are renewed late."""
+"""Planted bugs of logged time and waiting queries."""
 
 from mutants.mutant import Mutant
 
 APPLIER = "replica/applier.py"
 TICKS = "replica/ticks.py"
 WAITS = "replica/waits.py"
-WATCH = "client/watch.py"
-KEEPALIVE = "kit/keepalive.py"
-_BELIEF = "plugins/raftplug-primitives/tests/test_belief.py::test_a_late_answer_to_a_renewal_renews_"
-LATE = (_BELIEF + "no_longer_than_the_group_and_no_belief_that_is_over",)
-_TESTS = "plugins/raftplug-primitives/tests/"
-SHORTER = (_TESTS + "test_belief.py::test_a_shorter_ttl_is_believed_in_although_the_answer_to_it_was_lost",)
-REPEATED = (
-    _TESTS + "test_cancellation.py::test_a_request_for_a_ticket_that_is_repeated_after_its_withdrawal_leaves_none",
-)
 
 MUTANTS = (
     Mutant(
@@ -106,67 +97,11 @@ MUTANTS = (
         tests=("tests/replica/test_logged_time.py::test_a_waiting_query_ends_although_the_state_machine_hangs",),
     ),
     Mutant(
-        "a watch resumes one event too late",
-        WATCH,
-        "Watch._take",
-        "self.cursor, changes = answer",
-        "self.cursor, changes = answer[0] + 1, answer[1]",
-        faults=("wall_jump",),
-    ),
-    Mutant(
-        "a watch resumes one event too early",
-        WATCH,
-        "Watch._take",
-        "self.cursor, changes = answer",
-        "self.cursor, changes = answer[0] - 1, answer[1]",
-        faults=("wall_jump",),
-    ),
-    Mutant(
         "refused proposals append ticks",
         "replica/proposals.py",
         "Proposals.append_all",
         " and room >= 0 and places > 0",
         "",
         tests=("tests/replica/test_logged_time.py::test_refused_proposals_append_no_ticks",),
-    ),
-    Mutant(
-        "a late answer renews a lease from its arrival on",
-        KEEPALIVE,
-        "Keepalive._renewed",
-        "hold.renewed(sent)",
-        "hold.renewed(now)",
-        tests=LATE,
-    ),
-    Mutant(
-        "a late answer renews a lease that the holder has lost",
-        KEEPALIVE,
-        "Keepalive._renewed",
-        "hold.id in ended or (hold.token and now >= hold.deadline)",
-        "hold.id in ended",
-        tests=LATE,
-    ),
-    Mutant(
-        "a shorter TTL counts only once it is acknowledged",
-        KEEPALIVE,
-        "Keepalive.shorten",
-        "min(hold.deadline, sent + BELIEF * ttl)",
-        "hold.deadline",
-        tests=SHORTER,
-    ),
-    Mutant(
-        "a ticket is withdrawn while the request for it is under way",
-        "raftplug_primitives/contender.py",
-        "Contender._withdraw",
-        "if asked is None:",
-        "if True:",
-        tests=REPEATED,
-    ),
-    Mutant(
-        "a late request renews a lease that has expired",
-        "leases.py",
-        "Leases.expire",
-        "del self._leases[lease.id], self._numbered[",
-        "del self._numbered[",
-        tests=("tests/replica/test_leases.py::test_leases_expire_in_order_and_survive_a_snapshot",),
     ),
 )

@@ -52,4 +52,12 @@ MUTANTS = (
         "due",
         tests=DEADLINE,
     ),
+    Mutant(
+        "an older release gets fragments",
+        "wire/lanes.py",
+        "Lanes.pace",
+        "self._protocol_of(target) < _HAS_FRAGMENTS",
+        "False",
+        tests=("tests/replica/test_slow_links.py::test_an_older_release_gets_whole_items",),
+    ),
 )
