@@ -189,7 +189,7 @@ class StateMachine:
         so does any return value but a list of the same length, and a listed exception that would stop it in
         `apply_transition`.
         """
-        raise NotOverridden(f"{type_name(self)} applies transitions one by one: write apply_batch")
+        raise NotOverridden(f"{type_name(self)} does not implement apply_batch")
 
     def apply_batch_at(self, transitions: list[Any], at: ApplyContext) -> list[Any]:
         """Apply `transitions` as `apply_batch` does, for machines with `apply_at`.
@@ -197,7 +197,7 @@ class StateMachine:
         Called in the machine's thread.  No entry changes the time within a batch; `at.indexes`, `at.clients` and
         `at.random(position)` belong to each transition.
         """
-        raise NotOverridden(f"{type_name(self)} applies transitions one by one: write apply_batch_at")
+        raise NotOverridden(f"{type_name(self)} does not implement apply_batch_at")
 
     def due(self) -> int | None:
         """Return the logged time of the next deadline, in µs, or None if there is none.
@@ -205,7 +205,7 @@ class StateMachine:
         Called in the machine's thread, often, so keep deadlines in a heap or cache the value.  It must depend on
         the state only.
         """
-        raise NotOverridden(f"{type_name(self)} has no deadlines: write due and tick")
+        raise NotOverridden(f"{type_name(self)} has no deadlines: implement due and tick")
 
     def tick(self, at: ApplyContext) -> None:
         """Process the deadlines up to `at.time_us`, at most 1,000 per call.
@@ -213,7 +213,7 @@ class StateMachine:
         The next call follows immediately if `due` is still in the past.  Called in the machine's thread, at the same
         indexes on every replica.  An exception stops the replica.
         """
-        raise NotOverridden(f"{type_name(self)} has no deadlines: write due and tick")
+        raise NotOverridden(f"{type_name(self)} has no deadlines: implement due and tick")
 
     def upgraded(self, at: ApplyContext) -> None:
         """Handle an increase of `at.version`.  From this entry on, every member can read the new snapshot layout.
@@ -235,7 +235,7 @@ class StateMachine:
         replica.  The replicas compare the digests: one that has diverged is reported and answers no more requests.
         Keep the digest up to date as the state changes, so that this call is quick.
         """
-        raise NotOverridden(f"{type_name(self)} has no digest: write digest")
+        raise NotOverridden(f"{type_name(self)} does not implement digest")
 
     def register_transition_state(self, transition_id: Any, state: TransitionState) -> None:
         """Receive the progress of a transition on this replica.  It must not block.
@@ -274,7 +274,7 @@ class StateMachine:
         Raises:
             NotOverridden: the machine does not support snapshots.
         """
-        raise NotOverridden(f"{type_name(self)} makes no snapshots: write create_snapshot and set_snapshot")
+        raise NotOverridden(f"{type_name(self)} makes no snapshots: implement create_snapshot and set_snapshot")
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
         """Replace the whole state with `snapshot.data`.  Called in the machine's thread.
@@ -282,7 +282,7 @@ class StateMachine:
         Raises:
             NotOverridden: the machine does not support snapshots.
         """
-        raise NotOverridden(f"{type_name(self)} takes no snapshots: write create_snapshot and set_snapshot")
+        raise NotOverridden(f"{type_name(self)} takes no snapshots: implement create_snapshot and set_snapshot")
 
     def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes] | None:
         """Return the present state as bytes, in parts of any size: for machines with a large state.
@@ -297,7 +297,7 @@ class StateMachine:
         Raises:
             NotOverridden: the machine does not stream.
         """
-        raise NotOverridden(f"{type_name(self)} does not stream: write stream_snapshot and load_snapshot")
+        raise NotOverridden(f"{type_name(self)} does not stream snapshots: implement stream_snapshot and load_snapshot")
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterator[bytes]) -> None:
         """Replace the whole state with the bytes from any replica's `stream_snapshot`.  Part boundaries may differ.
@@ -308,7 +308,7 @@ class StateMachine:
         Raises:
             NotOverridden: the machine does not stream.
         """
-        raise NotOverridden(f"{type_name(self)} does not stream: write stream_snapshot and load_snapshot")
+        raise NotOverridden(f"{type_name(self)} does not stream snapshots: implement stream_snapshot and load_snapshot")
 
     def applied_index(self) -> int:
         """Return the last durable index that `set_applied_index` received; 0 if there is none.
@@ -317,7 +317,7 @@ class StateMachine:
         snapshot at or below this index is not loaded again.  Called once, at the start.  Snapshots are still made, for
         other replicas.
         """
-        raise NotOverridden(f"{type_name(self)} keeps no index: write applied_index and set_applied_index")
+        raise NotOverridden(f"{type_name(self)} stores no applied index: implement applied_index and set_applied_index")
 
     def set_applied_index(self, index: int) -> None:
         """Record that all transitions up to `index` are applied, or that a snapshot there is loaded.
@@ -326,7 +326,7 @@ class StateMachine:
         last call become durable together with `index`, now or later, or not at all.  A machine may collect several
         calls before it commits: raftplug keeps the entries that it may have to apply again.
         """
-        raise NotOverridden(f"{type_name(self)} keeps no index: write applied_index and set_applied_index")
+        raise NotOverridden(f"{type_name(self)} stores no applied index: implement applied_index and set_applied_index")
 
     def get_id(self, transition: Any) -> Any:
         """Return the id of `transition`, or None to use the pair (term, index).

@@ -489,7 +489,7 @@ def test_status_names_what_is_wrong_with_the_clients_own_way_and_how_old_an_anno
     ]
     assert own_problems(status) == ["redis is full"]
     nothing = merge_status(GROUP, {}, {"n1"}, {}, ["redis is full"])
-    assert headline(nothing) == "group things: not known, since this client hears no node: redis is full"
+    assert headline(nothing) == "group things: state unknown, no node is reachable from this client: redis is full"
     status = merge_status(GROUP, {}, {"n1", "n2"}, {"n1": 2_000.0})
     assert [node["problems"] for node in status["nodes"]] == [
         ["no answer; it announced itself 2 s ago"],

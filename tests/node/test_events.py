@@ -105,9 +105,7 @@ def test_an_observer_that_raises_sees_the_next_event(caplog: pytest.LogCaptureFi
         events.publish("raftplug_peer", node="n1", number=number)
     events.close(10.0)
     assert seen == [0, 1]
-    assert [record.getMessage() for record in caplog.records] == [
-        "an observer of events raised, and will not be logged again"
-    ]
+    assert [record.getMessage() for record in caplog.records] == ["an event callback raised an exception (logged once)"]
 
 
 class Hooked:

@@ -392,7 +392,7 @@ def test_a_node_carries_groups_with_machines_of_their_own(server: EmbeddedServer
         node.propose({"op": "put", "key": "a", "value": 1}, group="names").result(10)
         assert node.status()["applied"] == sums and node.status("names")["applied"] > names
         for ask in (node.propose, node.read):
-            with pytest.raises(InvalidArgument, match=r"carries no group 'other'; it carries: names, sums"):
+            with pytest.raises(InvalidArgument, match=r"does not host group 'other'; it hosts: names, sums"):
                 ask(1, group="other")
         with raftplug.Client(server.url, group="names") as client:
             assert client.read({"op": "get", "key": "a"}) == 1
@@ -404,7 +404,7 @@ def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_
     with running(server, tmp_path, groups={"a": Adder()}, bootstrap=True) as node:
         node.propose(1).result(10)
         uuid = inside(node).storage.identity.names_digest
-    with pytest.raises(InvalidArgument, match=r"carries no group 'b'; it carries: a; .* bootstrap"):
+    with pytest.raises(InvalidArgument, match=r"has no group 'b'; its groups are: a; .* bootstrap"):
         running(server, tmp_path, groups={"a": Adder(), "b": Adder()}).__enter__()
     with pytest.raises(WrongDirectory, match="in use already"):
         running(server, tmp_path, groups={"b": Adder()}, bootstrap=True).__enter__()
@@ -419,8 +419,8 @@ def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"groups": {}}, "of one group at least"),
-        ({"groups": {"a": Adder()}, "machine": "kv"}, "give the state machine of each group in groups="),
+        ({"groups": {}}, "at least one group"),
+        ({"groups": {"a": Adder()}, "machine": "kv"}, "groups= must map at least one group"),
         ({"groups": {"a b": Adder()}}, "invalid group name 'a b'"),
         ({}, "give either state_machine=, a state machine, or machine="),
     ],

@@ -371,7 +371,7 @@ def no_service(node: Node, group: str, url: str) -> None: ...
     ("urls", "text"),
     [
         (["ecco://x"], "no plugin provides a service 'ecco' (did you mean 'echo'?); installed: echo, other"),
-        (["echo://x?group=c"], "names the group 'c', which this node does not carry; it carries: a, b"),
+        (["echo://x?group=c"], "names the group 'c', which this node does not host; it hosts: a, b"),
         (["echo://x?group=a&group=b"], "names the group 'a,b', which"),
         (["echo://x?group="], "names the group '', which"),
         (["echo://x", "echo://x"], "serve= has a duplicate URL"),

@@ -51,10 +51,10 @@ def test_a_plan_changes_what_the_action_says_and_nothing_else(
     [
         ("learn", ["a"], "a voter: demote it"),
         ("demote", ["stranger"], "no member"),
-        ("promote", ["stranger"], "no learner"),
+        ("promote", ["stranger"], "not a learner"),
         ("witness", ["a"], "cannot become a witness"),
         ("add", ["w"], "cannot become a witness, nor cease to be one"),
-        ("remove", ["a", "b"], "the last voter that may lead"),
+        ("remove", ["a", "b"], "the last voter that is eligible to lead"),
         ("burn", ["a"], "members cannot 'burn'"),
         ("add", ["~client"], "member"),
     ],

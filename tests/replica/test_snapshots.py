@@ -330,7 +330,7 @@ def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:
     traffic.change = change
     caught_up(world, lagging)
     assert "refused" not in kinds(world, lagging)
-    assert any("piece of a snapshot that is damaged" in reason for reason in world.nodes[lagging].refused)
+    assert any("damaged snapshot piece" in reason for reason in world.nodes[lagging].refused)
 
 
 def test_a_snapshot_with_another_digest_is_refused_and_fetched_anew(core: Any) -> None:

@@ -141,7 +141,7 @@ def test_no_member_becomes_a_witness_in_place_or_ceases_to_be_one(world: World, 
 
 def test_the_last_voter_that_may_lead_cannot_leave(world: World) -> None:
     add_to(world, 1)
-    with pytest.raises(InvalidArgument, match="may lead"):
+    with pytest.raises(InvalidArgument, match="eligible to lead"):
         change(world, "remove", "n1", "n2")
 
 

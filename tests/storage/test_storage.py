@@ -461,7 +461,7 @@ def test_a_node_row_that_is_not_ours_is_refused(disk: Disk, heard: Any) -> None:
     disk.tamper(Put("node", "", 0, struct.pack("<I", crc32(body, crc32(b"node//0"))) + body))
     with pytest.raises(errors.Corrupt) as caught:
         disk.open()
-    assert "the node row is not one of ours" in one_line(caught)
+    assert "the node row has an unknown format" in one_line(caught)
 
 
 def test_a_closed_storage_raises_only_our_errors(disk: Disk) -> None:

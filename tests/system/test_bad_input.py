@@ -140,7 +140,7 @@ def test_a_directory_of_other_groups_with_bootstrap_is_refused_unchanged(server:
 
 
 def test_a_directory_without_the_group_is_refused(server: EmbeddedServer, used: Path) -> None:
-    refused(node(used, server.url, "--used", group="h"), 2, "'h'", "it carries: g")
+    refused(node(used, server.url, "--used", group="h"), 2, "'h'", "its groups are: g")
 
 
 @pytest.mark.parametrize("damage", ["header", "cut", "empty", "garbage"])

@@ -141,7 +141,7 @@ def test_a_node_stops_in_bounded_time_while_its_machine_is_at_work(odd: Odd, cli
     )
     node = odd.cluster.nodes.pop(leader)
     node.end(15)
-    assert "still at work" in node.stderr()
+    assert "still busy" in node.stderr()
     assert isinstance(future.exception(30), errors.OutcomeUnknown)
 
 

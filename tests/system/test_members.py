@@ -186,16 +186,16 @@ def test_a_leader_that_is_told_to_stop_hands_over_first(three: Cluster) -> None:
 
 def test_what_cannot_be_is_one_line(three: Cluster) -> None:
     refused(three.run("members remove", "n9"), 2, "n9", "not a member")
-    refused(three.run("members promote", "n9"), 2, "n9", "no learner")
-    refused(three.run("members transfer", "n9"), 2, "n9", "no voter")
+    refused(three.run("members promote", "n9"), 2, "n9", "not a learner")
+    refused(three.run("members transfer", "n9"), 2, "n9", "not a voter")
     refused(three.run("members demote", "n9"), 2, "n9", "no member")
-    refused(three.run("members replace", "n9", "n5"), 2, "n9", "no voter")
+    refused(three.run("members replace", "n9", "n5"), 2, "n9", "not a voter")
     refused(three.run("members replace", "n9", "n9"), 2, "n9", "not a member")
     refused(three.run("members add", "n2", "--learner"), 2, "n2", "demote")
     with Client(three.server.url, group="g") as client:
         for action, ids, why in (
             ("remove", PEERS, "last voter"),
-            ("replace", ["n1"], "two members"),
+            ("replace", ["n1"], "two ids"),
             ("replace", ["n9", "n9"], "not a member"),
         ):
             with pytest.raises(InvalidArgument, match=why):

@@ -277,7 +277,7 @@ def test_a_redis_that_refuses_is_named_by_nodes_their_logs_and_status_with_what_
             allow(control, what)
         assert nodes[1].propose(1, timeout=30).result(timeout=31) == 2
         wait_until(lambda: not any(node.status()["problems"] for node in nodes), "it is over")
-        wait_until(lambda: [t for t in caplog.messages if "it is over: redis" in t], "the log says so")
+        wait_until(lambda: [t for t in caplog.messages if "resolved: redis" in t], "the log says so")
     assert len([t for t in caplog.messages if text in t]) < 60, "it is not told again and again"
     control.close()
 
@@ -435,7 +435,7 @@ def test_no_error_of_the_library_names_an_option() -> None:
             ("node", "--id", "n1", "--bootstrap", "--join", "--peers", "n1"),
             "give --bootstrap to found a cluster, or --join",
         ),
-        (("node", "--id", "n1", "--bootstrap", "--peers", "n2"), "'n1' itself is missing in --peers: name every"),
+        (("node", "--id", "n1", "--bootstrap", "--peers", "n2"), "'n1' itself is missing in --peers: list all"),
         (("node", "--id", "n1", "--bootstrap", "--peers", "n1,n1"), "--peers has a duplicate id"),
         (
             ("node", "--id", "n1"),

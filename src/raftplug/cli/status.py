@@ -109,7 +109,7 @@ def headline(status: dict[str, Any]) -> str:
     up = f"{reachable} of {len(status['nodes'])} up"
     ours = own_problems(status)
     if needed is None and ours:
-        return f"group {status['group']}: not known, since this client hears no node: {ours[0]}"
+        return f"group {status['group']}: state unknown, no node is reachable from this client: {ours[0]}"
     if needed is None:
         return f"group {status['group']}: waiting for quorum: {up}"
     if reachable < needed:

@@ -29,7 +29,7 @@ _POLL_S: Final = 0.05
 _TRANSFER_AGAIN_S: Final = 1.0
 """The first pause between attempts to transfer the leadership."""
 _CHANGES_NOTHING: Final = ("list", "known")
-_MEMBERS_NOTE: Final = "the change may have been made, or may still be: look at the members"
+_MEMBERS_NOTE: Final = "the change may have been applied, or may be applied later: check the membership"
 
 
 class Admin:
@@ -67,7 +67,7 @@ class Admin:
     def change_members(self, action: str, *ids: Id, timeout: float | None = 10.0) -> dict[str, list[Id]]:
         """See `Client.change_members`."""
         if type(action) is not str:
-            raise InvalidArgument(f"action must be one of the texts that `change_members` names, not {short(action)}")
+            raise InvalidArgument(f"action must be one of those that `change_members` documents, not {short(action)}")
         ids = tuple(check_id(id, "member") for id in ids)
         until = self._until(timeout)
         if action == "replace":
@@ -115,7 +115,7 @@ class Admin:
 
     def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
         if len(ids) != 2:
-            raise InvalidArgument("to replace takes two members: who leaves, and who comes")
+            raise InvalidArgument("replace needs two ids: the old member and the new one")
         if str(ids[0]) == str(ids[1]):
             members = self.change_members("renew", ids[0], timeout=self._left(until))
             is_joining = as_known(ids[0], members["joining"]) in members["joining"]
@@ -125,7 +125,7 @@ class Admin:
         if old not in before["voters"]:
             if new in before["voters"] and old not in before["learners"]:
                 return before  # An earlier call replaced it.
-            raise InvalidArgument(f"{old!r} is no voter, so nobody can take its place")
+            raise InvalidArgument(f"{old!r} is not a voter, so it cannot be replaced")
         self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=self._left(until))
         self.wait_for_voter(new, self._left(until))
         with may_take_effect(f"{new} votes, but {old} is not removed yet: repeat the call"):

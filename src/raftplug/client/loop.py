@@ -461,7 +461,7 @@ class ClientLoop:
         if self._discovery.gone is not None:
             return self._discovery.gone
         if self._refused is not None:
-            return f"what arrived was refused: {self._refused}"
+            return f"received frames were refused: {self._refused}"
         if not self._nodes:
             return f"no node of group {self._group!r} was found: is one running, with this group= and prefix=?"
         return ""

@@ -73,7 +73,7 @@ class Waiting:
             is_final, seen, encoded = answer.result(0)
             value = decode(encoded)
             if type(is_final) is not bool or type(seen) is not int:
-                raise MalformedMessage("an answer that cannot be read")
+                raise MalformedMessage("a malformed reply")
         except RaftplugError as error:
             is_over = isinstance(error, Unavailable) and loop.now >= self._deadline
             if is_over and self._seen:
@@ -84,7 +84,7 @@ class Waiting:
                 self._future.set_exception(error)
             return
         except (TypeError, ValueError):
-            self._future.set_exception(MalformedMessage("an answer that cannot be read"))
+            self._future.set_exception(MalformedMessage("a malformed reply"))
             return
         self._seen, self._answer = seen, value
         if is_final or loop.now >= self._deadline:

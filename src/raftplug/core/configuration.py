@@ -182,7 +182,7 @@ def _ids(members: object) -> tuple[Any, ...]:
         if type(member) is not int and not isinstance(member, str):
             raise InvalidArgument(f"configuration: {member!r} is not an id")
     if len(set(members)) != len(members):
-        raise InvalidArgument("configuration: an id stands twice")
+        raise InvalidArgument("configuration: duplicate id")
     return tuple(sorted(members, key=_sort_key))
 
 

@@ -342,7 +342,7 @@ class Future:
             if not released:  # Otherwise the releasing thread has removed it from the list.
                 self._forget(lock)
         if not released and self._value is _PENDING:
-            raise TimeoutError("no answer yet: the future goes on, wait for it again")
+            raise TimeoutError("no answer yet: the request is still pending, and can be waited for again")
 
     def _register(self, entry: Any) -> None:
         with _registering:

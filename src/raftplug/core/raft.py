@@ -328,7 +328,7 @@ class Raft:
         term: cython.longlong = snapshot.term
         checksum: cython.longlong = snapshot.checksum
         if index > HIGHEST or checksum >= 1 << 32:
-            raise MalformedMessage("a snapshot with an index or a check that cannot be")
+            raise MalformedMessage("a snapshot with an invalid index or checksum")
         if offer.term != self.term or index <= self.commit or self.log._term_at(index) == term:
             return False
         self.unquiesce()
@@ -402,7 +402,7 @@ class Raft:
         if self.role != LEADER or self.transferee is not None:
             raise NotLeader(leader=self.leader)
         if self.commit < self._term_start or self.commit < self.configuration_index or self.configuration.outgoing:
-            raise ChangeRefused("another change of the members is under way: try again later")
+            raise ChangeRefused("another membership change is in progress: try again later")
         if not [peer for peer in target.voters if target.may_lead(peer)]:
             raise ChangeRefused("a group needs a voter that may lead")
         return self._append_configuration(self.configuration.enter_joint(target))

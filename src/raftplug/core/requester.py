@@ -601,7 +601,7 @@ class Requester:
             error = Unavailable(f"not executed: {self._closed}")
         elif size > self._settings.max_transition_bytes:
             limit = self._settings.max_transition_bytes
-            error = TooLarge(f"{size} bytes encoded; at most {limit} are taken: send less at a time")
+            error = TooLarge(f"{size} bytes encoded; at most {limit} are accepted: send less at a time")
         elif len(self._calls) >= self._settings.max_pending:
             error = Overloaded(f"{len(self._calls)} calls wait for an answer already: try again later")
         elif self._bytes and self._bytes + size > self._settings.max_uncommitted_bytes:
@@ -662,7 +662,7 @@ class Requester:
         """End a call without an answer: as unknown, unless it certainly was not executed."""
         if call.kind == _PROPOSE and call.unsettled():
             explained = self._explain()  # The cluster may be gone for good.
-            text = f"{why}: the transition may have been executed, or may be yet; look at the state"
+            text = f"{why}: the transition may have been executed, or may be executed later; check the state"
             self._finish(call, None, OutcomeUnknown(f"{text} ({explained})" if explained else text), executed=False)
             return
         error = call.refusal
@@ -714,7 +714,9 @@ class Requester:
                 hint = value
             call.refusal = NotLeader("no leader took the transition: it was not executed", hint)
         elif code == REFUSED_OVERLOADED:
-            call.refusal = Overloaded(_text(value, "the group holds as many transitions as it may: try again later"))
+            call.refusal = Overloaded(
+                _text(value, "the group has reached its limit of pending transitions: try again later")
+            )
         elif code == REFUSED_UNAVAILABLE:
             call.refusal = Unavailable(_text(value, "the node could not take the request"))
         else:  # UNKNOWN, or a code of a later version: this attempt will never be settled.
@@ -760,7 +762,7 @@ class Requester:
         """End a write whose session is gone, or queue it for the next one, in the order of the calls."""
         if call.unsettled():
             text = f"the group forgot the session ({why}) before an earlier attempt was answered"
-            error = OutcomeUnknown(f"{text}: the transition may have been executed; look at the state")
+            error = OutcomeUnknown(f"{text}: the transition may have been executed; check the state")
             self._finish(call, None, error, executed=False)
         elif self._expired:
             self._finish(call, None, self._session_expired(why), executed=False)
@@ -778,7 +780,7 @@ class Requester:
     def _session_expired(self, why: str) -> SessionExpired:
         return SessionExpired(
             f"the group forgot session {self._name!r}: {why}; this was not executed, but what was executed earlier "
-            "under that name is forgotten, too: look at the state, then go on under another name"
+            "under that name is forgotten, too: check the state, then continue under another name"
         )
 
     # -- inside: timers --------------------------------------------------------------------------------------------
@@ -978,7 +980,7 @@ class Requester:
     def _attempt(self, call: _Call) -> None:
         target = self._target if call.to is None else call.to
         if target is None:
-            raise InvariantViolated("a request without anybody to ask")
+            raise InvariantViolated("a request without a target node")
         self._counter += 1
         counter = self._counter
         self._counters[counter] = call

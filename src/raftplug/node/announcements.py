@@ -103,5 +103,5 @@ class Announcements:
         for text in sorted(problems - self._problems):
             _logger.warning("%s: %s", self._sender.source, text)
         for text in sorted(self._problems - problems):
-            _logger.info("%s: it is over: %s", self._sender.source, text)
+            _logger.info("%s: resolved: %s", self._sender.source, text)
         self._problems = problems

@@ -275,7 +275,7 @@ class Events:
                     self._begin(subscription, partial(self._tell, plugin))
                 except Unavailable as error:
                     if not self._retry_at:
-                        _logger.error("node %s: plugin %s observes later: %s", self._node, plugin, error)
+                        _logger.error("node %s: plugin %s gets its events late: %s", self._node, plugin, error)
                     self._retry_at = time.monotonic() + _RETRY_S
                     return
                 del self._unstarted[plugin]
@@ -312,7 +312,7 @@ def call_for_each(subscription: Subscription, callback: Callable[[Event], object
         except BaseException as raised:
             if not has_raised:
                 has_raised = True
-                log_raised(_logger, raised, "an observer of events raised, and will not be logged again")
+                log_raised(_logger, raised, "an event callback raised an exception (logged once)")
         if generation != forks.generation:
             return  # The observer forked, and this is the child.
 

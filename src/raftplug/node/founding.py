@@ -112,7 +112,7 @@ class Founding:
             raise InvalidArgument("peers= has a duplicate id")
         if self.bootstrap and self.id not in self.peers and not (self.auto_join and self.peers):
             raise InvalidArgument(
-                f"{self.id!r} itself is missing in peers=: name every first member, the same on every node"
+                f"{self.id!r} itself is missing in peers=: list all initial members, the same on every node"
             )
         if self.bootstrap and self.join:
             raise InvalidArgument("give bootstrap=True to found a cluster, or join=True to become a member of one")
@@ -211,7 +211,7 @@ class Founding:
         new = [group for group in self.groups if group not in carried]
         if new and not (self.bootstrap or self.join or self.auto_join):
             raise InvalidArgument(
-                f"the data directory carries no group {new[0]!r}; it carries: {listed(carried)}; to found another one, "
+                f"the data directory has no group {new[0]!r}; its groups are: {listed(carried)}; to found another one, "
                 "give bootstrap=True and peers=, the same on every node"
             )
         if self.bootstrap and carried and carried.isdisjoint(self.groups):
@@ -226,7 +226,7 @@ class Founding:
         for group in self.groups if peers and not self.join else ():
             stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
             if stored.voters and set(peers) != set(stored.members()):
-                text = "peers= differs from the stored membership %s of group %s, which wins"
+                text = "peers= differs from the stored membership %s of group %s, which takes precedence"
                 _logger.warning(text, stored.members(), group)
 
     def _what(self) -> str:

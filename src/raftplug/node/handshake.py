@@ -87,7 +87,7 @@ class Handshake:
         if frame.target != self.identity.node:
             refusal = f"a frame for {frame.target!r}"
         elif frame.source == frame.target and frame.nonce != self.sender.nonce:
-            refusal = "a frame of another process with this node's id: stop one of the two"
+            refusal = "a frame from another process with this node's id: stop one of the two"
         else:
             verdict = self.cluster_identity.judge(frame)
             if verdict != FOREIGN:

@@ -156,7 +156,7 @@ def _nonce_told(frame: Frame, boot: int) -> int | None:
     for item in frame.items:
         if item.kind == INCARNATIONS:
             if len(item.body) % _BOOT.size or not item.body:
-                raise MalformedMessage("an item about lives that cannot be read")
+                raise MalformedMessage("a malformed list of incarnations")
             first, *nonces = struct.unpack(f"<{len(item.body) // _BOOT.size}Q", item.body)
             if first <= boot < first + len(nonces):
                 return int(nonces[boot - first])
@@ -181,5 +181,5 @@ def boot_wanted(identity: Identity, body: bytes) -> int | None:
     """
     own = incarnation(identity.directory_id, identity.nonce)
     if len(body) != len(own) + _BOOT.size:
-        raise MalformedMessage("an item that asks for lives, and cannot be read")
+        raise MalformedMessage("a malformed request for incarnations")
     return int(_BOOT.unpack_from(body, len(own))[0]) if body.startswith(own) else None

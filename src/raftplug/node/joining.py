@@ -64,7 +64,7 @@ class Claims:
 class _Application:
     """The request to be admitted to one group."""
 
-    reason: str = "it looks for the leader"
+    reason: str = "it is looking for the leader"
     answer: Future | None = None
     ask_at: int = 0
     taken: int = 0

@@ -137,9 +137,7 @@ class Node(forks.OfOneProcess):
         self.id = check_id(id)
         self._url = transport_url(url, redis, cluster)
         if (data_dir is None) == (storage is None):
-            raise InvalidArgument(
-                "give data_dir=, a data directory, or storage=: what a node acknowledged must survive it"
-            )
+            raise InvalidArgument("give data_dir=, a data directory, or storage=: a node needs durable storage")
         if groups is None:
             if (state_machine is None) == (machine is None):
                 raise InvalidArgument(
@@ -147,7 +145,7 @@ class Node(forks.OfOneProcess):
                 )
             groups = {check_group(group): state_machine if machine is None else machine}
         elif state_machine is not None or machine is not None or not isinstance(groups, Mapping) or not groups:
-            raise InvalidArgument("give the state machine of each group in groups=, of one group at least")
+            raise InvalidArgument("groups= must map at least one group to its state machine")
         for name in groups:
             check_group(name)
         self._plugins = plugins or default()
@@ -212,7 +210,7 @@ class Node(forks.OfOneProcess):
         """
         self._require_own_process()
         if self._thread is not None:
-            raise InvalidArgument("a node is started once: make a new one")
+            raise InvalidArgument("a node can be started only once: create a new one")
         storage = self._storage or self._founding.open(self._data_dir or "", self._cluster, self._open_cluster)
         self.id = as_known(self.id, [storage.identity.node])  # 1 and "1": the stored form wins.
         store = Worker(f"raftplug-store-{self.id}", may_wait=False, clock=self._clock)
@@ -362,7 +360,7 @@ class Node(forks.OfOneProcess):
         unsaved = {} if self._shutdown is None else dict(self._shutdown.unsaved)
         for reason in dict.fromkeys(unsaved.values()):
             groups = listed(group for group in unsaved if unsaved[group] == reason)
-            text = "node %s leaves no snapshot of %s, because %s: the next start replays the log"
+            text = "node %s made no final snapshot of %s, because %s: the next start replays the log"
             _logger.warning(text, self.id, groups, reason)
 
     def join(self, timeout: float | None = None) -> bool:
@@ -463,7 +461,7 @@ class Node(forks.OfOneProcess):
         encoded = b"" if callable(query) else encode(query)
         look = (lambda machine: query(subject_of(machine))) if callable(query) else _asking(encoded)
         if iscoroutinefunction(query):
-            raise InvalidArgument("a function that reads must be a plain one: no async def")
+            raise InvalidArgument("a read function must not be async")
         level = check_consistency(consistency)
         until = ends_at(self._now_us(), timeout)
         loop = self._enter(len(encoded))
@@ -631,7 +629,7 @@ class Node(forks.OfOneProcess):
         name = self.group if group is None else group
         driver = loop.drivers.get(name) if type(name) is str else None
         if driver is None:
-            raise InvalidArgument(f"this node carries no group {short(name)}; it carries: {listed(loop.drivers)}")
+            raise InvalidArgument(f"this node does not host group {short(name)}; it hosts: {listed(loop.drivers)}")
         return driver
 
     def _running(self) -> NodeLoop:
@@ -705,7 +703,7 @@ class Node(forks.OfOneProcess):
             done.append(self._thread.join_jobs(max(0.0, until - self._clock.monotonic())))
         self._is_idle = all(done)
         if not self._is_idle:
-            text = "node %s: a state machine, or the disk, is still at work after %g s: it is left alone"
+            text = "node %s: a state machine, or the disk, is still busy after %g s: not waiting for it"
             _logger.error(text, self.id, _FINISH_S)
 
     def _close_machines(self) -> None:

@@ -143,7 +143,7 @@ def sole_voter(storage: RecordStorage, group: str, id: Id, wall_us: int = 0) -> 
 def _load(storage: RecordStorage, group: str) -> StoredGroup:
     stored = storage.load(group, repair=True)
     if stored is None:
-        raise Corrupt(f"group {group!r} is listed, and is not there")
+        raise Corrupt(f"group {group!r} is listed in the data directory, but its data is missing")
     return stored
 
 

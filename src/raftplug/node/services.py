@@ -47,7 +47,7 @@ class _Service:
         self.group = ",".join([value for name, value in parts.pairs if name == "group"] or [self._find(groups)])
         if self.group not in groups:
             raise InvalidArgument(
-                f"{parts.scheme}://… names the group {self.group!r}, which this node does not carry; it carries: "
+                f"{parts.scheme}://… names the group {self.group!r}, which this node does not host; it hosts: "
                 f"{listed(groups)}"
             )
         self.shown = parts.options.get("advertise", urls.build(parts.scheme, parts.host, parts.port, parts.path))

@@ -203,7 +203,7 @@ class Turn:
             kind, body = whole
         driver: Driver | None = self._by_number.get(number)
         if driver is None:
-            self._admission.refuse(f"a message for a group that this node does not carry, from {source!r}")
+            self._admission.refuse(f"a message for a group that this node does not host, from {source!r}")
             return
         if kind == REQUEST and self._gathering.takes(driver, source, nonce, body, directory_id, self.now):
             return

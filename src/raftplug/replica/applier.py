@@ -60,7 +60,7 @@ Outcome = tuple[int, Any]
 value, or TransitionFailed if it raised, or for a session's entry the value of the reply."""
 
 _OTHER_MACHINE: Final = (
-    "what is stored was not changed; start this node with the state machine that made the snapshot, or correct this one"
+    "the stored data is unchanged; start this node with the state machine that made the snapshot, or correct this one"
 )
 _UNDECIDED: Final[Outcome] = (UNKNOWN, None)  # It is in the run.
 _DONE: Final[Outcome] = (OK, None)
@@ -644,7 +644,7 @@ class Applier:
                 return None
             index, term = own.last_included_index, own.last_included_term
             if type(index) is not int or type(term) is not int or not 0 < index <= HIGHEST or not 0 <= term <= HIGHEST:
-                raise ValueError(f"index {short(index)} and term {short(term)} are those of no snapshot")
+                raise ValueError(f"index {short(index)} and term {short(term)} do not identify a snapshot")
             data = codec.encode(own.data, codec.SNAPSHOT_DEPTH)
         with self._guarded("set_snapshot"):
             self.machine.set_snapshot(own)
@@ -669,7 +669,7 @@ class Applier:
             pass  # The machine has all of it.
         elif reader.kind == STREAM:
             if not self.abilities.streams:
-                raise MalformedMessage("a snapshot of a state machine that streams, for one that does not")
+                raise MalformedMessage("a streamed snapshot, but the state machine has no load_snapshot")
             damage: list[RaftplugError] = []
             try:
                 with self._guarded("load_snapshot", index):

@@ -113,7 +113,7 @@ class Leadership:
         if target == raft.id:
             return target
         if target is not None and target not in raft.configuration.voters:
-            raise InvalidArgument(f"{target!r} is no voter")
+            raise InvalidArgument(f"{target!r} is not a voter")
         if target in raft.configuration.witnesses:
             raise InvalidArgument(f"{target!r} is a witness: it never leads")
         raft.transfer(target)

@@ -86,7 +86,7 @@ class Replica:
             storage.create(_GROUP, codec.encode(configuration.plain()))
         stored = storage.load(_GROUP)
         if stored is None:
-            raise InvalidArgument("the storage forgets what it was just given")
+            raise InvalidArgument("the storage did not return the data that was just written")
         self._storage = storage
         self._cluster = cluster
         self._machine = state_machine

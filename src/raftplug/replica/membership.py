@@ -52,7 +52,7 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
             learners.append(member)
         elif action == "promote" and member not in voters:
             if member not in learners:
-                raise InvalidArgument(f"{member!r} is no learner: add it first")
+                raise InvalidArgument(f"{member!r} is not a learner: add it first")
             joining = [*(each for each in joining if each != member), member]
         elif leaves:
             departed[str(member)] = REMOVED if action == "remove" else role_of(now, member)
@@ -61,7 +61,7 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
             raise InvalidArgument(f"members cannot {action!r}")
     target = type(now)(voters, (), learners, joining, now.directory_ids, witnesses, now.cluster_id, departed)
     if not any(target.may_lead(voter) for voter in voters):
-        raise InvalidArgument("the last voter that may lead cannot leave")
+        raise InvalidArgument("cannot remove the last voter that is eligible to lead")
     return target
 
 
@@ -128,10 +128,10 @@ class Membership:
             caller.reply(OK, [*describe(now), raft.configuration_index])
             return
         if len(self.waiting) >= _MOST_WAITING:
-            raise Overloaded("too many requests wait for a change of the members: try again later")
+            raise Overloaded("too many membership changes are queued: try again later")
         target = plan(now, action, members)
         if target != now and index != raft.configuration_index:
-            text = "the members have changed since the request was made: look at them, and try again"
+            text = "the membership has changed since the request was made: check it, and try again"
             caller.reply(MOVED, text)
         elif target != now:
             self.waiting.append((self._begin(target, {}), caller))
@@ -167,7 +167,7 @@ class Membership:
     def _renew(self, caller: RemoteCaller, members: list[Any], index: int) -> None:
         raft, now = self._raft, self._raft.configuration
         if len(members) != 1:
-            raise InvalidArgument("one member is replaced at a time")
+            raise InvalidArgument("only one member can be replaced at a time")
         step = self._replacement.renew(as_known(check_id(members[0], "member"), now.members()))
         if step.state == ADMITTED:
             caller.reply(OK, [*describe(now), raft.configuration_index])
@@ -196,7 +196,7 @@ class Membership:
     def step_down(self) -> None:
         """This replica does not lead any more: the outcome of changes is unknown to it."""
         for _, caller in self.waiting:
-            caller.reply(UNKNOWN, "the leader stepped down before the change was over")
+            caller.reply(UNKNOWN, "the leader stepped down before the change was complete")
         self.waiting.clear()
 
     def learn_whether_witness(self) -> None:

@@ -139,10 +139,10 @@ class Proposals:
         An entry may be appended while the bytes are not below 0, however long it is.
         """
         if self._is_behind():
-            return "the leader's state machine is behind by as much as it may be: try again later", 0, 0
+            return "the leader has reached its limit of unapplied entries: try again later", 0, 0
         log, low = self._raft.log, self._raft.commit + 1  # Never below the log's base.
         uncommitted = log.bytes_between(low, log.last_index + 1) if low <= log.last_index else 0
-        text = "the leader holds as many uncommitted transitions as it may: try again later"
+        text = "the leader has reached its limit of uncommitted transitions: try again later"
         settings = self._settings
         return text, settings.max_pending - len(self.pending), settings.max_uncommitted_bytes - uncommitted
 
@@ -165,7 +165,7 @@ class Proposals:
     def answer(self, caller: Caller, proposed_term: int, term: int, code: int, value: Any) -> None:
         """Answer the caller of an entry of `proposed_term`, now that an entry of `term` was applied at its index."""
         if proposed_term != term:
-            text = "another leader's entry took the place of the transition: it was not executed, propose it again"
+            text = "another leader's entry overwrote the transition: it was not executed, propose it again"
             self._fail(caller, NotLeader(text), REFUSED_UNAVAILABLE)
         elif self._divergences.own is not None:
             self._fail(caller, OutcomeUnknown(f"it was executed, but {self._divergences.own}"), UNKNOWN)
@@ -188,7 +188,7 @@ class Proposals:
         covered += [each[3] for each in self.truncated if each[0] <= index]
         self.truncated = [each for each in self.truncated if each[0] > index]
         for caller in covered:
-            text = "a snapshot of the leader's replaced the log before the transition was applied here"
+            text = "the leader's snapshot replaced the log before the transition was applied here"
             self._fail(caller, OutcomeUnknown(text), UNKNOWN)
 
     def expire(self, now: int) -> None:

@@ -124,7 +124,7 @@ class Quiescence:
             MalformedMessage: it is not one.
         """
         if len(body) != _BODY.size:
-            raise MalformedMessage("an item about going quiet that is too short or too long")
+            raise MalformedMessage("a quiescence message with a wrong length")
         raft = self._raft
         if self._heard_at is None:
             return

@@ -249,7 +249,9 @@ class Reads:
     def _begin(self, read: Read, consistency: Name) -> None:
         lease = consistency == LEASE
         if lease and not self._settings.lease_ms:
-            raise InvalidArgument("leases are off: set lease_ms on every node, and read what it assumes of clocks")
+            raise InvalidArgument(
+                "lease reads are disabled: set lease_ms on every node; it assumes bounded clock drift"
+            )
         if consistency == STALE:
             self.ready.append(read)
             if self._replay.is_behind:
@@ -298,7 +300,7 @@ class Reads:
         """This replica ceased to lead before a quorum confirmed these."""
         for read in reads:
             self.confirming.pop(read, None)
-            read.answer(NotLeader("this replica ceased to lead before the read was confirmed"))
+            read.answer(NotLeader("this replica lost leadership before the read was confirmed"))
 
     # -- looking at the state machine --------------------------------------------------------------------------------
 

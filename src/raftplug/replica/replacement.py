@@ -44,7 +44,7 @@ class _Probe(NamedTuple):
     asked: int
 
 
-_CHANGING: Final = Step(WAITING, "a change of the members is in progress")
+_CHANGING: Final = Step(WAITING, "a membership change is in progress")
 _OBSERVING: Final = Step(WAITING, "the leader checks whether the previous data directory still answers")
 
 
@@ -128,6 +128,6 @@ class Replacement:
         raft = self._raft
         heard = {peer for peer, each in raft.progress.items() if raft.now - each.contact < self._timeout_us}
         if not raft.configuration.has_quorum((heard | {raft.id}) - {id}):
-            return Step(WAITING, f"the members that answer are no quorum without {id}")
+            return Step(WAITING, f"the reachable members do not form a quorum without {id}")
         _logger.warning("group %s: the data directory of %s does not answer, and is replaced", self._group, id)
         return _CHANGING._replace(action="vacate")

@@ -142,7 +142,7 @@ class Requests:
             if type(counter) is not int or not isinstance(name, str) or not isinstance(arguments, list):
                 raise ValueError
         except (ValueError, TypeError, msgpack.exceptions.UnpackException):
-            raise MalformedMessage("a request that cannot be read") from None
+            raise MalformedMessage("a malformed request") from None
         caller = RemoteCaller(self._send, source, nonce, counter)
         if addressee not in (0, self._nonce):
             # If an earlier process of this node refused it, it stays undone; if it took it, the outcome is unknown.
@@ -151,7 +151,7 @@ class Requests:
         try:
             operation = operation_of(name, arguments)
             if operation is None:
-                caller.reply(MALFORMED, f"no request {name!r} with such arguments")
+                caller.reply(MALFORMED, f"unknown request {name!r}, or invalid arguments")
             else:
                 self._answer(caller, operation)
                 return name in _FOR_THE_RULES and self._raft.role == LEADER

@@ -145,6 +145,6 @@ def rules(
         if raft.repairing and not raft.configuration.has_quorum(set(raft.configuration.members()) - {id}):
             raise Corrupt(
                 f"group {group!r}: the log is damaged after entry {recovered.log.last_index} of {stored.repair.bound}, "
-                "and the others are no majority that could have the rest: restore a backup"
+                "and the other voters are too few to repair it: restore a backup"
             )
     return made

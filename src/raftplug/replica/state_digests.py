@@ -40,7 +40,7 @@ class Divergence:
     def __str__(self) -> str:
         return (
             f"{self.replica} has diverged: after entry {self.index} its state has the digest {self.digest.hex()}, "
-            f"right is {self.expected.hex()}"
+            f"expected {self.expected.hex()}"
         )
 
 
@@ -258,10 +258,10 @@ def decode_digests(body: bytes) -> tuple[list[tuple[int, bytes]], bool]:
         verdict, pairs = msgpack.unpackb(body)
         digests: list[tuple[int, Any]] = [(index, digest) for index, digest in pairs]
     except (ValueError, TypeError, msgpack.exceptions.UnpackException):
-        raise MalformedMessage("digests that cannot be read") from None
+        raise MalformedMessage("malformed state digests") from None
     for index, digest in digests:
         if type(index) is not int or not 0 < index < LIMIT or type(digest) is not bytes or len(digest) > 64:
-            raise MalformedMessage("digests that cannot be")
+            raise MalformedMessage("invalid state digests")
     if type(verdict) is not bool or len(digests) > KEPT:
-        raise MalformedMessage("digests that cannot be")
+        raise MalformedMessage("invalid state digests")
     return digests, verdict

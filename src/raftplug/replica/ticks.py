@@ -118,7 +118,7 @@ class Ticks:
         """The state machine's fault, for `status`."""
         if self._behind < _BEHIND or self._applier.deadline[1] > self._time_us:
             return None
-        return f"the state machine is behind: {self._behind} calls of tick have left something that is due"
+        return f"the state machine is behind: {self._behind} calls of tick have left overdue deadlines"
 
     def _append(self) -> None:
         self._upgrades.begin_epoch()

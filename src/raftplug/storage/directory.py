@@ -28,7 +28,7 @@ OUTCOMES_NAME: Final = "outcomes"
 """The file with the record of outcomes."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _OTHERS: Final = 0o077  # Permission bits of other users.
-_RESTORE: Final = "put back what was there and start the node again, or replace it by a new one with a new id"
+_RESTORE: Final = "restore the original files and restart the node, or replace it by a new one with a new id"
 
 
 def path_of(given: Any, what: str = "the data directory") -> str:
@@ -387,4 +387,4 @@ class Directory:
 
     def _changed(self, name: str, how: str) -> StorageFailed:
         path = os.path.join(self.path, name) if name else self.path
-        return StorageFailed(f"{path} was {how} by another process while this one had it: {_RESTORE}")
+        return StorageFailed(f"{path} was {how} by another process while it was in use: {_RESTORE}")

@@ -151,7 +151,7 @@ class Journal(Transactional):
             for pair, lane in self._headers:
                 if name_of(pair, lane) not in names:
                     path = os.path.join(os.path.dirname(self.where), name_of(pair, lane))
-                    raise StorageFailed(f"{path} was deleted or moved by another process while this one had it")
+                    raise StorageFailed(f"{path} was deleted or moved by another process while it was in use")
 
     def begin(self, is_new: bool = False) -> None:
         """Replace the newest files by copies of what was read, and remove unused files of earlier processes.

@@ -115,7 +115,7 @@ class Opened:
         if named and int(named[1]) > VERSION:
             raise Corrupt(f"{path} has format {int(named[1])}, this raftplug reads up to {VERSION}: upgrade raftplug")
         if found != FORMAT:
-            raise self._corrupt(FILE_NAME, f"damaged: it does not say {FORMAT.decode().strip()!r}")
+            raise self._corrupt(FILE_NAME, f"damaged: it does not record {FORMAT.decode().strip()!r}")
         self._read_all(progress)
 
     def _read_all(self, progress: Progress) -> None:

@@ -247,7 +247,7 @@ class RecordStorage(Storage):
             identity = Identity(node, names_digest, directory_id, boot, nonce, tuple(past), cluster_id, replaced)
             return identity, [PeerIncarnation(*each) for each in heard]
         except TypeError:
-            raise self._corrupt("", "the node row is not one of ours") from None
+            raise self._corrupt("", "the node row has an unknown format") from None
 
     def _seal_identity(self, heard: Sequence[PeerIncarnation]) -> Put:
         i = self.identity
@@ -285,7 +285,7 @@ class RecordStorage(Storage):
                 return list(record)
         except (ValueError, TypeError, msgpack.exceptions.UnpackException):
             pass
-        raise self._corrupt(name, f"the {table} row is not one of ours")
+        raise self._corrupt(name, f"the {table} row has an unknown format")
 
     def _corrupt(self, group: str, what: str) -> Corrupt:
         of = f"group {group!r}: " if group else ""
@@ -329,14 +329,14 @@ class RecordStorage(Storage):
             return body
         if self._rows.get("state", group, 0) is None:
             raise InvalidArgument(f"{self._rows.where}: there is no group {group!r}")
-        raise self._corrupt(group, "the configuration row is gone")
+        raise self._corrupt(group, "the configuration row is missing")
 
     def snapshot(self, group: str) -> StoredSnapshot | None:
         body = self._unsealed("snapshot", group, _CURRENT)
         if body is None:
             return None
         if len(body) != _SNAPSHOT.size:
-            raise self._corrupt(group, "the snapshot row is not one of ours")
+            raise self._corrupt(group, "the snapshot row has an unknown format")
         return StoredSnapshot(*_SNAPSHOT.unpack(body))
 
     def _incoming(self, group: str) -> Incoming | None:
@@ -394,7 +394,7 @@ class RecordStorage(Storage):
             if state is None:
                 if self._rows.get("configuration", group, 0) is None:
                     return None
-                raise self._corrupt(group, "the state row is gone")
+                raise self._corrupt(group, "the state row is missing")
             self.configuration(group)
             snapshot = self.snapshot(group)
             rows = self._rows.scan_log(group)

@@ -221,7 +221,7 @@ def restored(data: bytes, found: Identifier) -> bytes | None:
         ValueError: blocks are in each other's place, which a crash does not cause.
     """
     if found.at != rounded(found.end):
-        raise ValueError("blocks lie in the place of others")
+        raise ValueError("blocks are at the wrong offset")
     parts = _parts(found.body, found.end)
     lacks = [each for each, wanted in zip(parts, found.sums, strict=True) if crc32(data[slice(*each)]) != wanted]
     body = data[found.body : found.end]
@@ -248,7 +248,7 @@ def _check_order(data: bytes, found: Identifier, lacks: Sequence[tuple[int, int]
     for low, high in lacks:
         wanted = found.sums[low // BLOCK - found.body // BLOCK]
         if any(crc32(data[place + low % BLOCK : place + low % BLOCK + high - low]) == wanted for place in places):
-            raise ValueError("blocks lie in the place of others")
+            raise ValueError("blocks are at the wrong offset")
 
 
 def _parts(start: int, end: int) -> Sequence[tuple[int, int]]:

@@ -53,7 +53,7 @@ def checked(snapshot: StoredSnapshot) -> StoredSnapshot:
         or not 0 <= snapshot.checksum < 1 << 32
         or len(snapshot.digest) != _DIGEST_BYTES
     ):
-        raise MalformedMessage("a snapshot with an index, a checksum or a digest that cannot be")
+        raise MalformedMessage("a snapshot with an invalid index, checksum or digest")
     if not 0 < snapshot.count <= min(snapshot.size, _MOST_PIECES) or snapshot.size > snapshot.count * LARGEST_PIECE:
         raise MalformedMessage(f"a snapshot of {snapshot.size} bytes in {snapshot.count} pieces")
     return snapshot
@@ -210,7 +210,7 @@ class SnapshotBuilder:
             if part is _END:
                 self._ended = True
             elif not isinstance(part, bytes | bytearray | memoryview):
-                raise TypeError(f"stream_snapshot gives bytes, not {type_name(part)}")
+                raise TypeError(f"stream_snapshot must yield bytes, not {type_name(part)}")
             else:
                 self._rest = memoryview(bytes(part))
         count = min(self._piece_bytes - len(buffer), len(self._rest))

@@ -43,7 +43,7 @@ def decode_offer(message: Message) -> StoredSnapshot:
         MalformedMessage: it cannot be.
     """
     if len(message.data) != _OFFER.size:
-        raise MalformedMessage("an offer of a snapshot with a wrong length")
+        raise MalformedMessage("a snapshot offer with a wrong length")
     size, count, found = _OFFER.unpack(message.data)
     return checked(StoredSnapshot(message.index, message.log_term, message.hint, size, count, found))
 
@@ -93,11 +93,11 @@ def decode_piece(body: bytes) -> tuple[bytes, int, bytes | None]:
         MalformedMessage: it is not one, or damaged.
     """
     if len(body) < _ANSWER.size:
-        raise MalformedMessage("a piece of a snapshot that is cut off")
+        raise MalformedMessage("a truncated snapshot piece")
     found, number, here, checksum = _ANSWER.unpack_from(body)
     data = body[_ANSWER.size :]
     if here > _HERE or len(data) > LARGEST_PIECE or crc32(data, number) != checksum or bool(data) is not bool(here):
-        raise MalformedMessage("a piece of a snapshot that is damaged")
+        raise MalformedMessage("a damaged snapshot piece")
     return found, number, data if here else None
 
 

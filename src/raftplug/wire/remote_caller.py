@@ -68,5 +68,5 @@ def decode_reply(body: bytes) -> tuple[int, int, int, Any]:
     try:
         nonce, counter, code, value = msgpack.unpackb(body, strict_map_key=False)
     except (ValueError, TypeError, msgpack.UnpackException):
-        raise MalformedMessage("a reply that cannot be read") from None
+        raise MalformedMessage("a malformed reply") from None
     return nonce, counter, code, value
