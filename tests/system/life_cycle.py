@@ -30,6 +30,7 @@ from pathlib import Path
 from raftplug_kv import KV, DistributedDict
 
 from raftplug import Client
+from raftplug.testing import NodeProcesses
 from raftplug.testing.linearizability import Operation, check
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
@@ -85,9 +86,10 @@ class Deployment:
         text, count = re.subn(r'redis = ".*"', f'redis = "{self.url}"', text)
         assert count == 1, "the page's Redis must be replaced"
         (directory / "raftplug.toml").write_text(text)
-        self.env = os.environ | {f"RAFTPLUG_{key}": str(value) for key, value in SETTINGS.items()}
+        self.env = {f"RAFTPLUG_{key}": str(value) for key, value in SETTINGS.items()}
         self.configured = {"RAFTPLUG_CONFIG": str(directory / "raftplug.toml")}
-        self.running, self.clients = {}, {}
+        self.processes = stack.enter_context(NodeProcesses("kv", (), url=self.url, directory=directory))
+        self.running, self.log, self.clients = self.processes.nodes, self.processes.log, {}
 
     def connect(self):
         for client in self.clients.values():
@@ -97,11 +99,10 @@ class Deployment:
     def spawn(self, name, release, *arguments, env=None):
         python, own = self.releases[release]
         env = self.env | own | (env or {"RAFTPLUG_CLUSTER_KEY": self.key})
-        with (self.directory / f"{name}.log").open("ab") as log:
-            pipe = subprocess.PIPE
-            process = subprocess.Popen([python, "-P", *arguments], env=env, stdin=pipe, stdout=pipe, stderr=log)
-        self.running[name] = self.stack.enter_context(process)
-        self.stack.callback(process.kill)
+        process = self.processes.launch(
+            name, *map(str, arguments), program=[python, "-P"], stdin=subprocess.PIPE, **env
+        )
+        self.stack.callback(process.process.stdin.close)
 
     def start(self, id, release="new"):
         command = [id, release, "-m", "raftplug", "node", "--id", id]
@@ -112,39 +113,37 @@ class Deployment:
         groups = [f"--group={group}={group}" for group in GROUPS]
         self.spawn(*command, "--redis", self.url, "--data-dir", self.directory / id, *groups, *first)
 
+    def wait(self, name):
+        """Wait until a process ends by itself, and return its exit code."""
+        return self.running.pop(name).process.wait(TIMEOUT_S)
+
     def stop(self, id):
-        process = self.running.pop(id)
-        process.terminate()
-        assert process.wait(TIMEOUT_S) == 0, self.log(id)
+        self.running[id].process.terminate()
+        assert self.wait(id) == 0, self.log(id)
 
     def kill(self, *ids, lose_volume=False):
-        for id in ids:
-            self.running[id].kill()
-        for id in ids:
-            self.running.pop(id).wait()
-            if lose_volume:
-                shutil.rmtree(self.directory / id)
+        self.processes.kill(*ids)
+        for id in ids if lose_volume else ():
+            shutil.rmtree(self.directory / id)
 
     def shell(self, line, id="n1", code=0):
         """Run a line of the page for the node `id`; return its output, or with `code=None` whether it succeeded."""
         assert line in PAGE, f"the page lacks: {line}"
         script = f'set -o pipefail; raftplug() {{ {shlex.quote(sys.executable)} -m raftplug "$@"; }}; '
         script += line.replace("--id n1", f"--id {id}")
-        options = {"env": self.env | self.configured, "cwd": self.directory, "timeout": TIMEOUT_S}
+        options = {"env": os.environ | self.env | self.configured, "cwd": self.directory, "timeout": TIMEOUT_S}
         done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, **options)
         if code is None:
             return done.returncode == 0
         assert done.returncode == code, f"{line}\n{done.stdout}{done.stderr}"
         return done.stdout
 
-    def log(self, name):
-        return (self.directory / f"{name}.log").read_text()
-
     def until(self, what, condition):
         deadline = time.monotonic() + TIMEOUT_S
         while not condition():
-            for name, process in self.running.items():
-                assert process.poll() is None and "Traceback" not in self.log(name), f"{name}: {self.log(name)[-2000:]}"
+            for name, each in self.running.items():
+                log = self.log(name)
+                assert each.process.poll() is None and "Traceback" not in log, f"{name}: {log[-2000:]}"
             assert time.monotonic() < deadline, f"timed out waiting for {what}"
             time.sleep(0.5)
 
@@ -203,7 +202,7 @@ class Life(Deployment):
             getattr(self, step.lower().replace(" ", "_"))()
             self.settle()
         self.end_era()
-        for path in self.directory.glob("n?.log"):
+        for path in self.directory.glob("n?.log/*.err"):
             assert not re.search("diverge|Traceback", path.read_text()), path
 
     def first_start(self):
@@ -257,7 +256,7 @@ class Life(Deployment):
             self.kill("p1", "p2")
         start("p2", "old")
         refusal = "configuration: not the plain data of one"
-        assert self.running.pop("p2").wait(TIMEOUT_S) == 1 and self.log("p2").endswith(refusal + "\n"), self.log("p2")
+        assert self.wait("p2") == 1 and self.log("p2").endswith(refusal + "\n"), self.log("p2")
 
     def lost_node(self):
         self.lead("n3")
@@ -274,7 +273,7 @@ class Life(Deployment):
         self.lead("n5")
         for id in ("n5", "n4"):
             self.shell(f"raftplug members remove {id}")
-            assert self.running.pop(id).wait(TIMEOUT_S) == 0, self.log(id)
+            assert self.wait(id) == 0, self.log(id)
 
     def redis_failover(self):
         assert "keys=" in self.redis.primary.says("INFO", "keyspace"), "the server that fails carries nothing"
@@ -325,10 +324,10 @@ class Life(Deployment):
     def end_era(self):
         seen = {}
         for name in "ab":
-            process = self.running.pop(name)
-            output, _ = process.communicate(timeout=TIMEOUT_S)
-            assert process.returncode == 0, self.log(name)
-            seen[name] = json.loads(output)
+            worker = self.running[name]
+            worker.process.stdin.close()
+            assert self.wait(name) == 0, self.log(name)
+            seen[name] = json.loads(worker.stdout())
             self.history += [Operation(**call) for call in seen[name]["history"]]
         for key in sorted({each.key for each in self.history}):
             called, value = time.monotonic(), self.clients["kv"].read({"op": "get", "key": key}, TIMEOUT_S)

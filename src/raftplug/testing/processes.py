@@ -23,23 +23,32 @@ _TIME_AND_LEVEL: Final = re.compile(r"^\S+Z (DEBUG|INFO|WARNING|ERROR) ", re.MUL
 
 
 class Process:
-    """Starts `raftplug ARGUMENTS` with this interpreter, and writes its output to files.
+    """Starts `raftplug ARGUMENTS` and writes its output to files.
 
     Args:
         directory: where the files are created; several processes may share it.
         arguments: the command and its options.
         stdin: as for `subprocess.Popen`.
+        program: the words that stand for `raftplug`, such as `["strace", "/old/bin/python", "-m", "raftplug"]`; by
+            default this interpreter's raftplug.
         environment: variables to add to the environment.
 
     Attributes:
         process: the `subprocess.Popen` object.
     """
 
-    def __init__(self, directory: Path, *arguments: str, stdin: Any = subprocess.DEVNULL, **environment: str) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *arguments: str,
+        stdin: Any = subprocess.DEVNULL,
+        program: Sequence[str] | None = None,
+        **environment: str,
+    ) -> None:
         directory.mkdir(exist_ok=True, parents=True)
         number = len(list(directory.iterdir()))
         self._out, self._err = directory / f"{number}.out", directory / f"{number}.err"
-        command = [sys.executable, "-m", "raftplug", *arguments]
+        command = [*(program or (sys.executable, "-m", "raftplug")), *arguments]
         env = {**os.environ, "PYTHONWARNINGS": "default", **environment}
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self.process = subprocess.Popen(command, stdin=stdin, stdout=out, stderr=err, env=env)
@@ -99,6 +108,7 @@ class NodeProcesses(contextlib.ExitStack):
         group: the group's name.
         prefix: the prefix of every Redis key.
         options: returns further options of `raftplug node` for an id, such as `--serve`; called at each start.
+        node_url: returns a node's own URL for its id, if that differs from the clients' `url`, as with `tcp://`.
 
     Attributes:
         nodes: the last `Process` of each node that was started and not killed, by id.
@@ -118,12 +128,15 @@ class NodeProcesses(contextlib.ExitStack):
         group: str = "default",
         prefix: str = "raftplug",
         options: Callable[[str], Sequence[str]] = lambda id: (),
+        node_url: Callable[[str], str] | None = None,
     ) -> None:
         super().__init__()
         self.nodes: dict[str, Process] = {}
         self.url, self.directory = url or "", directory or Path()
         self._machine, self._ids, self._group, self._prefix, self._options = machine, ids, group, prefix, options
         self._is_temporary = directory is None
+        self._node_url = node_url or (lambda id: self.url)
+        self._started: dict[str, list[Process]] = {}
 
     def __enter__(self) -> Self:
         try:
@@ -147,20 +160,35 @@ class NodeProcesses(contextlib.ExitStack):
         """A client of the group, in this process."""
         return self.enter_context(Client(self.url, self._group, prefix=self._prefix))
 
-    def start(self, id: str, *options: str, **environment: str) -> Process:
+    def start(self, id: str, *options: str, program: Sequence[str] | None = None, **environment: str) -> Process:
         """Start or restart a node, without waiting for it.
 
         Args:
             id: the node's id, which is also the name of its data directory.
             options: further options of `raftplug node`, such as `--auto-join` for a new node.
+            program: as for `Process`: another interpreter, or a command that wraps the node.
             environment: variables to add to its environment.
         """
         words = ["node", "--id", id, "--machine", self._machine, "--data-dir", str(self.directory / id)]
-        words += ["--url", self.url, "--group", self._group, "--prefix", self._prefix, *self._options(id), *options]
-        process = Process(self.directory / f"{id}.log", *words, stdin=subprocess.DEVNULL, **environment)
+        words += ["--url", self._node_url(id), "--group", self._group, "--prefix", self._prefix]
+        return self.launch(id, *words, *self._options(id), *options, program=program, **environment)
+
+    def launch(self, id: str, *arguments: str, **keywords: Any) -> Process:
+        """As `start`, with a command line of your own, as for a configuration file or an earlier release.
+
+        Args:
+            id: the name of the process in `nodes`.
+            arguments: all arguments of `raftplug`, beginning with the command.
+            keywords: `stdin`, `program` and environment variables, as for `Process`.
+        """
+        process = self.nodes[id] = Process(self.directory / f"{id}.log", *arguments, **keywords)
         self.callback(process.end)
-        self.nodes[id] = process
+        self._started.setdefault(id, []).append(process)
         return process
+
+    def log(self, id: str) -> str:
+        """Return a node's log of all its starts, also after it was killed."""
+        return "".join(process.stderr() for process in self._started[id])
 
     def wait_for(self, *ids: str) -> None:
         """Wait until these nodes have started.  Raises AssertionError, with its log, for one that does not."""
@@ -170,7 +198,8 @@ class NodeProcesses(contextlib.ExitStack):
     def kill(self, *ids: str) -> None:
         """Kill nodes with SIGKILL.  Their data directories remain.  Raises AssertionError for one that had ended."""
         for id in ids:
-            process = self.nodes.pop(id)
+            self.nodes[id].process.kill()
+        for id, process in [(id, self.nodes.pop(id)) for id in ids]:
             if (code := process.end()) != -signal.SIGKILL:
                 raise AssertionError(f"{id} had ended with {code}:\n{process.stderr()}")
 
@@ -181,6 +210,11 @@ class NodeProcesses(contextlib.ExitStack):
         for id in ids:
             os.waitpid(self.nodes[id].process.pid, os.WUNTRACED)
 
+    def resume(self, *ids: str) -> None:
+        """Continue suspended nodes with SIGCONT."""
+        for id in ids:
+            self.nodes[id].process.send_signal(signal.SIGCONT)
+
     @contextlib.contextmanager
     def paused(self, *ids: str) -> Iterator[None]:
         """Suspend nodes for the duration of a `with` block."""
@@ -188,8 +222,7 @@ class NodeProcesses(contextlib.ExitStack):
         try:
             yield
         finally:
-            for id in ids:
-                self.nodes[id].process.send_signal(signal.SIGCONT)
+            self.resume(*(id for id in ids if id in self.nodes))
 
     def leader(self) -> str:
         """Wait up to a minute until one of `nodes` leads, and return its id.  Raises AssertionError otherwise."""
