@@ -1,0 +1,197 @@
+"""Measures branch coverage of one area, then has mutmut weaken each of its guards, and prints what no test notices.
+
+    python tests/proof/guards.py queue               # needs the extra `mutation`
+    python tests/proof/guards.py queue --coverage    # only the branches, in seconds
+    python tests/proof/guards.py queue --survivors   # after adding tests: only the mutants that are not killed yet
+
+Both run on the Python core, in a copy of the sources, with the quick in-process tests that `AREAS` names.  A mutant
+fixes a condition to true or false, drops an operand of `and`, `or`, `min` or `max`, or moves a bound by one.  mutmut
+forks for each, runs the tests that reach its function, and stops at the first failure.  It skips decorated
+functions, and reports "no tests" for a closure that is made at import time.
+
+A survivor needs a test unless it is equivalent, which only a reader can tell: so survivors do not fail the run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import resource
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import NamedTuple
+
+import libcst as cst
+from libcst import matchers
+
+ROOT = Path(__file__).resolve().parents[2]
+SELECTION = ["-p", "no:cacheprovider", "-m", "not (slow or sim or server or process)", "-k", "not cython"]
+MOST_BYTES = 2 << 30  # Of memory, and of a file: a mutant may lack the bound that a test probes.
+
+
+class Area(NamedTuple):
+    """Patterns of modules, of test files, and of the names of the functions that are left unmutated."""
+
+    modules: list[str]
+    tests: list[str]
+    skipped: tuple[str, ...] = ()
+
+
+AREAS = {
+    "queue": Area(
+        [f"raftplug_queue/machine/{name}.py" for name in ("holders", "queue", "requests", "routes", "store", "views")],
+        ["plugins/raftplug-queue/tests/test_queue_machine*.py"],
+    ),
+    "sqlite": Area(
+        [f"raftplug_sqlite/{name}.py" for name in ("engine", "machine", "turns", "writer")],
+        ["plugins/raftplug-sqlite/tests/test_sql_machine*.py"],
+    ),
+    "members": Area(
+        [
+            f"raftplug/{name}.py"
+            for name in ("client/admin", "node/joining", "replica/membership", "replica/replacement")
+        ],
+        ["tests/node/test_joining*.py", "tests/replica/test_member*.py", "tests/client/test_member*.py"],
+        ("upgrade_protocol", "transfer_leadership", "snapshot", "backup", "_node", "_snapshot_at"),
+    ),
+}
+
+
+def fixed(node: cst.If | cst.IfExp | cst.CompIf) -> Iterator[cst.CSTNode]:
+    """A condition that never holds, and one that always does."""
+    yield node.with_changes(test=cst.Name("False", [cst.LeftParen()], [cst.RightParen()]))
+    if not matchers.matches(
+        node, matchers.If(body=matchers.IndentedBlock([matchers.SimpleStatementLine([matchers.Raise()])]))
+    ):
+        yield node.with_changes(test=cst.Name("True", [cst.LeftParen()], [cst.RightParen()]))
+
+
+def halved(node: cst.BooleanOperation) -> Iterator[cst.CSTNode]:
+    """Each operand without the other."""
+    for kept in (node.left, node.right):
+        yield kept.with_changes(lpar=[cst.LeftParen()], rpar=[cst.RightParen()])
+
+
+def unbounded(node: cst.Call) -> Iterator[cst.CSTNode]:
+    """Each argument of `min(a, b)` or `max(a, b)` without the other."""
+    plain = matchers.Arg(keyword=None, star="")
+    if matchers.matches(node, matchers.Call(matchers.Name("min") | matchers.Name("max"), [plain, plain])):
+        for kept in node.args:
+            yield kept.value.with_changes(lpar=[cst.LeftParen()], rpar=[cst.RightParen()])
+
+
+def shifted(node: cst.ComparisonTarget) -> Iterator[cst.CSTNode]:
+    """`<` for `<=`, and so on."""
+    for pair in ({cst.LessThan, cst.LessThanEqual}, {cst.GreaterThan, cst.GreaterThanEqual}):
+        if type(node.operator) in pair:
+            (other,) = pair - {type(node.operator)}
+            yield node.with_changes(operator=other())
+
+
+# In place of mutmut's own, which mostly change strings and arguments, and never drop a condition.
+OPERATORS = [
+    *((kind, "operator", fixed) for kind in (cst.If, cst.IfExp, cst.CompIf)),
+    (cst.BooleanOperation, "operator", halved),
+    (cst.Call, "operator", unbounded),
+    (cst.ComparisonTarget, "operator", shifted),
+]
+
+
+def stage(area: Area, work: Path) -> list[str]:
+    """Copy all packages into one `src`, as mutmut needs them, and the tests beside it.  Returns the area's tests."""
+    ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so", "*.c")
+    for source in (ROOT / "src", *ROOT.glob("plugins/*/src")):
+        shutil.copytree(source, work / "src", ignore=ignored, dirs_exist_ok=True)
+    for source in (ROOT / "tests", *ROOT.glob("plugins/*/tests")):
+        shutil.copytree(source, work / source.relative_to(ROOT), ignore=ignored, dirs_exist_ok=True)
+    tests = [str(path.relative_to(ROOT)) for pattern in area.tests for path in sorted(ROOT.glob(pattern))]
+    settings = {
+        "source_paths": ["src"],
+        "only_mutate": [f"src/{module}" for module in area.modules],
+        "also_copy": ["plugins"],
+        "pytest_add_cli_args": SELECTION,
+        "pytest_add_cli_args_test_selection": tests,
+        "timeout_multiplier": 3,
+        "timeout_constant": 5,
+        "track_dependencies": False,
+        "use_git_change_detection": False,
+    }
+    table = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+    (work / "pyproject.toml").write_text(f"{(ROOT / 'pyproject.toml').read_text()}\n[tool.mutmut]\n{table}")
+    return tests
+
+
+def cover(area: Area, tests: list[str]) -> None:
+    """Print the lines and branches that the tests miss."""
+    include = "--include=" + ",".join(f"src/{module}" for module in area.modules)
+    for words in (["run", "--branch", include, "-m", "pytest", "-q", *SELECTION, *tests], ["report", "-m"]):
+        subprocess.run([sys.executable, "-m", "coverage", *words], env={**os.environ, "PYTHONPATH": "src"}, check=True)
+
+
+def outcomes(area: Area) -> dict[str, tuple[str, str]]:
+    """Of each mutant that mutmut has generated, its module and its status."""
+    from mutmut.stats import status_by_exit_code
+
+    return {
+        name: (module, status_by_exit_code[code])
+        for module in area.modules
+        for name, code in json.loads(Path(f"mutants/src/{module}.meta").read_text())["exit_code_by_key"].items()
+        if not any(fnmatch(name, f"*ǁ{function}__mutmut_*") for function in area.skipped)
+    }
+
+
+def mutate(area: Area, jobs: int) -> None:
+    """Run the mutants that are not killed yet, and print those that remain."""
+    from mutmut import __main__ as mutmut
+    from mutmut.mutation.mutators import mutation_operators
+
+    mutation_operators[:] = OPERATORS
+    os.environ["PYTHONPATH"] = os.path.abspath("mutants/src")
+    for limit in (resource.RLIMIT_DATA, resource.RLIMIT_FSIZE):
+        resource.setrlimit(limit, (MOST_BYTES, MOST_BYTES))
+    with mutmut.CatchOutput():
+        mutmut.copy_src_dir()
+        mutmut.create_mutants(jobs)
+    if names := [name for name, (_, status) in outcomes(area).items() if status not in ("killed", "timeout")]:
+        with redirect_stdout(sys.stderr):
+            mutmut.cli(["run", "--max-children", str(jobs), *names], standalone_mode=False)
+    found = outcomes(area)
+    for name, (module, status) in found.items():
+        if status != "killed":
+            lines = mutmut.get_diff_for_mutant(name, path=Path("src", module)).splitlines()[2:]
+            print(
+                f"{status}: {name}",
+                *(f"  {line[0]} {line[1:].strip()}" for line in lines if line[:1] in ("+", "-")),
+                sep="\n",
+            )
+    print(f"{len(found)} mutants:", dict(Counter(status for _, status in found.values())))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("area", choices=AREAS)
+    parser.add_argument("--coverage", action="store_true", help="measure the branches, and run no mutant")
+    parser.add_argument("--survivors", action="store_true", help="skip the mutants that the last run killed")
+    parser.add_argument("--jobs", type=int, default=1, help="how many mutants run at a time")
+    parser.add_argument("--work", type=Path, default=ROOT / "build", help="its subdirectory guards-AREA is overwritten")
+    arguments = parser.parse_args()
+    area, work = AREAS[arguments.area], arguments.work / f"guards-{arguments.area}"
+    if not (arguments.survivors or arguments.coverage):
+        shutil.rmtree(work, ignore_errors=True)
+    tests = stage(area, work)
+    os.chdir(work)
+    os.environ["RAFTPLUG_CORE"] = "python"
+    cover(area, tests)
+    if not arguments.coverage:
+        mutate(area, arguments.jobs)
+
+
+if __name__ == "__main__":
+    main()
