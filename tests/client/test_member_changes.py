@@ -1,0 +1,113 @@
+"""The requests that a client makes to change or replace a member, against a scripted leader on a fake clock."""
+
+import math
+from types import SimpleNamespace
+
+import pytest
+
+from raftplug import Future, Settings
+from raftplug.client.admin import Admin
+from raftplug.errors import ChangeRefused, InvalidArgument, Unavailable, Unconfirmed
+
+
+def members(voters="abc", outgoing="", learners="", joining="", witnesses=""):
+    return {name: list(ids) for name, ids in locals().items()}
+
+
+class Script:
+    """Answers with the given members, or raises the given errors, one after another.  The last one is repeated."""
+
+    def __init__(self, *answers):
+        self.answers, self.now, self.asked, self.timeouts = list(answers), 0.0, [], []
+        loop = SimpleNamespace(ask=None, known_id=lambda id: id)
+        self.admin = Admin("g", Settings(), SimpleNamespace(loop=loop, clock=self), self.submit)
+
+    def monotonic(self):
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    def submit(self, _, timeout, request):
+        self.asked.append(request)
+        self.timeouts.append(timeout)
+        assert len(self.asked) < 100
+        answer, future = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0], Future()
+        if isinstance(answer, Exception):
+            raise answer
+        future.set_result([*answer.values(), len(self.asked)])
+        return future
+
+    def replace(self, *ids):
+        return self.admin.change_members("replace", *ids)
+
+    def changes(self):
+        return [(action, *ids) for action, ids, _ in self.asked if action != "list"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [((1, "a"), "action"), (("replace", "a"), "two"), (("replace", "a", "b", "c"), "two"), (("add", "~a"), "member")],
+)
+def test_bad_arguments_are_refused_before_any_request(arguments, text):
+    script = Script(members())
+    with pytest.raises(InvalidArgument, match=text):
+        script.admin.change_members(*arguments)
+    assert not script.asked
+
+
+@pytest.mark.parametrize(("action", "witnesses"), [("add", ""), ("witness", "c")])
+def test_the_old_member_leaves_only_when_the_new_one_votes_in_its_role(action, witnesses):
+    before, joining = members(witnesses=witnesses), members(learners="d", joining="d")
+    joint, both, after = members("abcd", outgoing="abc"), members("abcd"), members("abd")
+    script = Script(before, before, joining, joining, joint, both, both, after)
+    assert script.replace("c", "d") == after
+    assert script.changes() == [(action, "d"), ("remove", "c")] and len(script.asked) == 8
+
+
+def test_a_new_member_that_never_catches_up_removes_nobody():
+    script = Script(members(learners="d", joining="d"))
+    with pytest.raises(Unconfirmed, match="caught up"):
+        script.admin.change_members("replace", "c", "d", timeout=0.1)
+    assert script.changes() == [("add", "d")] and script.now == 0.1
+    assert min(script.timeouts) == 0.05, "the last look at the members has time for an answer"
+
+
+def test_a_replacement_that_was_made_already_changes_nothing():
+    script = Script(members("abd"))
+    assert script.replace("c", "d") == members("abd") and not script.changes()
+
+
+@pytest.mark.parametrize(("old", "new"), [("x", "d"), ("l", "a"), ("l", "d")])
+def test_only_a_voter_is_replaced_by_another_id(old, new):
+    script = Script(members(learners="l"))
+    with pytest.raises(InvalidArgument, match="voter"):
+        script.replace(old, new)
+    assert not script.changes()
+
+
+@pytest.mark.parametrize("joining", [[1], []])
+def test_a_replacement_under_the_same_id_waits_only_for_a_voter(joining):
+    renewed, voting = members("ab", learners=[1], joining=joining), members(["a", "b", 1])
+    script = Script(voting, renewed, renewed, voting)
+    assert script.replace(1, "1") == (voting if joining else renewed) and script.changes() == [("renew", 1)]
+
+
+def test_a_refused_change_is_repeated_for_the_newer_configuration():
+    script = Script(members(), ChangeRefused("moved"), members())
+    script.admin.change_members("remove", "c", timeout=None)
+    assert [index for action, _, index in script.asked if action == "remove"] == [1, 3]
+    assert set(script.timeouts) == {math.inf}
+
+
+@pytest.mark.parametrize(("action", "error"), [("known", Unavailable), ("remove", Unconfirmed)])
+def test_only_a_change_without_an_answer_is_unconfirmed(action, error):
+    with pytest.raises(Unavailable) as raised:
+        Script(members(), Unavailable("no leader")).admin.change_members(action, "c")
+    assert type(raised.value) is error
+
+
+def test_no_request_has_a_negative_timeout():
+    script = Script(members(), ChangeRefused("moved"), members())
+    script.admin.change_members("remove", "c", timeout=0.01)
+    assert script.timeouts == [0.01, 0.01, 0, 0]
