@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 from raftplug_kv import KV, AsyncKV
@@ -45,6 +46,36 @@ def test_a_lease_of_an_hour_ends_on_time_and_costs_no_election(core):
     story(core, expire_a_lease)
 
 
+def count_steps():
+    with VirtualCluster("primitives") as cluster:
+        assert Lease(cluster.client, "cleanup", ttl=HOUR, holder="a").obtain()
+        applied = cluster.nodes["n1"].status()["applied"]
+        with patch.object(cluster._clock, "_resume", wraps=cluster._clock._resume) as switches:
+            cluster.sleep(HOUR + 1)
+        assert switches.call_count < 500, "with every tick of real time there are 5,000"
+        assert cluster.nodes["n1"].status()["applied"] - applied < 20
+        assert Lease(cluster.client, "cleanup", ttl=HOUR, holder="b").obtain()
+
+
+def test_a_lease_of_an_hour_costs_a_few_hundred_thread_switches(core):
+    story(core, count_steps)
+
+
+@pytest.mark.parametrize("failovers", [0, 1, 3])
+def test_skipped_time_is_logged_so_a_failover_delays_a_lease_only_by_the_election(failovers):
+    with VirtualCluster("kv") as cluster:
+        kv = KV(cluster.client)
+        kv.revision()
+        began = cluster.now()
+        kv.put(b"a", b"", kv.grant(HOUR, renew=False).id)
+        for _ in range(failovers):
+            cluster.sleep(HOUR / 4)
+            cluster.restart(leader_and_term(cluster)[0])
+        cluster.sleep(began + HOUR - 0.001 - cluster.now())
+        assert kv.get(b"a") == b""
+        cluster.wait_until(lambda: kv.get(b"a") is None, 0.02 + 3 * failovers)
+
+
 def count_messages():
     with VirtualCluster("kv") as cluster:
         kv, messages = KV(cluster.client), []
@@ -53,7 +84,7 @@ def count_messages():
         cluster._hub.drop = lambda *message: messages.append(message)
         cluster.sleep(timedelta(hours=2))
         assert kv.get(b"a") == b"1" and not lease.lost.done()
-        assert len(messages) < 5_000, "the heartbeats of two hours are 400,000 messages"
+        assert len(messages) < 1_000, "the heartbeats of two hours are 400,000 messages"
 
 
 def test_renewals_keep_a_lease_for_hours_whose_heartbeats_are_skipped(core):

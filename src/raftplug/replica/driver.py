@@ -555,9 +555,21 @@ class Driver:
         """When the next turn is due if nothing happens: microseconds."""
         return 0 if self.execution.has_work() else min(self._parts_due(), self.raft.deadline())
 
+    def idle_until(self) -> int:
+        """As `deadline`, without the ticks that only save the time: one tick after a pause replaces them all."""
+        if self.execution.has_work():
+            return 0
+        time_due = NEVER if self.ticks is None else min(self.ticks.required_at(), self.versions.deadline())
+        return min(self._work_due(), time_due, self.raft.deadline())
+
     @cython.cfunc
     def _parts_due(self) -> cython.longlong:
         """When something besides the rules is due: microseconds."""
+        return min(self._work_due(), self.time_due())
+
+    @cython.cfunc
+    def _work_due(self) -> cython.longlong:
+        """When something besides the rules and logged time is due: microseconds."""
         if self._pinned or self.compaction.has_begun:
             return 0
         if not self.quiet_until:
@@ -579,7 +591,6 @@ class Driver:
             waits_due,
             self.notices.due_at,
             self._others_due,
-            self.time_due(),
         )
 
     def close(self) -> None:

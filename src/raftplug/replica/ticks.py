@@ -100,6 +100,14 @@ class Ticks:
     @cython.ccall
     def deadline(self) -> cython.longlong:
         """When the next tick is due if there is no proposal: µs of the clock."""
+        return self._due(True)
+
+    def required_at(self) -> int:
+        """As `deadline`, without the ticks that only save the time for the next leader."""
+        return self._due(False)
+
+    @cython.cfunc
+    def _due(self, saves_time: cython.bint) -> cython.longlong:
         raft = self._raft
         if raft.role != LEADER or raft.transferee is not None or not self._leadership.may_acknowledge():
             return NEVER
@@ -110,8 +118,9 @@ class Ticks:
             return NEVER  # The state machine has not seen the last one yet.
         if self._behind >= _BEHIND:
             due = max(due, self._time_us + _PAUSE_US)
-        pause_us = min(max(_SOONEST_US, self._led_us // _SHARE), max(_USUAL_US, (due - self._time_us) // _SHARE))
-        due = min(due, self._time_us + pause_us)
+        if saves_time:
+            pause_us = min(max(_SOONEST_US, self._led_us // _SHARE), max(_USUAL_US, (due - self._time_us) // _SHARE))
+            due = min(due, self._time_us + pause_us)
         return max(0, raft.now + due - self._leadership.logged_us())
 
     def problem(self) -> str | None:

@@ -5,7 +5,8 @@ until it waits; then it resumes the first waiting thread that is ready.  If none
 deadline.  So no thread is ever presumed to be idle, and the load of the host has no effect on the order of events.
 
 Idle nodes still exchange heartbeats.  To skip them, the clock leaps to shortly before the next deadline of a group, a
-request or a sleep.  To the nodes that is a pause of the whole cluster, which they tolerate.
+request or a sleep.  To the nodes that is a pause of the whole cluster, which they tolerate: a leader with a pending
+deadline logs the present time once, in place of all the ticks that it has missed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from raftplug._util.threads import Clock, here
 from raftplug.constants import NEVER
 
 _SWITCH_US: Final = 10  # What a switch of threads takes, so that time also passes for threads that are always ready.
-_LEAD_US: Final = 1_000  # A leap ends so early that the nodes announce themselves again before they are needed.
+_LEAD_US: Final = 10_000  # A leap ends so early that the nodes announce themselves and log the time before it counts.
 _POLL_US: Final = 5_000
 _SIGNAL_S: Final = 0.25  # The longest delay of a signal that arrives just before the main thread blocks.
 _REAL_THREADS: Final = ("raftplug-client-", "raftplug-store-")  # Each client and node in real time has one.

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from raftplug.client.client import Client
+from raftplug.constants import NEVER
 from raftplug.ids import Id
 from raftplug.machine_factory import for_node
 from raftplug.node.loop import NodeLoop
@@ -31,6 +32,11 @@ class _Node(Node):
     def _save(self, loop: NodeLoop, thread: LoopThread) -> None:
         if not self.is_killed:
             super()._save(loop, thread)
+
+    def _idle_until(self) -> int:
+        if self._loop is None or self._loop.calls.closed:
+            return NEVER
+        return min((driver.idle_until() for driver in self._loop.drivers.values()), default=NEVER)
 
 
 class ThreeNodes:

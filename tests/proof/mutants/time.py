@@ -43,7 +43,7 @@ MUTANTS = (
     Mutant(
         "a quiesced group forgets its alarm",
         TICKS,
-        "Ticks.deadline",
+        "Ticks._due",
         "if raft.role != LEADER",
         "if raft.quiesced or raft.role != LEADER",
         faults=("quiet_wanted", "wall_jump"),

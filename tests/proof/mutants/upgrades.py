@@ -47,7 +47,7 @@ MUTANTS = (
     Mutant(
         "no tick while a deadline is pending",
         "replica/ticks.py",
-        "Ticks.deadline",
+        "Ticks._due",
         "min(due, self._time_us + pause_us)",
         "due",
         tests=DEADLINE,
