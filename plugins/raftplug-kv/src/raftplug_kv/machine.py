@@ -530,6 +530,13 @@ class Machine(StateMachine):
 
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
+    @staticmethod
+    def demo_workload() -> object:
+        """Return the workload of `raftplug demo`."""
+        from raftplug_kv import demo  # Imported here: a node does not need it.
+
+        return demo
+
     def example_transition(self, random: Random) -> Any:
         """Return a random transition for the contract kit; most are valid in the current state."""
         if random.random() < 0.2:

@@ -1,11 +1,9 @@
-"""What the demo needs of the plugin that provides the kv machine.  `raftplug_kv.demo` implements and documents it."""
+"""What the demo needs of the plugin that provides the kv machine.  raftplug-kv implements and documents it."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from importlib import import_module
-from importlib.util import find_spec
 from typing import Any, Final, Protocol, cast
 
 from raftplug.client.client import Client
@@ -68,7 +66,7 @@ class Load(Protocol):
 
 
 class Workload(Protocol):
-    """The plugin's module `demo`."""
+    """The result of the machine's `demo_workload()`."""
 
     def make_load(self, client: Client, alive: Callable[[], list[str]]) -> Load: ...
     def note(self, number: int, text: str) -> dict[str, Any]: ...
@@ -78,7 +76,7 @@ class Workload(Protocol):
 
 
 def find_workload() -> Workload:
-    """Return the module `demo` of the package that provides the kv machine.
+    """Return the workload of the machine that the hook `raftplug_state_machines` provides as kv.
 
     Raises:
         UnknownMachine: the kv plugin is not installed, or has no workload.
@@ -87,7 +85,6 @@ def find_workload() -> Workload:
         machine = default().machine("kv")
     except InvalidArgument as error:
         raise type(error)(f"{error}; {_REMEDY}") from None
-    package = type(machine).__module__.partition(".")[0]
-    if not hasattr(import_module(package), "__path__") or find_spec(f"{package}.demo") is None:
-        raise UnknownMachine(f"the kv machine of {package} has no workload for this version; {_REMEDY}")
-    return cast(Workload, import_module(f"{package}.demo"))
+    if not hasattr(machine, "demo_workload"):
+        raise UnknownMachine(f"the kv machine of {type(machine).__module__} has no demo workload; {_REMEDY}")
+    return cast(Workload, machine.demo_workload())
