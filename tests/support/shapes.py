@@ -16,12 +16,12 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from raftplug.transport.embedded_server import EmbeddedServer, _free_port
-from raftplug.transport.redis import streams as redis_streams
 from support.waiting import wait_until
 
 BINARY = shutil.which("redis-server") or "valkey-server"
 ACCESS = ("plain", "password", "acl", "tls")
-ACL = " ".join(re.search(r"ACL SETUSER raftplug (.*?)\n\n", redis_streams.__doc__, re.DOTALL)[1].split())
+_PAGE = (Path(__file__).resolve().parents[2] / "docs" / "redis.md").read_text()
+ACL = " ".join(re.findall(r"^ACL SETUSER raftplug (.*)", _PAGE, re.MULTILINE))
 SENTINEL_ACL = "on >PASSWORD -@all +sentinel|get-master-addr-by-name"
 
 

@@ -25,11 +25,11 @@ from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.key_policy import require_key
 from raftplug.transport.redis import connection as redis_connection
 from raftplug.transport.redis import errors as redis_errors
-from raftplug.transport.redis import streams as redis_streams
 from raftplug.transport.redis.answers import Answers
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers
 from support.ports import REFUSED, REFUSED_URL
+from support.shapes import ACL
 from support.waiting import wait_until
 
 redis_server = servers.redis_server
@@ -512,8 +512,7 @@ def test_an_inbox_has_one_budget_for_all_senders_and_a_successor_empties_it(
 
 
 def test_dead_clients_share_one_budget_and_their_answers_expire(redis_server, control, open_streams) -> None:
-    assert ACL is not None
-    control.execute_command("ACL", "SETUSER", "raftplug", *ACL[1].replace("PASSWORD", "s3cret").split())
+    control.execute_command("ACL", "SETUSER", "raftplug", *ACL.replace("PASSWORD", "s3cret").split())
     ahead = 0
     url = f"redis://raftplug:s3cret@127.0.0.1:{redis_server.port}"
     node = open_streams(url, "n1", idle_s=1000, clock=lambda: time.monotonic() + ahead)
@@ -715,15 +714,12 @@ def test_rubbish_in_the_directory_and_in_an_inbox_hurts_nobody(
 
 # -------------------------------------------------------------------- rights
 
-ACL = re.search(r"ACL SETUSER raftplug (.*?)\n\n", redis_streams.__doc__ or "", re.DOTALL)
-
 
 @PROTOCOLS
 def test_the_documented_rights_are_enough(
     redis_server: EmbeddedServer, control: redis.Redis, open_streams: Open, protocol: str
 ) -> None:
-    assert ACL is not None
-    control.execute_command("ACL", "SETUSER", "raftplug", *ACL[1].replace("PASSWORD", "s3cret").split())
+    control.execute_command("ACL", "SETUSER", "raftplug", *ACL.replace("PASSWORD", "s3cret").split())
     url = f"redis://raftplug:s3cret@127.0.0.1:{redis_server.port}?protocol={protocol}"
     first, second = open_streams(url, "n1"), open_streams(url, "n2")
     first.announce(announced("n1"))
@@ -740,10 +736,9 @@ def test_the_documented_rights_are_enough(
 
 @pytest.mark.parametrize("right", ["-xadd", "-xread", "-expire", "-xinfo|stream", "-ping"])
 def test_a_missing_right_is_named(valkey_server: EmbeddedServer, open_streams: Open, right: str) -> None:
-    assert ACL is not None
     client: Any
     for client in connected(valkey_server.url):
-        rules = [rule for rule in ACL[1].replace("PASSWORD", "s3cret").split() if rule[1:] != right[1:]]
+        rules = [rule for rule in ACL.replace("PASSWORD", "s3cret").split() if rule[1:] != right[1:]]
         client.execute_command("ACL", "SETUSER", "raftplug", *rules)
     streams = open_streams(f"redis://raftplug:s3cret@127.0.0.1:{valkey_server.port}", "n1")
     with pytest.raises(TransportError, match=f"permission denied.*{right[1:].replace('|', '.')}"):

@@ -16,12 +16,8 @@ Keys on the server, each with a time to live of ten minutes::
     PREFIX:directory            a stream           entries "r": the record of one process, msgpack
 
 Only an owner creates its inbox; the others append with NOMKSTREAM, so that the inbox of a dead process expires.
-The least that a user of the server must be allowed, here for the prefix "raftplug"::
 
-    ACL SETUSER raftplug on >PASSWORD resetkeys ~raftplug:* resetchannels -@all
-        +xadd +xread +xinfo|stream +xtrim +expire +ping +select +asking +cluster|nodes
-
-docs/redis.md lists the URLs.  No command searches for keys, and no script runs on the server.
+docs/redis.md has the URLs and the ACL.  No command searches for keys, and no script runs on the server.
 """
 
 from __future__ import annotations
