@@ -18,7 +18,7 @@ _LIBRARY: Final = frozenset({"abc", "raftplug", "raftplug_http", "raftplug_kv", 
 # By earlier module: the present modules of its names.  "old=new" is a name that changed as well.
 MOVED: Final = {
     "backup": {"client.backup": "Backup Progress Writer", "client.restore": "Restored fill restore restored_cluster"},
-    "client": {"client.client": "Client", "client.assembly": "ClientLoop=make_loop", "client.status": "merge_status"},
+    "client": {"client.client": "Client", "client.deprecated_loop": "ClientLoop", "client.status": "merge_status"},
     "cluster": {
         "ids": "Id is_client",
         "transport.cluster": "Cluster",
@@ -42,14 +42,33 @@ MOVED: Final = {
     },
 }
 
+# What to use for a name of `MOVED` that `raftplug` itself does not export.  The others have no public replacement.
+_INSTEAD: Final = {
+    name: advice
+    for advice, names in {
+        "raftplug.transport.embedded_server.EmbeddedServer": "EmbeddedServer",
+        "raftplug.Client": "ClientLoop",
+        "raftplug.Client.backup": "Backup Writer",
+        "raftplug.Client.status": "merge_status",
+        "raftplug.Node": "NodeLoop",
+        "raftplug.Node.subscribe": "Events Subscription",
+        "the command `raftplug restore`": "Restored fill restore restored_cluster",
+        "a memory:// URL": "MemoryCluster MemoryHub open_memory",
+        "a redis:// URL": "RedisStreams",
+        "the argument data_dir of raftplug.Node": "SQLiteStorage",
+    }.items()
+    for name in names.split()
+}
 
-def deprecated(old: str, new: str) -> None:
+
+def deprecated(old: str, new: str | None) -> None:
     """Warn "`old` is deprecated: use `new`", at the nearest line on the stack that is not raftplug's own."""
     frame, level = sys._getframe(), 1
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in _LIBRARY:
         frame = frame.f_back
         level += "importlib._bootstrap" not in frame.f_code.co_filename  # `warnings` does not count those frames.
-    warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=level)
+    advice = "it has no public replacement" if new is None else f"use {new}"
+    warnings.warn(f"{old} is deprecated: {advice}", DeprecationWarning, stacklevel=level)
 
 
 def moved(module: str) -> Callable[[str], Any]:
@@ -66,7 +85,9 @@ def moved(module: str) -> Callable[[str], Any]:
         if name not in homes:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         home, new = homes[name]
-        deprecated(f"{module}.{name}", f"raftplug.{new}" if new in sys.modules["raftplug"].__all__ else f"{home}.{new}")
+        deprecated(
+            f"{module}.{name}", f"raftplug.{new}" if new in sys.modules["raftplug"].__all__ else _INSTEAD.get(name)
+        )
         return getattr(import_module(home), new)
 
     return find

@@ -2,5 +2,5 @@
 
 from raftplug._compat import deprecated, moved
 
-deprecated(__name__, "raftplug.client.backup and raftplug.client.restore")
+deprecated(__name__, "raftplug.Client.backup and the command `raftplug restore`")
 __getattr__ = moved(__name__)

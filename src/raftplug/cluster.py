@@ -2,5 +2,5 @@
 
 from raftplug._compat import deprecated, moved
 
-deprecated(__name__, "raftplug.Cluster and raftplug.transport.memory")
+deprecated(__name__, "raftplug.Cluster and memory:// URLs")
 __getattr__ = moved(__name__)

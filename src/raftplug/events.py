@@ -2,5 +2,5 @@
 
 from raftplug._compat import deprecated, moved
 
-deprecated(__name__, "raftplug.node.events")
+deprecated(__name__, "raftplug.Event and raftplug.Node.subscribe")
 __getattr__ = moved(__name__)

@@ -2,5 +2,5 @@
 
 from raftplug._compat import deprecated, moved
 
-deprecated(__name__, "raftplug.transport.redis.streams")
+deprecated(__name__, "a redis:// URL")
 __getattr__ = moved(__name__)

@@ -3,9 +3,14 @@
 import contextlib
 import dataclasses
 import enum
+import re
+import runpy
 import sys
+import tomllib
 import uuid
+import warnings
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +24,8 @@ from raftplug.storage.records import MemoryStorage
 from raftplug.testing.simulation import Register
 from raftplug.transport.memory import MemoryCluster
 from support.earlier_releases import RELEASES, VALUES, Items, ids_of, node, unpack
+from support.processes import story
+from support.world import World
 
 
 @pytest.fixture
@@ -87,6 +94,45 @@ def test_every_moved_name_warns_at_the_line_that_uses_it(name):
             value = getattr(module, each)
         assert caught[0].filename == __file__ and value is getattr(raftplug, each, value)
     assert not hasattr(module, "nothing")
+
+
+@pytest.mark.parametrize("name", MOVED)
+def test_a_warning_recommends_only_public_names(name):
+    pages = tomllib.loads((Path(__file__).parents[2] / "docs" / "public.toml").read_text())["pages"]
+    modules = [module for page in pages.values() for module in page if module.partition(".")[0] == "raftplug"]
+    public = {*modules, *(f"{module}.{each}" for module in modules for each in import_module(module).__all__)}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        module = import_module(f"raftplug.{name}")
+        runpy.run_path(module.__file__, run_name=module.__name__)
+        for each in module.__all__:
+            getattr(module, each)
+    assert len(caught) >= len(module.__all__)
+    for advice in (str(each.message).partition(": ")[2] for each in caught):
+        assert advice.startswith("use ") or advice == "it has no public replacement"
+        for path in re.findall(r"raftplug(?:\.\w+)+", advice):
+            owner, _, member = path.rpartition(".")
+            assert path in public or hasattr(getattr(raftplug, owner.removeprefix("raftplug.")), member), path
+
+
+def subclass_the_client_loop():
+    class Counting(raftplug.client.ClientLoop):
+        turns = 0
+
+        def turn(self, now):
+            self.turns += 1
+            return super().turn(now)
+
+    world = World(raftplug.core)
+    own = {"cluster": MemoryCluster(world.hub, "~own"), "own_id": "~own", "group": world.names[0]}
+    world.clients = [loop := Counting(**own, settings=world.settings, generator=world.random)]
+    future = world.ask(loop, {"add": 2})
+    world.until(future.done)
+    assert future.result(0) == 2 and loop.turns and isinstance(loop, raftplug.client.ClientLoop)
+
+
+def test_the_client_loop_is_a_class_that_can_be_subclassed(core):
+    story(core, subclass_the_client_loop)
 
 
 def test_an_old_module_name_warns_at_the_line_that_imports_it(monkeypatch):

@@ -4,7 +4,7 @@
 answers; `discovery` finds the nodes of the group.  `download` fetches a snapshot, `backup` writes it into a file,
 `restore` makes a new cluster of the file.  `status_request` asks the nodes for their status, `status` merges the
 answers.  `admin` changes members and leadership.  `assembly` makes the loop and its parts.
-`groups` lists the groups of a cluster.
+`groups` lists the groups of a cluster.  `deprecated_loop` is the `ClientLoop` of earlier releases.
 """
 
 from raftplug._compat import moved

@@ -36,6 +36,7 @@ def make_loop(
     keys: Sequence[Key] = (),
     wall_ms: Callable[[], int] = lambda: 0,
     core: Any = None,
+    construct: Callable[..., ClientLoop] | None = None,
 ) -> ClientLoop:
     """Return the loop of a client.
 
@@ -49,12 +50,13 @@ def make_loop(
         keys: of the cluster: the first signs, all verify; none for frames without a signature.
         wall_ms: wall-clock time in milliseconds, to tell how old a record of the directory is.
         core: the namespace of one of the two cores; None is the one that was chosen for this process.
+        construct: makes the loop from its parts; None is the core's class.
     """
     core = core or chosen_core
     trust(cluster, keys)
     sender = core.Sender(own_id, NO_CLUSTER, bytes(16), 0, generator.getrandbits(63), keys[0] if keys else None)
     outbox = core.Outbox(cluster, sender, _FRAME_BYTES)
-    loop: ClientLoop = core.ClientLoop(
+    loop: ClientLoop = (construct or core.ClientLoop)(
         cluster=cluster,
         own_id=own_id,
         group=group,
