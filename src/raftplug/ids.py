@@ -107,6 +107,13 @@ def check_group(value: object) -> str:
     raise InvalidArgument(f"invalid group name {short(value)}: use 1 to 64 letters, digits, '.', '_' or '-'")
 
 
+def check_cluster_name(value: str) -> str:
+    """Return `value` if it is a valid name of a cluster, or raise InvalidArgument."""
+    if 1 <= len(value) <= 64 and _CHARACTERS.issuperset(value):
+        return value
+    raise InvalidArgument(f"invalid cluster name {short(value)}: use 1 to 64 letters, digits, '.', '_' or '-'")
+
+
 def listed(groups: Iterable[str]) -> str:
     """The names of at most 10 groups, for a message."""
     names = sorted(groups)

@@ -65,6 +65,14 @@ CODES: Final = {
         "The node has a new data directory, and waits to found the cluster or to be admitted to it.",
         "Start the other members. If it was removed, use `raftplug members add`; after a lost volume, set auto_join.",
     ),
+    "group_waiting": _Code(
+        "A group in the node's configuration is not founded yet. The node's other groups are not affected.",
+        "Restart the other nodes with the group in their configuration, or remove a misspelt name.",
+    ),
+    "machine_differs": _Code(
+        "Two nodes run different state machines for a group, and no majority has settled which is right.",
+        "Correct the group's machine in the configuration of the node that is wrong, and restart it.",
+    ),
     "duplicate_id": _Code("Two processes use the same node id.", "Stop one of them."),
     "transport": _Code(
         "The transport reports a problem without a code.", "Check the transport's server and the network."

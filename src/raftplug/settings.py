@@ -29,10 +29,10 @@ _OPTIONAL: Final = ("quiesce_after_ms", "snapshot_entries", "digest_entries", "l
 _PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
 CONFIG_VARIABLE: Final = "RAFTPLUG_CONFIG"
 OPTIONS: Final = {
-    **dict.fromkeys(("id", "group", "machine", "prefix", "core", "log_format"), "text"),
+    **dict.fromkeys(("id", "group", "machine", "prefix", "cluster", "core", "log_format"), "text"),
     **dict.fromkeys(("data_dir", "key_file", "redis_file"), "path"),
     **dict.fromkeys(("bootstrap", "join", "auto_join", "verbose"), "flag"),
-    **dict.fromkeys(("peers", "groups"), "names"),
+    **dict.fromkeys(("peers", "groups", "renamed"), "names"),
     **dict.fromkeys(("redis", "serve"), "urls"),
     "machine_options": "words",
 }

@@ -229,7 +229,9 @@ def test_two_nodes_that_each_recover_a_cluster_found_two(core: Any) -> None:
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_node_that_joins_a_recovered_cluster_takes_its_last_id(core: Any, restarts: bool) -> None:
-    world = World(core, settings=Settings(max_append_bytes=200))  # It hears of the ids one after the other.
+    world = World(
+        core, settings=Settings(max_append_bytes=200, window_appends=1)
+    )  # It hears of the ids one after the other.
     before = world.founded()
     world.add(3)
     del world.nodes["n2"], world.nodes["n3"]

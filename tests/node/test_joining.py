@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftplug.constants import DESCRIPTION
 from raftplug.core import Future
 from raftplug.errors import Removed, WrongDirectory
 from raftplug.node.joining import Claims
@@ -136,7 +137,9 @@ def test_a_lost_volume_and_a_new_node_join_all_groups_as_learners_first(core):
         assert not world.raft(id).log.last_index
         world.until(lambda id=id: world.is_in(id))
         assert world.result(world.read(id)) == 7
-    assert world.members().voters == (*IDS, "n4") and not world.members().departed and not world.stopped
+    assert (
+        world.members().voters == (*IDS, "n4") and list(world.members().departed) == [DESCRIPTION] and not world.stopped
+    )
 
 
 @pytest.mark.parametrize("role", ["voter", "learner", "witness"])
@@ -196,6 +199,7 @@ def test_a_removal_outlasts_snapshots_and_restarts_until_an_operator_adds_the_no
     index = world.raft("n4").configuration_index
     for _ in range(60):
         world.result(world.propose("n4", {"add": 1}))
+    world.until(lambda: all(world.raft(each).snapshot_index > index for each in world.nodes))
     for each in list(world.nodes):
         world.again(each)
         assert world.raft(each).log.base_index > index

@@ -10,6 +10,7 @@ from raftplug._util.foreign import described
 from raftplug.constants import STALE
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, TransitionFailed
+from raftplug.node.registry import Declared
 from raftplug.replica.skips import mark
 from raftplug.settings import Settings
 from raftplug.state_machine import StateMachine
@@ -17,6 +18,7 @@ from raftplug.storage.records import RecordStorage
 from support.world import GROUP, IDS, Counter, World
 
 BAD = {"add": 1_000, "tag": "bad"}
+REPAIRED = Declared(renamed={"Fragile": "Counter"})
 
 
 class Fragile(StateMachine):
@@ -188,7 +190,7 @@ def test_an_entry_that_a_forgotten_member_executes_is_not_skipped(core: Any, rob
     for id in IDS:
         if id != robust:
             world.skip(id, index)
-        world.restart(id)
+        world.restart(id, declared=REPAIRED)
     assert world.values() == [1_001] * 3
     assert not any(world.driver(id).replay.record.marks for id in IDS)
 
@@ -215,7 +217,7 @@ def test_a_member_that_replays_the_whole_log_skips_the_entry_or_stops(core: Any,
     assert world.values() == [1, 1, 1]
     late = next(id for id in IDS if id != world.elect())
     world.rows[late].outcome_file, world.machine = None, Counter  # As a new member, it has neither mark nor record.
-    world.restart(late)
+    world.restart(late, declared=REPAIRED)
     if entry_by_entry:  # It learns that the entry is committed before it learns of the decision.
         world.raft(late).resume(index)
         world.driver(late).apply()

@@ -314,10 +314,17 @@ def test_each_piece_is_asked_for_once_and_no_more_than_the_window_at_a_time(core
 
 def test_lost_pieces_are_asked_for_again(core: Any) -> None:
     world, traffic, _, lagging = behind(core)
-    chance = random.Random(4)
-    traffic.lose = lambda source, target, kind, body: kind in (PIECE, PIECE_REQUEST) and chance.random() < 0.3
+    to_lose = [(PIECE_REQUEST, 0), (PIECE, 3), (PIECE_REQUEST, 7), (PIECE, 7), (PIECE, 7), (PIECE, 8), (PIECE, 15)]
+
+    def lose(source: Any, target: Any, kind: int, body: bytes) -> bool:
+        is_lost = (item := (kind, int.from_bytes(body[32:36], "little"))) in to_lose
+        if is_lost:
+            to_lose.remove(item)
+        return is_lost
+
+    traffic.lose = lose
     caught_up(world, lagging)
-    assert len(traffic.numbers(lagging)) > len(set(traffic.numbers(lagging)))
+    assert not to_lose and len(traffic.numbers(lagging)) > len(set(traffic.numbers(lagging)))
 
 
 def test_a_damaged_piece_is_as_good_as_lost(core: Any) -> None:

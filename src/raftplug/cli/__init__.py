@@ -53,6 +53,7 @@ _SHORT_HELP: Final = {
     "read": "Query a state machine and print the result.",
     "status": "Show the leader, quorum and nodes of a group.",
     "members": "List and change the members of a group.",
+    "groups": "List, add and remove the groups of a cluster.",
     "snapshot": "Take a snapshot and compact the log.",
     "backup": "Back up all groups to a file, or to standard output.",
     "restore": "Create a node's data directory from a backup.",

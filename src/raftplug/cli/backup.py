@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.ids import Id, listed
+
+if TYPE_CHECKING:
+    from raftplug.client.client import Client
 
 
 @click.command("backup")
@@ -61,13 +66,15 @@ def command(
         )
         if own is not None and own not in groups:
             raise Unavailable(f"no node of the configured group {own!r} was found, only of: {listed(groups)}")
-    done = []
+    done: list[dict[str, Any]] = []
     with Archive(sys.stdout.buffer if streams else file, len(groups), overwrite=force) as archive:
         for group in groups:
             target = options.Target(url, group, prefix, key)
             with target.connect() as client, output.progress(f"backup of {group}") as progress:
                 try:
                     client.info(find_s)
+                    if not (done or only or id is not None):
+                        _warn_of_others(client, groups, find_s)
                     done.append(client.backup(archive, id=id, timeout=timeout, progress=progress))
                 except (InvalidArgument, Unavailable) as error:
                     if len(groups) == 1:
@@ -81,3 +88,12 @@ def command(
         for each in done:
             line = "{file}: group {group} up to entry {index}, {bytes:,} bytes, {digest:.16}"
             click.echo(line.format_map(each), err=streams)
+
+
+def _warn_of_others(client: Client, included: list[str], timeout: float) -> None:
+    """Name the groups that have data, and that no node runs."""
+    with contextlib.suppress(InvalidArgument):  # The leader's release has no list of groups.
+        founded = [each["name"] for each in client.groups(timeout) if each["state"] in ("active", "not started")]
+        if lacking := set(founded).difference(included):
+            text = f"warning: the backup lacks {listed(lacking)}, which no node runs: see `raftplug groups list`"
+            click.echo(output.clean(text), err=True)

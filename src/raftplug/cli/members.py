@@ -45,15 +45,35 @@ def _id(name: str, metavar: str = "ID") -> Callable[[_Command], _Command]:
 class _Groups:
     """The groups that one command changes."""
 
-    def __init__(self, targets: Sequence[options.Target], timeout: float) -> None:
-        self._targets, self._timeout = targets, timeout
+    def __init__(self, targets: Sequence[options.Target], timeout: float, force: bool, dry_run: bool) -> None:
+        self._targets, self._timeout, self.force, self.dry_run = targets, timeout, force, dry_run
 
-    def each(self, step: Callable[[Client, float], _Members], *, where_valid: bool = False) -> dict[str, _Members]:
+    def change(self, action: str, id: Id) -> dict[str, _Members]:
+        """Make a change in all groups, unless one of them refuses it."""
+
+        def check(client: Client, timeout: float) -> _Members:
+            try:
+                return client.change_members(action, id, timeout=timeout, force=self.force, dry_run=True)
+            except InvalidArgument as error:
+                if self.dry_run or "0.3.0" not in str(error):  # An earlier leader has no dry run.
+                    raise
+                return {}
+
+        if self.dry_run or len(self._targets) > 1:
+            planned = self.each(check, changes=False)
+            if self.dry_run:
+                return planned
+        return self.each(lambda client, timeout: client.change_members(action, id, timeout=timeout, force=self.force))
+
+    def each(
+        self, step: Callable[[Client, float], _Members], *, where_valid: bool = False, changes: bool = True
+    ) -> dict[str, _Members]:
         """Take a step in one group after the other, and return their members.
 
         Args:
             step: is given a client and the timeout.
             where_valid: skip the groups that refuse the step as invalid, unless all do.
+            changes: False if the step only looks.
         """
         done, errors = {}, []
         for target in self._targets:
@@ -66,6 +86,8 @@ class _Groups:
                     continue
                 if len(self._targets) == 1:
                     raise
+                if not changes or self.dry_run:
+                    raise type(error)(f"group {target.group}: {error}") from None
                 unanswered = Unconfirmed if done or isinstance(error, Unconfirmed) else Unavailable
                 kind = InvalidArgument if isinstance(error, InvalidArgument) else unanswered
                 raise kind(f"group {target.group}: {error}; repeat the command to finish the change") from None
@@ -88,7 +110,9 @@ def _asks_groups(function: Callable[..., dict[str, _Members]]) -> Callable[..., 
             own = config.get("group") if config.has("group") else "default"
             names = served_groups(url, prefix=prefix, key=key, settings=Settings.load(), including=own, timeout=limit)
         targets = [options.Target(url, name, prefix, key) for name in dict.fromkeys(names)]
-        changed = function(groups=_Groups(targets, timeout), **others)
+        groups = _Groups(targets, timeout, others.pop("force"), others.pop("dry_run"))
+        changed = function(groups=groups, **others)
+        _note_dry_run(groups.dry_run)
         if len(changed) == 1:
             _show(changed.popitem()[1], as_json)
         elif as_json:
@@ -98,7 +122,19 @@ def _asks_groups(function: Callable[..., dict[str, _Members]]) -> Callable[..., 
 
     text = "Change only this group. Repeatable; by default all groups of the cluster."
     group = click.option("--group", "names", type=options.GROUP, metavar="NAME", multiple=True, help=text)
-    return options.redis(group(options.prefix(options.key(options.timeout(30.0)(options.as_json(change))))))
+    return options.redis(group(options.prefix(options.key(options.timeout(30.0)(options.as_json(_guarded(change)))))))
+
+
+def _guarded(function: _Command) -> _Command:
+    """The options --force and --dry-run."""
+    force = click.option("--force", is_flag=True, help="Make the change even if it leaves no working quorum.")
+    dry_run = click.option("--dry-run", is_flag=True, help="Check the change and print its result; change nothing.")
+    return force(dry_run(function))
+
+
+def _note_dry_run(dry_run: bool) -> None:
+    if dry_run:
+        click.echo("dry run: nothing was changed; the members would be:", err=True)
 
 
 def _lists(members: _Members, id: Id, *roles: str) -> bool:
@@ -139,8 +175,10 @@ def add(id: Id, learner: bool, witness: bool, groups: _Groups) -> dict[str, _Mem
     if learner and witness:
         raise click.UsageError("use either --learner or --witness, not both")
     action = "witness" if witness else "learn" if learner else "add"
-    added = groups.each(lambda client, timeout: client.change_members(action, id, timeout=timeout))
-    return added if learner else groups.each(lambda client, timeout: client.wait_for_voter(id, timeout))
+    added = groups.change(action, id)
+    if learner or groups.dry_run:
+        return added
+    return groups.each(lambda client, timeout: client.wait_for_voter(id, timeout))
 
 
 @command.command("remove")
@@ -150,7 +188,7 @@ def remove(id: Id, groups: _Groups) -> dict[str, _Members]:
     """Remove a node from all groups.
 
     A node shuts down when it learns that it has been removed from its last group. It does not join again
-    automatically.
+    automatically. The command is refused if the remaining voters that work would be no quorum in one of the groups.
 
     \b
     Example:
@@ -165,7 +203,7 @@ def remove(id: Id, groups: _Groups) -> dict[str, _Members]:
             raise InvalidArgument(f"{id} is not a member: see `raftplug members list`") from None
 
     groups.each(find, where_valid=True)
-    return groups.each(lambda client, timeout: client.change_members("remove", id, timeout=timeout))
+    return groups.change("remove", id)
 
 
 @command.command("promote")
@@ -187,15 +225,20 @@ def promote(id: Id, target: options.Target, timeout: float, as_json: bool) -> No
 @command.command("demote")
 @_id("id")
 @_asks_group
-def demote(id: Id, target: options.Target, timeout: float, as_json: bool) -> None:
+@_guarded
+def demote(id: Id, target: options.Target, timeout: float, as_json: bool, force: bool, dry_run: bool) -> None:
     """Demote a voter to learner.
+
+    The command is refused if the remaining voters that work would be no quorum.
 
     \b
     Example:
       raftplug members demote n1 --redis redis://localhost:6379 --group accounts
     """
     with target.connect() as client:
-        _show(client.change_members("demote", id, timeout=timeout), as_json)
+        members = client.change_members("demote", id, timeout=timeout, force=force, dry_run=dry_run)
+    _note_dry_run(dry_run)
+    _show(members, as_json)
 
 
 @command.command("replace")
@@ -216,6 +259,8 @@ def replace(old: Id, new: Id, groups: _Groups) -> dict[str, _Members]:
     """
 
     def begin(client: Client, timeout: float) -> _Members:
+        if groups.dry_run:
+            return client.change_members("replace", old, new, timeout=timeout, force=groups.force, dry_run=True)
         if old == new:
             return client.change_members("renew", old, timeout=timeout)
         members = client.members(timeout)
@@ -228,10 +273,12 @@ def replace(old: Id, new: Id, groups: _Groups) -> dict[str, _Members]:
         if old == new and _lists(members, new, "joining", "voters"):
             return client.wait_for_voter(new, timeout)
         if old != new and _lists(members, old, *members):
-            return client.change_members("replace", old, new, timeout=timeout)
+            return client.change_members("replace", old, new, timeout=timeout, force=groups.force)
         return members
 
-    groups.each(begin, where_valid=True)
+    begun = groups.each(begin, where_valid=True)
+    if groups.dry_run:
+        return begun
     if old == new:
         click.echo(f"if {new} is not running, start it now with --join on an empty data directory", err=True)
     with may_take_effect("the replacement may have begun: repeat the command to finish it"):

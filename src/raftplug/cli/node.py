@@ -101,6 +101,13 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     help="With a new data directory, become a member of the running cluster without `raftplug members`: as a new "
     "node, or after the loss of a volume. Can be combined with --bootstrap.",
 )
+@options.configured(
+    "renamed",
+    "--renamed",
+    multiple=True,
+    metavar="OLD=NEW",
+    help="Accept data that was written under the old name of a state machine, or of the cluster. Repeatable.",
+)
 @click.option(
     "--no-repair",
     is_flag=True,
@@ -170,6 +177,7 @@ def command(
           --group accounts=kv --group names=kv --data-dir n1 --bootstrap
     """
     machines = _machines(groups, machine)
+    more["renamed"] = _renamed(more["renamed"])
     control = _Control(more.pop("key_file"))
     _log_to_stderr(id, verbose, log_format == "json")
     with _logged_end() if log_format == "json" else contextlib.nullcontext():
@@ -333,6 +341,14 @@ def _machines(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
             raise InvalidArgument(f"group {name} has no state machine: write --group {name}=kv, or --machine kv")
         machines[name] = chosen
     return machines
+
+
+def _renamed(given: tuple[str, ...]) -> dict[str, str]:
+    """The new names by the old ones."""
+    pairs = [each.split("=") for each in given]
+    if not all(len(pair) == 2 and all(pair) for pair in pairs):
+        raise InvalidArgument("invalid --renamed: expected OLD=NEW")
+    return dict(pairs)
 
 
 def _as_error(failure: BaseException) -> RaftplugError:

@@ -18,7 +18,7 @@ from raftplug import reading
 from raftplug._util.foreign import short
 from raftplug.cli.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id, check_group, check_id, parse_id
+from raftplug.ids import Id, check_cluster_name, check_group, check_id, parse_id
 from raftplug.settings import CONFIG_VARIABLE, Settings
 from raftplug.wire.cluster_key import read_key_file
 
@@ -130,12 +130,20 @@ class _Configured(click.Option):
             raise
 
 
-class _ConfigFile(click.Option):
-    """--config.  It leaves the name to a plugin's command that has a --config of its own."""
+class _Yielding(click.Option):
+    """An option that leaves its name to a plugin's command that has such an option of its own."""
 
     def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
-        if all(isinstance(each, _ConfigFile) for each in ctx.command.params if "--config" in each.opts):
+        if all(isinstance(each, _Yielding) for each in ctx.command.params if self.opts[0] in each.opts):
             super().add_to_parser(parser, ctx)
+
+
+class _ConfigFile(_Yielding):
+    """--config."""
+
+
+class _ClusterName(_Yielding, _Configured):
+    """--cluster."""
 
 
 def configured(key: str, *names: str, **more: Any) -> Callable[[_Command], _Command]:
@@ -146,7 +154,7 @@ def configured(key: str, *names: str, **more: Any) -> Callable[[_Command], _Comm
     def decorate(function: _Command) -> _Command:
         if not any(isinstance(each, _ConfigFile) for each in getattr(function, "__click_params__", ())):
             function = _config_file(function)
-        return click.option(*names, cls=_Configured, key=key, **more)(function)
+        return click.option(*names, key=key, **{"cls": _Configured, **more})(function)
 
     return decorate
 
@@ -162,7 +170,7 @@ def _load_config(ctx: click.Context, parameter: click.Parameter, file: str | Non
         return
     if file is not None:
         file = os.path.abspath(file)
-        ctx.find_root().with_resource(_exported(file))
+        ctx.find_root().with_resource(_exported(CONFIG_VARIABLE, file))
     config = ctx.meta[CONFIG_VARIABLE] = Config(file)
     own = {each.name or "": each.key for each in ctx.command.params if isinstance(each, _Configured)}
 
@@ -177,15 +185,20 @@ def _load_config(ctx: click.Context, parameter: click.Parameter, file: str | Non
 
 
 @contextlib.contextmanager
-def _exported(file: str) -> Iterator[None]:
-    """Name the file in the environment, where `Settings.load` of a plugin and child processes find it."""
-    previous, os.environ[CONFIG_VARIABLE] = os.environ.get(CONFIG_VARIABLE), file
+def _exported(variable: str, value: str) -> Iterator[None]:
+    """Set a variable, which the clients and `Settings.load` of a plugin, and child processes, read by themselves."""
+    previous, os.environ[variable] = os.environ.get(variable), value
     try:
         yield
     finally:
-        os.environ.pop(CONFIG_VARIABLE, None)
+        os.environ.pop(variable, None)
         if previous is not None:
-            os.environ[CONFIG_VARIABLE] = previous
+            os.environ[variable] = previous
+
+
+def _export_cluster(ctx: click.Context, parameter: click.Parameter, name: str | None) -> None:
+    if name is not None and not ctx.resilient_parsing:
+        ctx.find_root().with_resource(_exported(VARIABLES["cluster"], check_cluster_name(name)))
 
 
 _config_file = click.option(
@@ -222,7 +235,7 @@ redis = url(
 group = configured(
     "group", "--group", type=GROUP, metavar="NAME", default="default", show_default=True, help="Name of the Raft group."
 )
-prefix = configured(
+_prefix = configured(
     "prefix",
     "--prefix",
     metavar="TEXT",
@@ -230,6 +243,23 @@ prefix = configured(
     show_default=True,
     help="Prefix of raftplug's keys in Redis.",
 )
+_cluster = configured(
+    "cluster",
+    "--cluster",
+    "raftplug_cluster",
+    cls=_ClusterName,
+    metavar="NAME",
+    expose_value=False,
+    callback=_export_cluster,
+    help="Name of the cluster, such as prod. A cluster of another name is refused.",
+)
+
+
+def prefix(function: _Command) -> _Command:
+    """The options --prefix and --cluster.  Nodes and clients find the latter in the environment."""
+    return _prefix(_cluster(function))
+
+
 KEY_HELP = (
     "File with the cluster key that all nodes and clients share, or with two keys during a rotation. "
     "Environment: RAFTPLUG_KEY_FILE, or the key itself in RAFTPLUG_CLUSTER_KEY."
@@ -275,7 +305,7 @@ class Target:
 
 
 def target(function: Callable[..., None]) -> Callable[..., None]:
-    """Add --config, --redis, --group, --prefix and --key-file to a command, which receives them as `target`."""
+    """Add --config, --redis, --group, --prefix, --cluster and --key-file to a command, which gets a `target`."""
 
     @functools.wraps(function)
     def command(*, url: str | list[str], group: str, prefix: str, key: KeyOption, **others: Any) -> None:
@@ -289,8 +319,8 @@ def target(function: Callable[..., None]) -> Callable[..., None]:
 def request_options(timeout_s: float = 10.0) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds the options of a command that sends requests to a group.
 
-    They are --config, --redis, --group, --prefix, --key-file, --timeout and --json.  The command gets three arguments:
-    `target`, a `Target`; `timeout`, seconds; and `as_json`, a bool.
+    They are --config, --redis, --group, --prefix, --cluster, --key-file, --timeout and --json.  The command gets three
+    arguments: `target`, a `Target`; `timeout`, seconds; and `as_json`, a bool.
 
     Args:
         timeout_s: the default of --timeout, in seconds.

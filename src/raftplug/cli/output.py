@@ -20,7 +20,9 @@ import click
 # The option of a command for each argument that an error of the library names.
 _OPTIONS: Final = {
     "bootstrap": "--bootstrap",
+    "cluster": "--cluster",
     "data_dir": "--data-dir",
+    "force": "--force",
     "group": "--group",
     "groups": "--group",
     "id": "--id",

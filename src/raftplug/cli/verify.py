@@ -56,7 +56,13 @@ def _of_backup(path: str) -> dict[str, Any]:
     groups = []
     for backup in backups:
         row = {key: value for key, value in backup.describe().items() if key != "file"}
-        groups.append({**row, "made": datetime.fromtimestamp(backup.made_at_ms // 1000, UTC).isoformat()})
+        groups.append(
+            {
+                **row,
+                "machine": backup.machine,
+                "made": datetime.fromtimestamp(backup.made_at_ms // 1000, UTC).isoformat(),
+            }
+        )
     return {"file": name, "groups": groups, "problems": []}
 
 

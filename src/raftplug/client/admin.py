@@ -15,7 +15,7 @@ from raftplug.client.download import Download
 from raftplug.constants import LIMIT
 from raftplug.core import Future
 from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, Unavailable, Unconfirmed
-from raftplug.ids import Id, as_known, check_id
+from raftplug.ids import Id, as_known, check_group, check_id
 from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
 from raftplug.outcomes import may_take_effect, unconfirmed
 from raftplug.protocol import CLOSES_SESSIONS
@@ -28,7 +28,9 @@ _POLL_S: Final = 0.05
 """The pause before a request is repeated that was refused, or whose effect is not there yet."""
 _TRANSFER_AGAIN_S: Final = 1.0
 """The first pause between attempts to transfer the leadership."""
-_CHANGES_NOTHING: Final = ("list", "known")
+_CHANGES_NOTHING: Final = ("list", "known", "check", "plan")
+_MODES: Final = {(True, False): "force", (False, True): "check", (True, True): "plan"}  # By `force` and `dry_run`.
+_GROUP_FIELDS: Final = ("name", "machine", "state", "nodes")
 _MEMBERS_NOTE: Final = "the change may have been applied, or may be applied later: check the membership"
 
 
@@ -64,25 +66,57 @@ class Admin:
                 f"this call needs raftplug 0.2.0 or later on every member of the group ({error})"
             ) from None
 
-    def change_members(self, action: str, *ids: Id, timeout: float | None = 10.0) -> dict[str, list[Id]]:
+    def change_members(
+        self, action: str, *ids: Id, timeout: float | None = 10.0, force: bool = False, dry_run: bool = False
+    ) -> dict[str, list[Id]]:
         """See `Client.change_members`."""
-        if type(action) is not str:
+        if type(action) is not str or ":" in action or "group" in action:
             raise InvalidArgument(f"action must be one of those that `change_members` documents, not {short(action)}")
         ids = tuple(check_id(id, "member") for id in ids)
         until = self._until(timeout)
         if action == "replace":
-            return self._replace(ids, until)
+            return self._replace(ids, until, force, dry_run)
         members, index = self._list_members(until)
         ids = self._known_ids(ids, members)
-        with nullcontext() if action in _CHANGES_NOTHING else may_take_effect(_MEMBERS_NOTE):
-            while action != "list":
+        if action == "list":
+            return members
+        if dry_run and action == "renew":
+            return self._repeat("known", ids, index, until)
+        if action in _CHANGES_NOTHING or not (force or dry_run):
+            return self._repeat(action, ids, index, until)
+        try:
+            return self._repeat(f"{_MODES[bool(force), bool(dry_run)]}:{action}", ids, index, until)
+        except InvalidArgument as error:
+            if not _is_unknown(error):
+                raise
+            if dry_run:
+                raise _too_old("a dry run") from None
+        return self._repeat(action, ids, index, until)  # Such a leader checks nothing.
+
+    def _repeat(self, action: str, ids: tuple[Id, ...], index: int, until: float) -> dict[str, list[Id]]:
+        """Ask for a change of the configuration at `index`, or of a later one, until the leader makes or refuses it."""
+        is_harmless = action.partition(":")[0] in _CHANGES_NOTHING
+        with nullcontext() if is_harmless else may_take_effect(_MEMBERS_NOTE):
+            while True:
                 try:
-                    members, _ = self._ask_members(action, ids, index, until)
-                    break
-                except ChangeRefused:  # The members have changed since they were listed, perhaps by an earlier attempt.
+                    return self._ask_members(action, ids, index, until)[0]
+                except ChangeRefused:  # The members have changed, perhaps by an earlier attempt.
                     self._clock.sleep(_POLL_S)
-                    members, index = self._list_members(until)
-        return members
+                    _, index = self._list_members(until)
+
+    def groups(self, timeout: float | None = 10.0) -> list[dict[str, Any]]:
+        """See `Client.groups`."""
+        rows = self._submit(self._loop.ask, timeout, ChangeMembers("groups", [], 0)).result()
+        if isinstance(rows[-1], int):  # An earlier release answers with the members and their index.
+            raise _too_old("the list of groups")
+        return [dict(zip(_GROUP_FIELDS, row, strict=True)) for row in sorted(rows)]
+
+    def change_group(self, action: str, name: str, timeout: float | None) -> None:
+        """See `Client.add_group` and `Client.remove_group`."""
+        check_group(name)
+        until = self._until(timeout)
+        self.groups(self._left(until))
+        self._repeat(action, (name,), self._list_members(until)[1], until)
 
     def _known_ids(self, ids: tuple[Id, ...], members: dict[str, list[Id]]) -> tuple[Id, ...]:
         """The ids as the members, or else the running nodes, have them: 1 or "1"."""
@@ -113,12 +147,12 @@ class Admin:
                 raise Unconfirmed(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
             self._clock.sleep(_POLL_S)
 
-    def _replace(self, ids: tuple[Id, ...], until: float) -> dict[str, list[Id]]:
+    def _replace(self, ids: tuple[Id, ...], until: float, force: bool, dry_run: bool) -> dict[str, list[Id]]:
         if len(ids) != 2:
             raise InvalidArgument("replace needs two ids: the old member and the new one")
         if str(ids[0]) == str(ids[1]):
-            members = self.change_members("renew", ids[0], timeout=self._left(until))
-            is_joining = as_known(ids[0], members["joining"]) in members["joining"]
+            members = self.change_members("renew", ids[0], timeout=self._left(until), dry_run=dry_run)
+            is_joining = not dry_run and as_known(ids[0], members["joining"]) in members["joining"]
             return self.wait_for_voter(ids[0], self._left(until)) if is_joining else members
         before = self.change_members("list", timeout=self._left(until))
         old, new = self._known_ids(ids, before)
@@ -126,10 +160,17 @@ class Admin:
             if new in before["voters"] and old not in before["learners"]:
                 return before  # An earlier call replaced it.
             raise InvalidArgument(f"{old!r} is not a voter, so it cannot be replaced")
-        self.change_members("witness" if old in before["witnesses"] else "add", new, timeout=self._left(until))
+        action = "witness" if old in before["witnesses"] else "add"
+        added = self.change_members(action, new, timeout=self._left(until), dry_run=dry_run)
+        if dry_run and new in before["voters"]:
+            return self.change_members("remove", old, timeout=self._left(until), force=force, dry_run=True)
+        if dry_run:  # The new voter works, or nothing is removed.
+            gone = {role: (old,) if role == "witnesses" else (old, new) for role in added}
+            after = {role: [id for id in ids if id not in gone[role]] for role, ids in added.items()}
+            return {**after, "voters": [*after["voters"], new]}
         self.wait_for_voter(new, self._left(until))
         with may_take_effect(f"{new} votes, but {old} is not removed yet: repeat the call"):
-            return self.change_members("remove", old, timeout=self._left(until))
+            return self.change_members("remove", old, timeout=self._left(until), force=force)
 
     def transfer_leadership(self, to: Id | None = None, timeout: float | None = 10.0) -> Id:
         """See `Client.transfer_leadership`."""
@@ -234,3 +275,12 @@ class Admin:
 
     def _left(self, until: float) -> float:
         return max(0.0, until - self._clock.monotonic())
+
+
+def _is_unknown(error: InvalidArgument) -> bool:
+    """Whether a leader before release 0.3.0 has refused an action with a prefix."""
+    return any(f"'{mode}:" in str(error) for mode in _MODES.values())
+
+
+def _too_old(what: str) -> InvalidArgument:
+    return InvalidArgument(f"{what} needs a leader with raftplug 0.3.0 or later")

@@ -34,6 +34,7 @@ def make_loop(
     generator: random.Random,
     session: str | None = None,
     keys: Sequence[Key] = (),
+    name: str = "",
     wall_ms: Callable[[], int] = lambda: 0,
     core: Any = None,
     construct: Callable[..., ClientLoop] | None = None,
@@ -48,6 +49,7 @@ def make_loop(
         generator: the source of randomness.
         session: the name of a session that outlives this process; see `Client`.
         keys: of the cluster: the first signs, all verify; none for frames without a signature.
+        name: of the cluster; empty accepts any.
         wall_ms: wall-clock time in milliseconds, to tell how old a record of the directory is.
         core: the namespace of one of the two cores; None is the one that was chosen for this process.
         construct: makes the loop from its parts; None is the core's class.
@@ -65,7 +67,7 @@ def make_loop(
         wall_ms=wall_ms,
         sender=sender,
         outbox=outbox,
-        discovery=Discovery(group, keys),
+        discovery=Discovery(group, keys, name),
         decode_frame=decode_frame,
         boot_to_use=boot_to_use,
         info_in=info_in,

@@ -19,10 +19,11 @@ import io
 import os
 import time
 from collections.abc import Callable, Iterator
+from itertools import chain
 from struct import Struct
 from typing import Any, BinaryIO, Final
 
-from raftplug import codec
+from raftplug import codec, core
 from raftplug._util.foreign import short
 from raftplug._util.syncs import sync_all
 from raftplug.errors import InvalidArgument, MalformedMessage
@@ -30,6 +31,7 @@ from raftplug.storage import snapshot_format
 from raftplug.storage.directory import create, os_errors, path_of, room, sync
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_format import Reader
+from raftplug.wire.description import description_of
 
 __all__ = ["Archive"]
 
@@ -260,6 +262,7 @@ class Backup:
         snapshot: the description of the snapshot; its pieces are parts of the file, its slot has no meaning.
         made_at_ms: when it was made, by the wall clock of the client that wrote it, milliseconds.
         following: how many groups follow it in the file.
+        machine: the name of the group's state machine, after `verify`; None if the backup does not tell.
 
     Raises:
         MalformedMessage: the file is no backup, is cut off, or has another version.
@@ -271,6 +274,7 @@ class Backup:
         self, path: str | os.PathLike[str], file: BinaryIO | None = None, previous: Backup | None = None
     ) -> None:
         self.path = os.fspath(path)
+        self.machine: str | None = None
         with os_errors(self.path, "read"), contextlib.ExitStack() as on_error:
             self._file: BinaryIO = file or on_error.enter_context(open(path, "rb"))
             self._read_head(previous)
@@ -324,8 +328,10 @@ class Backup:
             MalformedMessage: they differ.
             StorageFailed: the file cannot be read.
         """
-        parts = map(self.part, range(self.snapshot.count))
         try:
+            first = self.part(0)
+            self.machine = _machine_in(first)
+            parts = chain([first], map(self.part, range(1, self.snapshot.count)))
             for number, _ in enumerate(snapshot_format.verify(self.snapshot, parts), 1):
                 progress(min(number * _PART_BYTES, self.snapshot.size), self.snapshot.size)
         except MalformedMessage as error:
@@ -347,6 +353,16 @@ class Backup:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _machine_in(part: bytes) -> str | None:
+    """The machine that the configuration at the start of a snapshot names."""
+    with contextlib.suppress(MalformedMessage, InvalidArgument):
+        match codec.Decoder(io.BytesIO(part), len(part)).next(codec.DEPTH):
+            case [_, _, configuration]:
+                machine = description_of(core.Configuration.from_plain(configuration)).machine
+                return None if machine is None else str(machine)
+    return None
 
 
 def _digest(data: bytes) -> bytes:

@@ -32,6 +32,7 @@ from raftplug.transport.cluster import Cluster, Servers, room_in_messages, trans
 from raftplug.transport.key_policy import require_key
 from raftplug.transport.memory import clock_of
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
+from raftplug.wire.description import cluster_name
 
 if TYPE_CHECKING:
     from raftplug.plugins import Plugins
@@ -81,7 +82,9 @@ class Client(forks.OfOneProcess):
         group: the group's name.
         redis: an alias of `url`.
         prefix: the prefix of every Redis key; it must equal the nodes' prefix.
-        cluster: an open transport, instead of `url`, that was opened under `id`; `close` closes it.
+        cluster: the cluster's name, such as "prod": requests to a cluster of another name raise InvalidArgument.  None
+            takes RAFTPLUG_CLUSTER, if that is set.  Or an open transport, instead of `url`, that was opened under `id`;
+            `close` closes it.
         id: the id under which `cluster` was opened; it begins with "~".
         settings: this client's limits; `election_timeout_ms` should equal the nodes' value.
         key: the cluster key, as for `Node`; None reads RAFTPLUG_CLUSTER_KEY.
@@ -103,7 +106,7 @@ class Client(forks.OfOneProcess):
         *,
         redis: Servers | None = None,
         prefix: str = "raftplug",
-        cluster: Cluster | None = None,
+        cluster: str | Cluster | None = None,
         id: str | None = None,
         settings: Settings | None = None,
         key: KeyInput | None = None,
@@ -111,6 +114,7 @@ class Client(forks.OfOneProcess):
         plugins: Plugins | None = None,
     ) -> None:
         check_group(group)
+        name, cluster = cluster_name(cluster), None if isinstance(cluster, str) else cluster
         url = transport_url(url, redis, cluster)
         if not isinstance(prefix, str):
             raise InvalidArgument(f"invalid prefix {short(prefix)}: it must be a str")
@@ -131,7 +135,7 @@ class Client(forks.OfOneProcess):
         self._is_upgraded = False
         self._clock = clock_of(url, cluster)
         self._now_us = self._clock.now_us or now_us
-        parameters = Parameters(url, group, prefix, settings, keys, session, plugins, self._clock)
+        parameters = Parameters(url, group, prefix, settings, keys, session, plugins, self._clock, name)
         self._connection = Connection(parameters, cluster, id)
         # Ends the thread when the client is garbage: the thread refers to the runner, not to the client.
         self._finalizer = weakref.finalize(self, self._connection.stop)
@@ -381,7 +385,9 @@ class Client(forks.OfOneProcess):
         """
         return self.change_members("list", timeout=timeout)
 
-    def change_members(self, action: str, *ids: Id, timeout: float | None = 10.0) -> dict[str, list[Id]]:
+    def change_members(
+        self, action: str, *ids: Id, timeout: float | None = 10.0, force: bool = False, dry_run: bool = False
+    ) -> dict[str, list[Id]]:
         """Make one membership change, and return the members as `members` does (Ongaro 2014 §4).
 
         Args:
@@ -391,13 +397,48 @@ class Client(forks.OfOneProcess):
                 it votes, then remove the first; with one id twice, open it to a new data directory unless it answers).
             ids: the nodes to change.  A node that was never a member is started with `join` or `--join`.
             timeout: the longest wait, in seconds; None waits without limit.
+            force: make the change even if the members that work would be no quorum afterwards.
+            dry_run: check the change, and return the members that it would give, without making it.
 
         Raises:
-            InvalidArgument: the change is invalid.
+            InvalidArgument: the change is invalid, or would leave no working quorum.
             Unavailable: no leader answered in time, and nothing was changed.
             Unconfirmed: the change was not confirmed in time, but may still be made: look at `members`.
         """
-        return self._admin().change_members(action, *ids, timeout=timeout)
+        return self._admin().change_members(action, *ids, timeout=timeout, force=force, dry_run=dry_run)
+
+    def groups(self, timeout: float | None = 10.0) -> list[dict[str, Any]]:
+        """Return the groups of this client's cluster, each as {"name", "machine", "state", "nodes"}.
+
+        The state is "active", "not started" (it exists, but no node is configured for it), "waiting" (it is not founded
+        yet) or "removed".  The nodes are the members of this client's group that are configured for it.
+
+        Raises:
+            InvalidArgument: the leader runs a release before 0.3.0.
+            Unavailable: no leader answered in time.
+        """
+        return self._admin().groups(timeout)
+
+    def add_group(self, name: str, timeout: float | None = 10.0) -> None:
+        """Allow nodes without `bootstrap` to found a group, or undo its removal.  A node runs it from its next start.
+
+        Raises:
+            As `change_members`.
+        """
+        self._admin().change_group("add_group", name, timeout)
+
+    def remove_group(self, name: str, timeout: float | None = 10.0, *, force: bool = False) -> None:
+        """Remove another group of this client's cluster.  Its data stays on the disks, and its name stays reserved.
+
+        Args:
+            name: the group's name.
+            timeout: the longest wait, in seconds; None waits without limit.
+            force: stop the group on the nodes that are still configured for it, instead of refusing.
+
+        Raises:
+            As `change_members`.
+        """
+        self._admin().change_group("force:remove_group" if force else "remove_group", name, timeout)
 
     def wait_for_voter(self, id: Id, timeout: float | None = 60.0) -> dict[str, list[Id]]:
         """Wait until a node that was added, or is to be promoted, has caught up and votes; return the members.

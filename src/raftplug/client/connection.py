@@ -48,6 +48,7 @@ class Parameters(NamedTuple):
     session: str | None
     plugins: Plugins | None
     clock: threads.Clock
+    name: str
 
 
 class Connection:
@@ -109,7 +110,7 @@ class Connection:
         if cluster is None:
             from raftplug.plugins import default
 
-            url, _, prefix, settings, keys, _, plugins, _ = self._parameters
+            url, _, prefix, settings, keys, _, plugins, *_ = self._parameters
             cluster = with_defaults(
                 (plugins or default()).open_cluster(
                     url or "", signed=bool(keys), own_id=own_id, cluster=NO_CLUSTER, prefix=prefix, settings=settings
@@ -140,6 +141,7 @@ class Connection:
             generator=random.Random(int.from_bytes(os.urandom(16))),
             session=parameters.session,
             keys=parameters.keys,
+            name=parameters.name,
             wall_ms=parameters.clock.wall_ms,
         )
         return Runner(loop, parameters.group, parameters.clock)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftplug.ids import NO_CLUSTER, Id
 from raftplug.wire.cluster_key import Key, other_key
+from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
 
 _DEAD_MS: Final = 30_000
@@ -27,6 +28,7 @@ class Discovery:
     Args:
         group: the group's name.
         keys: of the cluster; records that none of them signed are ignored.
+        name: clusters that have another name are ignored, too; empty accepts any.
 
     Attributes:
         names: digest of the names to which messages are addressed, 16 bytes; NO_CLUSTER until a cluster is found.
@@ -36,7 +38,7 @@ class Discovery:
         gone: why the cluster may never answer, or None.
     """
 
-    def __init__(self, group: str, keys: Sequence[Key]) -> None:
+    def __init__(self, group: str, keys: Sequence[Key], name: str = "") -> None:
         self.names = NO_CLUSTER
         self.cluster_id = b""
         self.nodes: dict[Id, NodeRecord] = {}
@@ -44,6 +46,7 @@ class Discovery:
         self.gone: str | None = None
         self._group = group
         self._keys = keys
+        self._name = name
         self._judged: list[_Judged] = []  # The directory at the last look …
         self._has_found = False  # … and whether it had records of this cluster.
 
@@ -74,9 +77,10 @@ class Discovery:
                     replaced[node.replaces[start : start + 16]] = cluster
         clusters = {key: nodes for key, nodes in clusters.items() if not key[1] or key[1] not in replaced}
         self.conflict = self.gone = None
-        if has_strangers and not clusters:
+        others = self._drop_other_names(clusters)
+        if (has_strangers or others) and not clusters:
             # Nodes with another key ignore every request, so waiting does not help.
-            text = other_key(self._group, self._keys)
+            text = other_name(self._group, others, self._name) if others else other_key(self._group, self._keys)
             if self.names == NO_CLUSTER and is_complete():
                 self.conflict = text
             else:
@@ -93,6 +97,16 @@ class Discovery:
         if clusters:
             self.gone = "the cluster that this client knew is gone, and another serves the group: open a new client"
         return False
+
+    def _drop_other_names(self, clusters: dict[_Cluster, dict[Id, NodeRecord]]) -> set[str]:
+        """Take out the clusters that have another name than this client expects, and return those names."""
+        others: set[str] = set()
+        for key, nodes in list(clusters.items()):
+            names = {name for node in nodes.values() for name in node.cluster_names}
+            if self._name and names and self._name not in names and not (key[1] and key[1] == self.cluster_id):
+                others |= names
+                del clusters[key]
+        return others
 
     def negotiates(self, id: Id) -> bool:
         """Whether a node's release exchanges protocol versions, as those after 0.1.0 do."""

@@ -31,6 +31,7 @@ from raftplug.storage.interface import Piece, StoredSnapshot, Write
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.snapshot_format import Reader, SnapshotBuilder
+from raftplug.wire.description import Description, description_of, with_description
 
 _SLOT: Final = 0
 _TERMS_FROM_S: Final = 1_767_225_600
@@ -201,6 +202,9 @@ def fill(
     """
     version, epoch, _ = reader.sessions.protocol
     reader.sessions.protocol = Protocol(max(version, HAS_EPOCHS), epoch, restoring=True)
+    # The new cluster takes its name and its list of groups from its own nodes.
+    if machine := description_of(core.Configuration.from_plain(reader.configuration)).machine:
+        configuration = with_description(core.Configuration.from_plain(configuration), Description(machine)).plain()
     stream = snapshot_format.contents(configuration, reader.sessions.snapshot(), reader.kind, reader.stream())
     making = SnapshotBuilder(snapshot.index, snapshot.term, snapshot.checksum, _SLOT, stream, piece_bytes)
     for pieces in _batches(making):

@@ -7,6 +7,7 @@ of both.  Learners receive all entries and do not vote.
 from typing import Any
 
 from raftplug import codec
+from raftplug.constants import DESCRIPTION
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, MalformedMessage
 from raftplug.protocol import FENCE
@@ -30,6 +31,7 @@ class Configuration:
             `raftplug.replica.cluster_identity`.
         departed: a note (bytes) on each of the latest former members, by the text of its id: see
             `raftplug.replica.replacement`.  It is stored as the directory id of "~ID", which earlier releases drop.
+            The note `DESCRIPTION` is no member's: see `raftplug.wire.description`.
 
     Raises:
         InvalidArgument: an id occurs twice, is a voter and a learner, or joins but is no learner; or a uuid is not
@@ -75,7 +77,8 @@ class Configuration:
             raise InvalidArgument("configuration: the id of a cluster has 16 bytes")
         self.cluster_id = cluster_id
         staying: list[Any] = [str(member) for member in self.voters + self.learners]
-        notes: list[Any] = [each for each in (departed or {}).items() if each[0] not in staying]
+        notes: list[Any] = [each for each in (departed or {}).items() if each[0] not in (DESCRIPTION, *staying)]
+        notes.append((DESCRIPTION, (departed or {}).get(DESCRIPTION)))  # Last, so that it is never dropped.
         self.departed = dict([each for each in notes if isinstance(each[1], bytes)][-_MOST_DEPARTED:])
 
     def plain(self) -> list[Any]:

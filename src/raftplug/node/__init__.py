@@ -4,6 +4,8 @@
 - `loop`: `NodeLoop`, its parts and `housekeeping`.  `turn`: receive, visit, commit, apply.  `loop_thread`: its thread.
 - `assembly`: makes the parts and the drivers.
 - `founding`, `joining`: whether a new directory founds a cluster or joins one, given the `records` of other nodes.
+- `registry`: checks the node against the cluster's description, and keeps that, from the `profiles` of all nodes.
+- `group_list`: which groups exist, and who founds a new one.
 - `admission`, `handshake`: which frames are delivered.
 - `group_commit`: one transaction for all groups.  `deadlines`: which group is due.
 - `peers`: which nodes are reachable.  `incarnations`: which process of a node is the latest.

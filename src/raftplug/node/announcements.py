@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from raftplug.ids import Id
@@ -74,8 +74,12 @@ class Announcements:
             return self._announced_at + _EVERY_MANY_US
         return self._announced_at + (_NEWS_US if self.has_news else _EVERY_US)
 
-    def announce(self, leaders: Mapping[str, Id | None], now: int) -> None:
-        """Announce the node at `now`, µs, with its groups and their leaders."""
+    def announce(
+        self, leaders: Mapping[str, Id | None], now: int, without: Collection[str] = (), names: Sequence[str] = ()
+    ) -> None:
+        """Announce the node at `now`, µs: its groups with their leaders, `without` some, and its cluster's `names`."""
+        if without:
+            leaders = {group: leader for group, leader in leaders.items() if group not in without}
         if self.has_news:
             self._cluster.register_leader(next(iter(leaders.values()), None))
         self._announced_at, self.has_news = now, False
@@ -92,6 +96,8 @@ class Announcements:
             "nonce": self._sender.nonce,
             "at": self._wall_ms(),
         }
+        if names:
+            record["name"] = list(names)
         if (address := self._cluster.own_address()) is not None:
             record["address"] = address
         self._cluster.announce(sign_record(record, self._keys))

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import codec
+from raftplug.adapters import subject_of
 from raftplug.errors import (
     InvalidArgument,
 )
@@ -17,13 +18,16 @@ from raftplug.node.announcements import Announcements
 from raftplug.node.campaigns import Campaigns
 from raftplug.node.deadlines import Agenda
 from raftplug.node.group_commit import GroupCommit
+from raftplug.node.group_list import GroupList
 from raftplug.node.handshake import Handshake
 from raftplug.node.incarnations import Incarnations
 from raftplug.node.joining import Claims, Joining
 from raftplug.node.measurements import Measurements
 from raftplug.node.peers import Peers
 from raftplug.node.probes import Probes
+from raftplug.node.profiles import Profiles
 from raftplug.node.refusals import Refusals
+from raftplug.node.registry import Declared, Registry
 from raftplug.node.succession import Succession
 from raftplug.node.turn import Turn
 from raftplug.replica.assembly import make_driver
@@ -35,6 +39,7 @@ from raftplug.storage.interface import Storage, Write
 from raftplug.storage.outcomes import Outcomes
 from raftplug.transport.cluster import room_in_messages, trust
 from raftplug.wire.cluster_key import Key
+from raftplug.wire.description import MachineName
 from raftplug.wire.lanes import Lanes
 from raftplug.wire.leader_news import Subscribers
 from raftplug.wire.releases import Releases
@@ -147,7 +152,33 @@ class Parts:
         self.subscribers = Subscribers(loop.id, leaders, self.releases.send_note)
         self.releases.on_note = loop.take_note
 
-    def open_groups(self, machines: Mapping[str, Any], is_watched: Callable[[], bool]) -> Outcomes:
+    def make_registry(self, machines: Mapping[str, Any], declared: Declared) -> Registry:
+        """Return the part that checks and keeps the cluster's description."""
+        loop, storage = self._loop, self._storage
+        profiles = Profiles(loop.id, loop.nonce_of, self.releases.send_note)
+        names = {
+            group: MachineName.of(subject_of(each), declared.plugins.get(group, "")) for group, each in machines.items()
+        }
+        groups = GroupList(
+            identity=storage.identity,
+            profiles=profiles,
+            drivers=self.turn.drivers,
+            unstarted=[group for group in storage.groups() if group not in machines and storage.has_entries(group)],
+            mark_ready=loop.mark_ready,
+            stop=loop.stop_group,
+        )
+        return Registry(
+            identity=storage.identity,
+            declared=declared,
+            machines=names,
+            profiles=profiles,
+            drivers=self.turn.drivers,
+            groups=groups,
+            mark_ready=loop.mark_ready,
+            announce=self.announcements.announce_at_once,
+        )
+
+    def open_groups(self, machines: Mapping[str, Any], is_watched: Callable[[], bool], registry: Registry) -> Outcomes:
         """Make the driver of each group from what is stored; return the node's record of outcomes."""
         loop, storage, settings, executors = self._loop, self._storage, self._settings, self._executors
         identity, wall_ms = storage.identity, self._wall_ms
@@ -164,6 +195,10 @@ class Parts:
             alone_us=lambda id: self.claims.alone_us(id, loop.now),
             directory_of=self.incarnations.directory_of,
             more_status=loop.more_status,
+            check=registry.check,
+            describe=registry.describe,
+            after_heartbeat=loop.after_heartbeat.__setitem__,
+            groups=registry.groups,
         )
         initial: list[Write] = []
         for group, machine in machines.items():
@@ -200,13 +235,14 @@ class Parts:
                 initial.append(driver.initial_write)
             self.turn.add(driver)
             self.campaigns.add(driver)
+        registry.open()
         if initial:
             storage.commit(initial)
         loop.call(None, outcomes.begin, identity.nonce)  # A start that is refused writes nothing.
         return outcomes
 
-    def make_joining(self) -> Joining:
-        """Return the part that asks to join the groups, once they are open."""
+    def make_joining(self, name: str) -> Joining:
+        """Return the part that asks to join the groups, once they are open; `name` is the declared cluster name."""
         loop = self._loop
         return Joining(
             storage=self._storage,
@@ -214,6 +250,7 @@ class Parts:
             identity=self.cluster_identity,
             drivers=self.turn.drivers,
             keys=self._keys,
+            name=name,
             timeout_us=self._timeout_us,
             mark_ready=loop.mark_ready,
             greet=lambda id: loop.send_release(id, b""),

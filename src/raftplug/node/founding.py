@@ -10,21 +10,22 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftplug import codec
 from raftplug import core as chosen_core
 from raftplug._util import threads
+from raftplug._util.threads import REAL, Clock
 from raftplug.errors import InvalidArgument, TransportError, Unavailable, WrongDirectory
 from raftplug.ids import NO_CLUSTER, Id, as_known, listed, names_digest
 from raftplug.node.announcements import interval_us
-from raftplug.node.joining import id_in_use
+from raftplug.node.joining import admits, id_in_use, other_cluster
 from raftplug.node.records import believed, carriers
 from raftplug.storage.disk import DirectoryStorage, is_new
-from raftplug.storage.interface import Storage
+from raftplug.storage.interface import Identity, Storage
+from raftplug.storage.place import is_in_place, was_in_use
 from raftplug.transport.cluster import Cluster, trust
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.directory_record import NodeRecord
@@ -45,16 +46,16 @@ class ClusterNotFound(TransportError):
 class _Survey:
     """The nodes in the directory that carry any of the groups."""
 
-    def __init__(self, cluster: Cluster, groups: Collection[str], keys: Sequence[Key]) -> None:
-        self._cluster, self._groups, self._keys = cluster, groups, keys
+    def __init__(self, cluster: Cluster, groups: Collection[str], keys: Sequence[Key], clock: Clock) -> None:
+        self._cluster, self._groups, self._keys, self._clock = cluster, groups, keys, clock
         trust(cluster, keys)
 
     def _looks(self, seconds: float) -> Iterator[float]:
-        began = time.monotonic()
-        while (passed := time.monotonic() - began) < seconds:
+        began = self._clock.monotonic()
+        while (passed := self._clock.monotonic() - began) < seconds:
             yield passed
             self._cluster.wait(_LOOK_S)
-            time.sleep(min(passed / 10, _LOOK_S))  # `wait` returns at once while a message is unread.
+            self._clock.sleep(min(passed / 10, _LOOK_S))  # `wait` returns at once while a message is unread.
 
     def read(self) -> bool:
         """Wait until the directory is read; returns whether it is."""
@@ -72,6 +73,11 @@ class _Survey:
 
     def await_nodes(self) -> list[NodeRecord]:
         return next((nodes for _ in self._looks(_FIND_S) if (nodes := self.nodes())), [])
+
+    def arrives(self, is_wanted: Callable[[NodeRecord], bool]) -> bool:
+        """Whether a running node, whose record the transport has lost, announces itself again."""
+        looks = self._looks(interval_us(len(self._groups)) / 1e6 + _LATE_S)
+        return any(is_wanted(node) for _ in looks for node in self.nodes())
 
     def has_strangers(self) -> bool:
         return any(carriers(self._cluster.directory(), self._groups))
@@ -104,6 +110,8 @@ class Founding:
     bootstrap: bool
     join: bool
     auto_join: bool
+    name: str = ""
+    clock: Clock = REAL
     _is_surveyed: bool = False
     _joins: bool = False  # The new directory belongs to a cluster that was found.
 
@@ -132,15 +140,31 @@ class Founding:
             with contextlib.suppress(WrongDirectory):
                 return DirectoryStorage(path, self.id, begin=False)
             DirectoryStorage(path, self.id, bootstrap=True, begin=False).close()  # Raises unless it holds no group.
+        with self._survey(given, connect) as survey:
+            names = self._choose(survey)
+        self._is_surveyed = True
+        return DirectoryStorage(path, self.id, cluster=names, bootstrap=True, begin=False)
+
+    @contextlib.contextmanager
+    def _survey(self, given: Cluster | None, connect: Callable[[Id, bytes], Cluster]) -> Iterator[_Survey]:
         # As a client: under its own id the node would take the messages of a running member with that id.
         cluster = given or connect("~" + os.urandom(8).hex(), NO_CLUSTER)
         try:
-            names = self._choose(_Survey(cluster, self.groups, self.keys))
+            yield _Survey(cluster, self.groups, self.keys, self.clock)
         finally:
             if cluster is not given:
                 cluster.close()
-        self._is_surveyed = True
-        return DirectoryStorage(path, self.id, cluster=names, bootstrap=True, begin=False)
+
+    def revise(self, storage: Storage, connect: Callable[[Id, bytes], Cluster]) -> None:
+        """Choose the cluster of a directory without entries again, and make its groups join that.  Raises as `open`."""
+        self._joins = False
+        with contextlib.suppress(ClusterNotFound), self._survey(None, connect) as survey:
+            names = self._choose(survey)
+            if self._joins:
+                storage.forget_founders(list(self.groups), codec.encode(chosen_core.Configuration(()).plain()))
+                storage.identity = replace(storage.identity, names_digest=names)
+                storage.commit([], storage.heard)
+                _logger.info("%s: the cluster runs at another address than this node has guessed; it joins it", self.id)
 
     def _choose(self, survey: _Survey) -> bytes:
         """The digest of the names of a new directory's cluster."""
@@ -150,9 +174,25 @@ class Founding:
             names = self._found(survey)
         else:
             names, self._joins = self._find(survey), True
+        self._check_name(survey, names)
+        members = [node for node in survey.nodes() if node.names == names and node.cluster_id]
+        if (
+            members
+            and self.peers
+            and not self.name
+            and not {str(node.id) for node in members} & {*map(str, self.peers)}
+        ):
+            text = "%s joins a cluster that has none of its peers (it has %s): set cluster= to keep environments apart"
+            _logger.warning(text, self.id, listed(str(node.id) for node in members))
         if any(survey.running([node for node in survey.nodes() if node.names == names and node.id == self.id])):
             raise id_in_use(self.id)
         return names
+
+    def _check_name(self, survey: _Survey, names: bytes) -> None:
+        """Refuse to enter the running cluster at this address if it has another name."""
+        nodes = [node for node in survey.nodes() if node.names == names and node.cluster_id]
+        if nodes and not admits(nodes, self.name) and any(survey.running(nodes)):
+            raise other_cluster(next(iter(self.groups)), nodes, self.name)
 
     def _found(self, survey: _Survey) -> bytes:
         """The own names, or those of the cluster to join instead."""
@@ -162,6 +202,7 @@ class Founding:
         rivals = [node for node in founded if node.names != names or (len(self.peers) == 1 and node.id != self.id)]
         for node in survey.running(rivals):
             if not self.auto_join:
+                self._check_name(survey, node.names)
                 raise self._served_by(node)
             self._joins = True
             return self._find(survey)
@@ -189,12 +230,35 @@ class Founding:
         text = f"no node of {self._what()} was found to join: is one running, with this prefix= and group=?"
         raise ClusterNotFound(text) if self.auto_join else Unavailable(text)
 
-    def check_rivals(self, storage: Storage, cluster: Cluster) -> None:
-        """Refuse a used directory if another cluster serves its groups, and no other node of its own is announced."""
+    def check_used(
+        self, storage: Storage, path: str | None, given: Cluster | None, connect: Callable[[Id, bytes], Cluster]
+    ) -> None:
+        """Compare a used directory with the nodes that run, before its own inbox is opened.  See `open`."""
         if self._is_surveyed:
             return
-        survey, identity = _Survey(cluster, self.groups, self.keys), storage.identity
-        survey.read()  # A restart does not depend on it.
+        # Opening the node's own transport tells whether an error matters.
+        with contextlib.suppress(TransportError), self._survey(given, connect) as survey:
+            survey.read()  # A restart does not depend on it.
+            self._check_copy(survey, storage.identity, path)
+            self._check_rivals(survey, storage)
+
+    def _check_copy(self, survey: _Survey, identity: Identity, path: str | None) -> None:
+        """Refuse the directory if another process runs under its id.  A restart in place waits for nothing."""
+        twins = [node for node in survey.nodes() if _is_twin(node, identity)]
+        if path is None or is_in_place(path):  # Its lock proves that its own earlier processes have ended.
+            runs = any(survey.running([node for node in twins if node.nonce not in identity.past]))
+        elif twins:
+            runs = any(survey.running(twins))
+        else:
+            runs = was_in_use(path) and survey.arrives(lambda node: _is_twin(node, identity))
+        if runs:
+            raise _copy_of_running(identity)
+
+    def _check_rivals(self, survey: _Survey, storage: Storage) -> None:
+        """Refuse a used directory if another cluster serves its groups, and no other node of its own is announced."""
+        identity = storage.identity
+        if (self.auto_join or self.join) and not any(map(storage.has_entries, storage.groups())):
+            return  # It has nothing to lose: see `Joining.revise`.
         founded = [node for node in survey.nodes() if node.cluster_id and node.cluster_id not in identity.replaced]
         own = [node for node in founded if node.names == identity.names_digest]
         own = [node for node in own if identity.cluster_id in (NO_CLUSTER, node.cluster_id)]
@@ -209,18 +273,14 @@ class Founding:
         peers = [as_known(peer, known) for peer in self.peers]
         carried = set(storage.groups())
         new = [group for group in self.groups if group not in carried]
-        if new and not (self.bootstrap or self.join or self.auto_join):
-            raise InvalidArgument(
-                f"the data directory has no group {new[0]!r}; its groups are: {listed(carried)}; to found another one, "
-                "give bootstrap=True and peers=, the same on every node"
-            )
         if self.bootstrap and carried and carried.isdisjoint(self.groups):
             raise WrongDirectory(f"the data directory is in use already, for other groups: {listed(carried)}")
-        founds = self.bootstrap and self.id in self.peers and not self._joins
+        # A group that is added to a cluster gets its first members from that cluster: see `group_list`.
+        founds = self.bootstrap and self.id in self.peers and not self._joins and not carried
         first = chosen_core.Configuration(tuple(peers if founds else ()))
         if new:
             storage.create_all(new, codec.encode(first.plain()))
-        left = carried.difference(self.groups)
+        left = [group for group in carried.difference(self.groups) if storage.has_entries(group)]
         if left:
             _logger.warning("the data directory has groups that were not given, and are not started: %s", listed(left))
         for group in self.groups if peers and not self.join else ():
@@ -228,6 +288,17 @@ class Founding:
             if stored.voters and set(peers) != set(stored.members()):
                 text = "peers= differs from the stored membership %s of group %s, which takes precedence"
                 _logger.warning(text, stored.members(), group)
+
+    def check_added(self, carried: Collection[str], is_listed: Callable[[str], bool]) -> None:
+        """Refuse a group that the directory did not carry, unless a flag or the cluster's list allows it."""
+        if self.bootstrap or self.join or self.auto_join:
+            return
+        for group in self.groups:
+            if group not in carried and not is_listed(group):
+                raise InvalidArgument(
+                    f"the data directory has no group {group!r}; its groups are: {listed(carried)}; to add one, give "
+                    f"bootstrap=True and peers=, or run `raftplug groups add {group}` first"
+                )
 
     def _what(self) -> str:
         first = next(iter(self.groups))
@@ -238,3 +309,15 @@ class Founding:
             f"a running cluster, with node {node.id}, already serves {self._what()}: to join it, start with "
             "auto_join=True on a new data directory; to run a second cluster, use another prefix="
         )
+
+
+def _is_twin(node: NodeRecord, identity: Identity) -> bool:
+    """Whether a record is that of another process with this node's id, in the same cluster."""
+    return (node.names, node.id) == (identity.names_digest, identity.node) and node.nonce != identity.nonce
+
+
+def _copy_of_running(identity: Identity) -> WrongDirectory:
+    return WrongDirectory(
+        f"node {identity.node} is running, and this data directory is a copy of its own, or an older one: to clone a "
+        "cluster, restore a backup with another Redis or prefix=; to move the node, stop it before you copy its files"
+    )

@@ -29,12 +29,18 @@ from raftplug.replica.replacement import ADMITTED, TAKEN
 from raftplug.storage.interface import Storage
 from raftplug.transport.cluster import Cluster
 from raftplug.wire.cluster_key import Key
+from raftplug.wire.description import other_name
+from raftplug.wire.directory_record import NodeRecord
 
 _logger = logging.getLogger("raftplug")
 _AT_ONCE: Final = 200  # Groups that ask in one heartbeat.
 _MOST_TAKEN: Final = 20  # Consecutive answers, after which the other process is no straggling frame.
 _QUIET_TIMEOUTS: Final = 3  # A shorter wait is not logged.
 _NO_LEADER: Final = "no leader answers; if the quorum is lost for good, see `raftplug members recover`"
+
+
+class ClusterFound(Exception):
+    """A node without entries sees its groups served by a running cluster at another address than it has guessed."""
 
 
 class Claims:
@@ -75,9 +81,13 @@ class Joining:
 
     Args:
         storage, cluster, identity, drivers, keys: those of the loop.
+        name: the cluster's name that the node was given.
         timeout_us: the election timeout.
         mark_ready: has this turn visit a driver.
         greet: queues a node heartbeat, which a node of a founded cluster answers.
+
+    Attributes:
+        may_move: whether the owner can open the transport at another address.
     """
 
     def __init__(
@@ -88,6 +98,7 @@ class Joining:
         identity: ClusterIdentity,
         drivers: Mapping[str, Driver],
         keys: Sequence[Key],
+        name: str,
         timeout_us: int,
         mark_ready: Callable[[Driver], None],
         greet: Callable[[Id], None],
@@ -95,6 +106,10 @@ class Joining:
         self._storage, self._cluster, self._identity, self._drivers = storage, cluster, identity, drivers
         self._keys, self._timeout_us, self._mark_ready, self._greet = keys, timeout_us, mark_ready, greet
         self._id, self._directory_id = storage.identity.node, storage.identity.directory_id
+        self.may_move = False
+        self._name = name
+        self._founded: list[NodeRecord] = []  # The other nodes whose record has a cluster id …
+        self._first_seen: dict[tuple[bytes, Id], float] = {}  # … and the time in the first record of each.
         self._is_automatic = False
         self._may_be_lost = False  # With `auto_join`: all logs may still be empty.
         self._recorded: dict[Id, set[str]] = {}  # The groups of the other nodes whose record has a cluster id.
@@ -127,14 +142,21 @@ class Joining:
         Raises:
             WrongDirectory: a member with this node's id is running.
         """
-        if not self._filtered:
+        if not self._filtered and not self._is_blank():
             return
         self._unfilter()
-        self._recorded = {}
-        for node, groups in believed(self._cluster.directory(), self._drivers, self._keys).items():
+        self._recorded, nodes = {}, believed(self._cluster.directory(), self._drivers, self._keys)
+        self._founded = [node for node in nodes if node.cluster_id and node.nonce != self._storage.identity.nonce]
+        seen = self._first_seen
+        self._first_seen = {
+            (each.names, each.id): seen.get((each.names, each.id), each.when_ms) for each in self._founded
+        }
+        for node, groups in nodes.items():
             if node.cluster_id and node.names == self._identity.names and node.id != self._id:
                 self._recorded[node.id] = {group for group in groups if isinstance(group, str)}
                 self._identity.forget(node.id, node.replaces)
+        if self._is_blank() and self._has_other_name(self._at_own_address()):
+            return
         if self._is_automatic and self._identity.id is None:
             for id in self._recorded:
                 self._greet(id)
@@ -143,6 +165,32 @@ class Joining:
             application = self._applications[group] = self._applications.pop(group)  # Round robin.
             self._ask(self._drivers[group], application, now)
         self._log(now)
+
+    def revise(self) -> None:
+        """Once a heartbeat, between commits: compare a node that has no data with the clusters that it has seen since.
+
+        Raises:
+            WrongDirectory: its groups are served by a cluster of another name.
+            ClusterFound: it must start again at another address.
+        """
+        if not self._founded or not self._is_blank():
+            return
+        nodes = self._at_own_address() or self._founded
+        if any(node.when_ms != self._first_seen[node.names, node.id] for node in nodes):  # The cluster runs.
+            if self._has_other_name(nodes):
+                raise other_cluster(next(iter(self._drivers)), nodes, self._name)
+            if self.may_move and not self._at_own_address():
+                self._founded, self._first_seen = [], {}
+                raise ClusterFound
+
+    def _is_blank(self) -> bool:
+        return self._identity.id is None and not any(each.raft.log.last_index for each in self._drivers.values())
+
+    def _at_own_address(self) -> list[NodeRecord]:
+        return [node for node in self._founded if node.names == self._identity.names]
+
+    def _has_other_name(self, nodes: Sequence[NodeRecord]) -> bool:
+        return bool(nodes) and not admits(nodes, self._name)
 
     def _log(self, now: int) -> None:
         if now >= self._log_at:
@@ -231,6 +279,9 @@ class Joining:
         self._filter(driver)
 
     def _ask(self, driver: Driver, application: _Application, now: int) -> None:
+        if driver.raft.configuration.directory_ids.get(self._id) == self._directory_id:  # It has founded the group.
+            del self._applications[driver.group]
+            return
         if application.answer is not None:
             if application.answer.done():
                 answer, application.answer = application.answer, None
@@ -257,6 +308,16 @@ class Joining:
                 application.taken = application.taken + 1 if state == TAKEN else 0
         if application.taken >= _MOST_TAKEN:
             raise id_in_use(self._id)
+
+
+def admits(nodes: Sequence[NodeRecord], name: str) -> bool:
+    """Whether the cluster of these nodes takes a new directory that was given this name, or none."""
+    return name in ({each for node in nodes for each in node.cluster_names} or {""})
+
+
+def other_cluster(group: str, nodes: Sequence[NodeRecord], name: str) -> WrongDirectory:
+    """The error of a new directory that the cluster of these nodes does not admit."""
+    return WrongDirectory(other_name(group, {each for node in nodes for each in node.cluster_names}, name))
 
 
 def id_in_use(id: Id) -> WrongDirectory:

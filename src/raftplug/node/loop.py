@@ -32,8 +32,9 @@ from raftplug.errors import (
 )
 from raftplug.ids import NO_CLUSTER, Id, is_client
 from raftplug.node.assembly import Parts
-from raftplug.node.group_commit import WAITING_FOR_SPACE
+from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
 from raftplug.node.incarnations import incarnations_item
+from raftplug.node.registry import Declared
 from raftplug.problems import Problem
 from raftplug.replica.cluster_identity import greeting
 from raftplug.replica.driver import Driver
@@ -108,8 +109,10 @@ class NodeLoop:
         on_event: called with a hook's name and its arguments.
         is_watched: whether an observer wants to know of every transition.
         keys: of the cluster: the first signs, all verify; none for frames without a signature.
+        declared: what the node's configuration says about its cluster.
 
     Raises:
+        WrongDirectory: a group has another machine, or the cluster another name.
         InvalidArgument: the storage lacks one of the groups, or the transport is too small for the settings.
         DiskFull, StorageFailed: the first commit failed.
     """
@@ -132,21 +135,23 @@ class NodeLoop:
         on_event: Callable[..., None] | None = None,
         is_watched: Callable[[], bool] = lambda: False,
         keys: Sequence[Key] = (),
+        declared: Declared | None = None,
     ) -> None:
+        declared = declared or Declared()
         self._identity = storage.identity
         self.id = self._identity.node
         self.cluster = cluster
         self.core = core or chosen_core
         self.services: Callable[[str], list[dict[str, Any]]] = lambda group: []
         """The rows of a group's services, for `status`."""
-        self.machine_names = {group: type_name(machine) for group, machine in machines.items()}
-        """For `status`; the owner may put in the names of plugins."""
+        self.machine_names = {group: declared.plugins.get(group) or type_name(each) for group, each in machines.items()}
         self._leaders: dict[str, Id | None] = dict.fromkeys(machines)
         self._storage, self._executors = storage, executors
         self._clock, self._wall_ms = clock, wall_ms
         self._on_event = on_event or ignore
         self._members_changed = True
         self._verify_at = 0 if storage.watched else NEVER  # NEVER also during a check.
+        self.after_heartbeat: dict[str, Callable[[], None]] = {}  # By group: called once, at the next heartbeat.
         self.introduced: set[Id] = set()  # The nodes that were sent the incarnations of this directory.
 
         parts = Parts(self, storage, settings, executors, clock, wall_ms, generator, keys, self._leaders)
@@ -161,8 +166,9 @@ class NodeLoop:
         self.calls, self.drivers = parts.turn.calls, parts.turn.drivers
         self.refused = parts.refusals.counts
         """How often frames were refused, by reason."""
-        self._outcomes = parts.open_groups(machines, is_watched)
-        self.joining = parts.make_joining()
+        self.registry = parts.make_registry(machines, declared)
+        self._outcomes = parts.open_groups(machines, is_watched, self.registry)
+        self.joining = parts.make_joining(declared.cluster)
 
     @property
     def cluster_id(self) -> bytes | None:
@@ -210,6 +216,10 @@ class NodeLoop:
         """Have the loop call `driver.propose` in its next turn.  Any thread.  See also `Calls.propose`."""
         self.calls.add((driver, transition, future, deadline))
 
+    def follow(self, before: NodeLoop) -> None:
+        """Number the frames after those of an earlier loop of this process, which other nodes may have heard."""
+        self._sender.sequence = before._sender.sequence
+
     def sign_with(self, keys: Sequence[Key]) -> None:
         """Follow a change of the list `keys` that the loop was given.  Only in the loop's thread."""
         self._sender.key = keys[0]
@@ -246,6 +256,7 @@ class NodeLoop:
 
     def notice(self, driver: Driver) -> None:
         """A group has another leader, or other members."""
+        self.registry.notice(driver)
         self._members_changed = True
         before = self._leaders[driver.group]
         if driver.leader != before:
@@ -267,7 +278,7 @@ class NodeLoop:
     def run_timers(self, now: int) -> int:
         """Announce this node, and check its files, if that is due.  Returns when a timer is due next, µs."""
         if now >= self._announcements.due(len(self.drivers)):
-            self._announcements.announce(self._leaders, now)
+            self._announcements.announce(self._leaders, now, self.registry.groups.unannounced(), self.registry.names)
         if now >= self._verify_at:
             self._verify_at = NEVER
             self._executors.commit(self._storage.verify, lambda error: self.call(None, self._verified, error))
@@ -326,7 +337,10 @@ class NodeLoop:
 
     def remove_group(self, driver: Driver) -> None:
         """This node was removed from the group.  Its stored state stays where it is."""
-        text = f"{self.id} was removed from group {driver.group!r}"
+        self.stop_group(driver, f"{self.id} was removed from group {driver.group!r}")
+
+    def stop_group(self, driver: Driver, text: str) -> None:
+        """Run a group no longer, for the reason `text`.  Raises Removed if it is the last one."""
         if len(self.drivers) == 1:
             raise Removed(text)
         _logger.warning("%s: it continues with its other groups", text)
@@ -352,7 +366,15 @@ class NodeLoop:
             self._measurements.watch(self._peers.heard)
         self._find_lost(now)
         self.lanes.tick()
+        for group in list(self.after_heartbeat):
+            function = self.after_heartbeat.pop(group)
+            if group in self.drivers:
+                self.mark_ready(self.drivers[group])
+                function()
+        if self._commit.state == IDLE:
+            self.joining.revise()
         self.joining.tick(now)
+        self.registry.tick(now, [id for id in self._peers.heard if id not in self._peers.lost])
         return True
 
     def _find_lost(self, now: int) -> None:
@@ -374,7 +396,11 @@ class NodeLoop:
 
     def take_note(self, source: Id, note: object) -> None:
         """Pass on a note from a client or another node."""
-        (self._subscribers if is_client(source) else self._probes).receive(source, note, self.now)
+        if is_client(source):
+            self._subscribers.receive(source, note, self.now)
+        else:
+            self._probes.receive(source, note, self.now)
+            self.registry.receive(source, note)
 
     def report_state(self, id: Id, state: str) -> None:
         """Tell the hooks that a peer is alive, suspect or dead."""
@@ -387,6 +413,8 @@ class NodeLoop:
     def wake(self, id: Id) -> None:
         """Unquiesce the groups that the node `id` leads, and those that are led here and have it as a member."""
         self._claims.interrupt(id)
+        if id not in self._peers.lost:
+            self.registry.greet(id)
         for driver in self.drivers.values():
             if driver.quiescence.concerns(id):
                 self.mark_ready(driver)
@@ -496,5 +524,14 @@ class NodeLoop:
         driver = self.drivers.get(group)
         members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)
         too_old, notes = self.releases.status(members, protocol, now)
-        problems = self.cluster.problems() + problems + too_old + self.joining.problems(group)
-        return {**own, "machine": self.machine_names[group], "problems": problems, "notes": notes, "metrics": metrics}
+        listed, of_registry = self.registry.status(group)
+        problems = self.cluster.problems() + problems + too_old + of_registry
+        problems += [] if listed["waiting"] else self.joining.problems(group)
+        return {
+            **own,
+            **listed,
+            "machine": self.machine_names[group],
+            "problems": problems,
+            "notes": notes,
+            "metrics": metrics,
+        }

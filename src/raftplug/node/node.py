@@ -26,9 +26,11 @@ from raftplug.facade import Steps, coroutine, sync
 from raftplug.ids import Id, as_known, check_group, check_id, check_ids, listed
 from raftplug.node.events import Event, Events, Subscription
 from raftplug.node.founding import Founding
+from raftplug.node.joining import ClusterFound
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.machines import Machines
+from raftplug.node.registry import Declared
 from raftplug.node.shutdown import LIMIT_US, Shutdown
 from raftplug.plugins import Plugins, default
 from raftplug.replica import results
@@ -38,11 +40,13 @@ from raftplug.replica.pace import used_by_thread
 from raftplug.settings import Settings, settings_of
 from raftplug.storage.directory import path_of
 from raftplug.storage.interface import Storage
+from raftplug.storage.place import note_place
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
 from raftplug.transport.key_policy import unsigned
 from raftplug.transport.memory import MemoryCluster, clock_of
 from raftplug.urls import Several
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
+from raftplug.wire.description import cluster_name
 
 if TYPE_CHECKING:
     from raftplug.node.services import Services
@@ -88,7 +92,7 @@ class Node(forks.OfOneProcess):
             The first group is the default of all methods.
         machine_options: the `options` for the factories, by group: `{"default": {"cache_mb": 64}}`.
         bootstrap: create the cluster unless it exists; give every first member the same peers and groups.  It may stay
-            set: in a used directory it only creates the groups that are missing.
+            set: in a used directory it only adds the groups that are missing, on the cluster's present members.
         auto_join: on a new directory, join the existing cluster through its quorum, also in place of a lost directory
             of this id.  With `bootstrap`, the cluster is founded once all `peers` run, and `id` need not be among them.
         join: on a new directory, become a member of the cluster that serves the group, once `Client.change_members` or
@@ -98,7 +102,10 @@ class Node(forks.OfOneProcess):
         key: the cluster's key, at least 16 bytes, the same for every node and client; or two while it is rotated: the
             first signs, both verify.  None takes RAFTPLUG_CLUSTER_KEY.  Without any, a Redis must be on a loopback
             address or a unix socket.
-        cluster: an open transport, in place of `url`.
+        cluster: the cluster's name, such as "prod": a node or client of another name is refused.  None takes
+            RAFTPLUG_CLUSTER, if that is set.  Or an open transport, in place of `url`.
+        renamed: the new name of a state machine, of its class, or of the cluster, by the old one: `{"Bank": "Ledger"}`.
+            Without it, data that was written under another name is refused.
         storage: an open storage, in place of `data_dir`.
         plugins: the source of state machines, transports, services and observers; by default the installed plugins.
         serve: URLs that plugins serve while the node runs, such as `beanstalkd://0.0.0.0:11300?group=jobs`; without
@@ -129,12 +136,17 @@ class Node(forks.OfOneProcess):
         prefix: str = "raftplug",
         settings: Settings | None = None,
         key: KeyInput | None = None,
-        cluster: Cluster | None = None,
+        cluster: str | Cluster | None = None,
         storage: Storage | None = None,
         plugins: Plugins | None = None,
         serve: Sequence[str] = (),
+        renamed: Mapping[str, str] | None = None,
     ) -> None:
         self.id = check_id(id)
+        name, cluster = cluster_name(cluster), None if isinstance(cluster, str) else cluster
+        renamed = {} if renamed is None else renamed
+        if not isinstance(renamed, Mapping) or not all(type(each) is str for each in (*renamed, *renamed.values())):
+            raise InvalidArgument('renamed= needs the new name by the old one, such as {"Bank": "Ledger"}')
         self._url = transport_url(url, redis, cluster)
         if (data_dir is None) == (storage is None):
             raise InvalidArgument("give data_dir=, a data directory, or storage=: a node needs durable storage")
@@ -146,8 +158,8 @@ class Node(forks.OfOneProcess):
             groups = {check_group(group): state_machine if machine is None else machine}
         elif state_machine is not None or machine is not None or not isinstance(groups, Mapping) or not groups:
             raise InvalidArgument("groups= must map at least one group to its state machine")
-        for name in groups:
-            check_group(name)
+        for each in groups:
+            check_group(each)
         self._plugins = plugins or default()
         self._clock = clock_of(self._url, cluster)
         self._now_us = self._clock.now_us or chosen_core.now_us
@@ -176,6 +188,15 @@ class Node(forks.OfOneProcess):
             bootstrap=bootstrap,
             join=join,
             auto_join=auto_join,
+            name=name,
+            clock=self._clock,
+        )
+        self._declared = Declared(
+            cluster=name,
+            plugins=self._machines.names,
+            renamed=dict(renamed),
+            founds=bootstrap,
+            services=list if self._services is None else self._services.urls,
         )
         self._prefix = prefix
         self._loop: NodeLoop | None = None
@@ -201,7 +222,8 @@ class Node(forks.OfOneProcess):
         """Open the storage and the transport, and run.  Does not wait for an election.
 
         Raises:
-            WrongDirectory, DirectoryInUse, Corrupt, StorageError: the data directory cannot be used.
+            WrongDirectory, DirectoryInUse, Corrupt, StorageError: the data directory cannot be used: for example, it
+                holds another state machine's data, or is a copy of a node that runs.
             MachineFailed: a state machine does not accept the stored snapshot.
             TransportError: the Redis is not usable, or the cluster to join was not found.  If its `may_pass` is true,
                 nothing was written and `start` may be called again, as `raftplug node` does.
@@ -214,52 +236,43 @@ class Node(forks.OfOneProcess):
         storage = self._storage or self._founding.open(self._data_dir or "", self._cluster, self._open_cluster)
         self.id = as_known(self.id, [storage.identity.node])  # 1 and "1": the stored form wins.
         store = Worker(f"raftplug-store-{self.id}", may_wait=False, clock=self._clock)
+        loop: NodeLoop
+
+        def run() -> None:
+            nonlocal loop
+            while not self._stopping:
+                try:
+                    self._run(loop, thread)
+                except ClusterFound:
+                    loop = self._move(loop, storage, store, thread)
+
         thread = self._thread = LoopThread(
             f"raftplug-{self.id}",
-            run=lambda: self._run(loop, thread),
+            run=run,
             end=lambda error: self._end(loop, storage, store, error),
             hand_back=lambda done, error: loop.call(None, done, error),
             patience_s=self._settings.heartbeat_ms / 2000,
             callbacks=self._callbacks,
             clock=self._clock,
         )
-        cluster = self._cluster
+        cluster, carried = self._cluster, storage.groups()
         try:
+            if self._data_dir is None:  # Such a storage writes new groups at once.
+                self._founding.check_added(carried, lambda group: False)
+            self._founding.check_used(storage, self._data_dir, cluster, self._open_cluster)
             if cluster is None:
                 cluster = self._open_cluster(self.id, storage.identity.names_digest)
                 for problem in (cluster.examine_server() or {}).get("problems", ()):
                     _logger.warning("%s", problem)
-            self._founding.check_rivals(storage, cluster)
             store.start()
             thread.prepare()
             if self._services is not None:
                 self._services.prepare()
             self._founding.create_groups(storage)
             with self._machines.opening(self.id):
-                loop = self._loop = NodeLoop(
-                    storage=storage,
-                    cluster=cluster,
-                    machines=dict(self._machines),
-                    settings=self._settings,
-                    executors=Executors(
-                        commit=store.submit,
-                        commit_here=thread.execute,
-                        apply=thread.execute,
-                        own_thread=self._new_worker,
-                        used=used_by_thread(lambda: thread.held_up_us),
-                    ),
-                    clock=self._now_us,
-                    generator=random.Random(storage.identity.nonce),
-                    wall_ms=self._clock.wall_ms,
-                    on_event=self._events.publish,
-                    is_watched=self._events.is_watched,
-                    keys=self._keys,
-                )
-                if self._founding.auto_join:
-                    loop.joining.automate()
-                loop.machine_names.update(self._machines.names)
-                if self._services is not None:
-                    loop.services = self._services.status
+                loop = self._make_loop(storage, cluster, store, thread)
+                self._founding.check_added(carried, loop.registry.groups.is_listed)
+                self._loop = loop
                 storage.begin()  # Last: a start that is refused has written nothing.
         except BaseException as error:
             self._stop_services()
@@ -274,6 +287,8 @@ class Node(forks.OfOneProcess):
             raise
         if self._unsigned is not None:
             _logger.warning("%s", self._unsigned)
+        if self._data_dir is not None:
+            note_place(self._data_dir)
         self._storage = storage
         self._cluster = cluster
         self._clock.follow(self._idle_until)
@@ -281,6 +296,52 @@ class Node(forks.OfOneProcess):
         if self._services is not None:
             self._services.start()
         return self
+
+    def _make_loop(self, storage: Storage, cluster: Cluster, store: Worker, thread: LoopThread) -> NodeLoop:
+        loop = NodeLoop(
+            storage=storage,
+            cluster=cluster,
+            machines=dict(self._machines),
+            settings=self._settings,
+            executors=Executors(
+                commit=store.submit,
+                commit_here=thread.execute,
+                apply=thread.execute,
+                own_thread=self._new_worker,
+                used=used_by_thread(lambda: thread.held_up_us),
+            ),
+            clock=self._now_us,
+            generator=random.Random(storage.identity.nonce),
+            wall_ms=self._clock.wall_ms,
+            on_event=self._events.publish,
+            is_watched=self._events.is_watched,
+            keys=self._keys,
+            declared=self._declared,
+        )
+        if self._founding.auto_join:
+            loop.joining.automate()
+        loop.joining.may_move = self._url is not None
+        if self._services is not None:
+            loop.services = self._services.status
+        return loop
+
+    def _move(self, before: NodeLoop, storage: Storage, store: Worker, thread: LoopThread) -> NodeLoop:
+        """Replace the loop of a node without entries by one at the address of the cluster that it has found."""
+        names = storage.identity.names_digest
+        self._founding.revise(storage, self._open_cluster)
+        if storage.identity.names_digest == names:
+            return before
+        before.close()
+        cluster = self._open_cluster(self.id, storage.identity.names_digest)
+        try:
+            loop = self._make_loop(storage, cluster, store, thread)
+        except BaseException:
+            cluster.close()
+            raise
+        loop.follow(before)
+        self._loop, self._cluster = loop, cluster
+        before.cluster.close()
+        return loop
 
     def stop(self) -> None:
         """Stop: end the services, transfer leadership, snapshot each group, and close the storage and transport.
@@ -345,6 +406,7 @@ class Node(forks.OfOneProcess):
 
         def step() -> None:
             if done.is_set() or loop.calls.closed:
+                done.set()
                 return
             if self._shutdown is None:
                 self._shutdown = Shutdown(loop)
@@ -601,6 +663,7 @@ class Node(forks.OfOneProcess):
             "settings": self._settings,
             "key": self._key,
             "plugins": self._plugins,
+            **({"cluster": self._declared.cluster} if self._declared.cluster else {}),
         }
 
     @property

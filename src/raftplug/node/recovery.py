@@ -57,7 +57,8 @@ def recover(data_dir: str | os.PathLike[str], id: Id) -> list[dict[str, Any]]:
         raise InvalidArgument(f"there is nothing to recover in {path_of(data_dir)}: it holds no node's data")
     with contextlib.closing(DirectoryStorage(data_dir, id, begin=False)) as storage:
         writes, reports, outcomes = [], [], storage.outcomes()
-        for group in storage.groups():
+        # A group without entries here may have data elsewhere: as its only voter, this node would found it again.
+        for group in [group for group in storage.groups() if storage.has_entries(group)] or storage.groups():
             stored = _load(storage, group)
             write, report = sole_voter(storage, group, storage.identity.node, time.time_ns() // 1000)
             tie_to_log(outcomes.of(group), stored.log(core), 0)

@@ -177,6 +177,10 @@ class Services:
                 text = "node %s: a service is still running %g s after it was cancelled: not waiting for it"
                 _logger.error(text, self._node.id, timeout_s)
 
+    def urls(self) -> list[str]:
+        """The URLs of all services, as `status` shows them."""
+        return [each.shown for each in self._services]
+
     def status(self, group: str) -> list[dict[str, Any]]:
         """A group's services, each as `{"url", "state", "restarts", "error"}`.
 

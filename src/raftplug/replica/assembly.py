@@ -57,7 +57,8 @@ def make_driver(
 
     Raises:
         Corrupt: the stored log or snapshot is damaged.
-        WrongDirectory: the directory is a witness's, and the group knows this member as none, or the reverse.
+        WrongDirectory: the directory is a witness's, and the group knows this member as none, or the reverse; or
+            the group has another machine.
     """
     core, results = core or chosen_core, Results()
     driver: Driver = core.Driver(id=id, group=group, settings=settings, environment=environment, node=node, core=core)
@@ -75,6 +76,7 @@ def make_driver(
     joined = not configuration[0]
     recovered = recover(group, configuration, stored, applier, snapshots, core)
     raft = rules(id, group, recovered, stored, settings, environment, node, joined, core)
+    node.check(group, raft.configuration)
     context = Context(
         group=group,
         core=core,

@@ -14,6 +14,7 @@ from raftplug.constants import DISPLACED, LEADER, NEVER
 from raftplug.errors import ChangeRefused, MalformedMessage, NotLeader, WrongDirectory
 from raftplug.ids import Id, incarnation
 from raftplug.replica.environment import Context
+from raftplug.wire.description import description_of, with_description
 
 if TYPE_CHECKING:
     from raftplug.core import Configuration, Message
@@ -34,7 +35,7 @@ class DirectoryIds:
     """
 
     def __init__(self, context: Context, joined: bool) -> None:
-        self._pinned: Configuration | None = None  # It lacks no directory that was heard.
+        self._pinned: Configuration | None = None  # It lacks no directory that was heard, and no description.
         self.heard: dict[Id, bytes] = {}
         self.lost: dict[Id, int] = {}
         self._group = context.group
@@ -42,6 +43,7 @@ class DirectoryIds:
         self._patience_us = 500 * context.settings.election_timeout_ms
         self._directory_id = context.node.directory_id
         self._cluster_identity = context.node.cluster_identity
+        self._describe = context.node.describe
         self.joined = joined
         self._touch = context.touch
         self._send = context.send
@@ -113,6 +115,11 @@ class DirectoryIds:
         """Forget what was heard in an earlier term."""
         self.heard.clear()
         self.lost.clear()
+        self.reconsider()
+
+    def reconsider(self) -> None:
+        """Have the next `pin` look at the description again."""
+        self._pinned = None
 
     def change(self, before: Configuration, now: Configuration) -> None:
         """Forget the members that came or left: one that comes back may have a new directory."""
@@ -123,7 +130,7 @@ class DirectoryIds:
     # -- the leader's entry --------------------------------------------------------------------------------------------
 
     def pin(self, elected_us: int) -> bool:
-        """As the leader, append a configuration with the directories that were heard, if it lacks any.
+        """As the leader, append a configuration with the directories that were heard and the description, if needed.
 
         The first time this fixes the cluster's id, by as many first members as answer within half an election timeout.
 
@@ -136,7 +143,13 @@ class DirectoryIds:
         if self._directory_id is None or raft.role != LEADER:
             return False
         fixes = not now.cluster_id and cluster_identity is not None and self._group == cluster_identity.group
-        if not fixes and raft.id in now.directory_ids and self.heard.keys() <= now.directory_ids.keys():
+        lacks_none = not fixes and raft.id in now.directory_ids and self.heard.keys() <= now.directory_ids.keys()
+        if lacks_none and self._pinned is now:
+            return False
+        if raft.commit < raft.configuration_index or now.outgoing:
+            return False  # It waits until no other change is under way.
+        is_described = self._describe(self._group, now) == description_of(now)
+        if lacks_none and is_described:
             self._pinned = now
             return False
         members, cluster_id = now.members(), now.cluster_id
@@ -148,10 +161,14 @@ class DirectoryIds:
             if raft.now < elected_us + self._patience_us and len(directory_ids) < len(members):
                 return False
             cluster_id = cluster_identity.fix(directory_ids)
-        if not fixes and len(directory_ids) == len(now.directory_ids):
+        if not fixes and is_described and len(directory_ids) == len(now.directory_ids):
             return False
-        target = type(now)(now.voters, (), now.learners, now.joining, directory_ids, now.witnesses, cluster_id)
-        with contextlib.suppress(ChangeRefused, NotLeader):  # It waits until no other change is under way.
+        target = type(now)(
+            now.voters, (), now.learners, now.joining, directory_ids, now.witnesses, cluster_id, now.departed
+        )
+        if not is_described:
+            target = with_description(target, self._describe(self._group, target))
+        with contextlib.suppress(ChangeRefused, NotLeader):  # Not before an entry of this term is committed.
             raft.change(target)
             raft.unquiesce()
             return True

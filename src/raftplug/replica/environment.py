@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from raftplug._util.threads import Executor, run_here
 from raftplug.ids import Id
@@ -14,10 +14,11 @@ from raftplug.replica.pace import Used
 from raftplug.replica.results import Results
 from raftplug.settings import Settings
 from raftplug.storage.outcomes import Outcomes
+from raftplug.wire.description import Description, description_of
 from raftplug.wire.frames import Send as Send
 
 if TYPE_CHECKING:
-    from raftplug.core import Raft
+    from raftplug.core import Configuration, Raft
 
 
 def ignore(name: str, **arguments: Any) -> None:
@@ -59,6 +60,15 @@ class Environment:
     outcomes: Outcomes | None = None
 
 
+class Groups(Protocol):
+    """The cluster's list of groups: see `raftplug.node.group_list`."""
+
+    def rows(self, configuration: Configuration) -> list[list[Any]]: ...
+    def change(
+        self, holder: str, configuration: Configuration, name: Any, remove: bool, force: bool
+    ) -> Description: ...
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeView:
     """The node's knowledge of itself and of other nodes.  The loop's thread calls all of it.
@@ -76,6 +86,10 @@ class NodeView:
         alone_us: counts a request to join under a member's id; for how long only its process was heard there, µs.
         directory_of: the data directory that was last heard under an id.
         more_status: fields of a group's `Driver.status` that only the node knows.
+        check: raises WrongDirectory if the node contradicts the description in a group's configuration.
+        describe: the description that a group's leader should store with these members.
+        after_heartbeat: has the loop visit a group at the next heartbeat, and call a function; None if it cannot.
+        groups: None where a cluster has only one.
     """
 
     directory_id: bytes | None = None
@@ -89,6 +103,10 @@ class NodeView:
     alone_us: Callable[[Id], int] = lambda id: 0
     directory_of: Callable[[Id], bytes | None] = lambda id: None
     more_status: Callable[[str], dict[str, Any]] = lambda group: {}
+    check: Callable[[str, Configuration], None] = lambda group, configuration: None
+    describe: Callable[[str, Configuration], Description] = lambda group, configuration: description_of(configuration)
+    after_heartbeat: Callable[[str, Callable[[], None]], None] | None = None
+    groups: Groups | None = None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug.constants import MOVED, OK, UNKNOWN
-from raftplug.errors import InvalidArgument, Overloaded, WrongDirectory
+from raftplug.constants import MALFORMED, MOVED, OK, REFUSED_NOT_LEADER, UNKNOWN
+from raftplug.errors import ChangeRefused, InvalidArgument, NotLeader, Overloaded, WrongDirectory
 from raftplug.ids import Id, as_known, check_id, is_client
 from raftplug.replica.environment import Context
+from raftplug.replica.live_quorum import LiveQuorum
 from raftplug.replica.replacement import ADMITTED, REMOVED, Replacement, role_of
+from raftplug.wire.description import description_of, with_description
 from raftplug.wire.members import Members
 from raftplug.wire.remote_caller import RemoteCaller
 
@@ -95,6 +97,10 @@ class Membership:
         self._raft = context.raft
         self._cluster_identity = context.node.cluster_identity
         self._replacement = Replacement(context)
+        self._live_quorum = LiveQuorum(context)
+        self._after_heartbeat = context.node.after_heartbeat
+        self._held: list[tuple[RemoteCaller, str, list[Any], int]] = []  # Until `_live_quorum` has decided.
+        self._groups = context.node.groups
 
     def members(self) -> Members:
         """Return the members of the newest configuration, committed or not."""
@@ -107,12 +113,24 @@ class Membership:
             caller: gets the members and the index of their configuration.
             action, members: see `plan`.  Also `join` with the caller's directory id in hexadecimal, `renew` with one
                 id (see `Replacement`), and `known`, which fails unless the ids are present or former members.
+                `groups` lists the cluster's groups, `add_group` and `remove_group` take the name of one.  The prefix
+                `force:` skips the checks against mistakes, `check:` only answers with the planned members, and
+                `plan:` does both.
             index: of the configuration that the request was made for, so that a recorded request changes nothing.
 
         Raises:
             InvalidArgument, ChangeRefused, NotLeader, Overloaded: nothing was changed.
         """
         raft, now = self._raft, self._raft.configuration
+        request = caller, action, members, index
+        mode, _, rest = action.partition(":")
+        action = rest if mode in ("force", "check", "plan") else action
+        force, is_dry = mode in ("force", "plan"), mode in ("check", "plan")
+        if action == "groups" and self._groups is not None:
+            caller.reply(OK, self._groups.rows(now))
+            return
+        if is_dry and action in ("join", "renew"):
+            raise InvalidArgument(f"members cannot check {action!r}")
         if action == "join":
             self._join(caller, members)
             return
@@ -127,18 +145,42 @@ class Membership:
         if action == "list" and now.outgoing:  # Only this shows a change that is under way.
             caller.reply(OK, [*describe(now), raft.configuration_index])
             return
-        if len(self.waiting) >= _MOST_WAITING:
+        if len(self.waiting) + len(self._held) >= _MOST_WAITING:
             raise Overloaded("too many membership changes are queued: try again later")
-        target = plan(now, action, members)
+        target = self._plan(action, members, force)
         if target != now and index != raft.configuration_index:
             text = "the membership has changed since the request was made: check it, and try again"
             caller.reply(MOVED, text)
+        elif self._after_heartbeat and not (force or now.outgoing or self._live_quorum.is_confirmed(target)):
+            self._held.append(request)
+            self._after_heartbeat(self._group, self._try_again)
+        elif is_dry:
+            caller.reply(OK, [*describe(target), raft.configuration_index])
         elif target != now:
             self.waiting.append((self._begin(target, {}), caller))
         elif raft.commit < raft.configuration_index:  # It may be rolled back yet.
             self.waiting.append((raft.configuration_index, caller))
         else:
             caller.reply(OK, [*describe(now), raft.configuration_index])
+
+    def _try_again(self) -> None:
+        held, self._held = self._held, []
+        for request in held:
+            try:
+                self.change(*request)
+            except NotLeader:
+                request[0].reply(REFUSED_NOT_LEADER, self._raft.leader)
+            except (ChangeRefused, Overloaded) as error:
+                request[0].reply(MOVED, str(error))
+            except InvalidArgument as error:
+                request[0].reply(MALFORMED, str(error))
+
+    def _plan(self, action: str, members: list[Any], force: bool) -> Configuration:
+        now = self._raft.configuration
+        if action not in ("add_group", "remove_group") or self._groups is None or len(members) != 1:
+            return plan(now, action, members)
+        wanted = self._groups.change(self._group, now, members[0], action == "remove_group", force)
+        return plan(now, "list", []) if wanted == description_of(now) else with_description(now, wanted)
 
     def _begin(self, target: Configuration, directory_ids: dict[Id, bytes]) -> int:
         """Begin the change to `target` with these further directories; returns the index of its first entry."""
@@ -198,6 +240,8 @@ class Membership:
         for _, caller in self.waiting:
             caller.reply(UNKNOWN, "the leader stepped down before the change was complete")
         self.waiting.clear()
+        while self._held:
+            self._held.pop()[0].reply(REFUSED_NOT_LEADER, self._raft.leader)
 
     def learn_whether_witness(self) -> None:
         """Learn from the committed configuration whether this member is a witness.

@@ -220,7 +220,8 @@ def status(driver: _Driver) -> dict[str, Any]:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000
     more, sizes = driver.more_status(driver.group), _sizes(driver)
     problems = [*_problems(driver, sizes), *coded("transport", more.get("problems", []))]
-    problems += _connectivity(driver, more.get("peer_states", []))
+    if not more.get("waiting"):
+        problems += _connectivity(driver, more.get("peer_states", []))
     snapshot = driver.snapshots.current
     return {
         **more,

@@ -294,6 +294,15 @@ class Storage(ABC):
             StorageFailed: the state is not readable.
         """
 
+    def has_entries(self, group: str) -> bool:
+        """Return whether a group of this storage ever stored an entry.  Called by the thread that starts the node.
+
+        Raises:
+            Corrupt, StorageFailed: as from `load`.
+        """
+        stored = self.load(group, repair=True)
+        return stored is not None and bool(stored.blocks or stored.snapshot or stored.repair)
+
     @abstractmethod
     def snapshot(self, group: str) -> StoredSnapshot | None:
         """Return the newest durable snapshot, or None.  Any thread, also during a commit.

@@ -60,7 +60,7 @@ class DirectoryOutcomeFile(OutcomeFile):
         self.close()
 
     def boot_of_host(self) -> bytes:
-        return _boot_of_host()
+        return boot_of_host()
 
     def read(self) -> bytes:
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -103,7 +103,8 @@ class DirectoryOutcomeFile(OutcomeFile):
 
 
 @functools.cache
-def _boot_of_host() -> bytes:
+def boot_of_host() -> bytes:
+    """Return an id that changes when the host is booted; empty if it has none."""
     if sys.platform == "darwin":
         import subprocess
 

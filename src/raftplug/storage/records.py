@@ -386,6 +386,10 @@ class RecordStorage(Storage):
                 state = self._states[group] = _State(*self._unpacked("state", group, body, 6, 8))
         return state
 
+    def has_entries(self, group: str) -> bool:
+        state = self._state(group)
+        return state is None or bool(state.last or state.repair_bound)  # A missing row is damage, not emptiness.
+
     def load(self, group: str, repair: bool = False) -> StoredGroup | None:
         with self._lock:
             self._end_tail()

@@ -4,6 +4,7 @@ framing.py           the bytes of a frame (framing.pxi is the compiled form of t
 frames.py            encodes and decodes frames, with their signatures
 outbox.py            collects the items of the next frames
 signing.py           the MAC; cluster_key.py reads and checks the key
+description.py       what a cluster stores about itself: name, groups, machines and addresses
 renewal.py           corrects the numbers of frames
 directory_record.py  the record by which a node announces itself
 lanes.py, window.py  sends large items in parts, paced by the link

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from raftplug.errors import InvalidArgument
 from raftplug.ids import NO_CLUSTER, Id, check_id, is_client
 from raftplug.wire.cluster_key import Key, is_signed
+from raftplug.wire.description import texts_in
 
 _PURPOSE: Final = b"raftplug record"
 
@@ -28,6 +29,7 @@ class NodeRecord(NamedTuple):
         leader: id of the group's leader, as far as the node knows; None if it knows none.
         when_ms: the node's wall-clock time, milliseconds.
         nonce: of the node's process; 0 if the record does not hold it.
+        cluster_names: the name of the node's cluster; none if it has no name, two while it is renamed.
     """
 
     names: bytes
@@ -37,6 +39,7 @@ class NodeRecord(NamedTuple):
     leader: Any
     when_ms: float
     nonce: int
+    cluster_names: tuple[str, ...] = ()
 
 
 def read_record(record: Any, group: str) -> NodeRecord | None:
@@ -53,7 +56,7 @@ def read_record(record: Any, group: str) -> NodeRecord | None:
         when = float(at) if isinstance(at, int | float) else 0.0
         leader = leader if isinstance(leader, int | str) else None
         nonce = record["nonce"] if type(record.get("nonce")) is int else 0
-        return NodeRecord(names, cluster_id, replaces, id, leader, when, nonce)
+        return NodeRecord(names, cluster_id, replaces, id, leader, when, nonce, tuple(texts_in(record.get("name"))))
     except (TypeError, KeyError, ValueError, AttributeError, OverflowError, InvalidArgument):
         return None
 

@@ -24,7 +24,7 @@ _BODY: Final = Struct("<I?")  # The sender's protocol version, and whether it as
 _PATIENCE: Final = 30  # Questions without an answer, after which a process counts as old.
 _SHOWN_US: Final = 1_000_000 * LASTS_S  # How long `status` names a refused process after its last frame.
 _LEARNS_US: Final = 3_000_000
-_NOTE_BYTES: Final = 8 << 10
+_NOTE_BYTES: Final = 2 << 20  # A profile names all groups of its node.  Release 0.2.0 ignores a note above 8 KiB.
 _MOST: Final = 100
 _MOST_CLIENTS: Final = 10_000
 

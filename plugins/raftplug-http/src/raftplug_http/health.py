@@ -73,6 +73,8 @@ def _is_at_rest(row: dict[str, Any]) -> bool:
 
 
 async def _failure(node: Node, group: str, row: dict[str, Any]) -> str | None:
+    if row.get("waiting"):  # A rolling restart adds it, and must go on to the next node.
+        return None
     if row["witness"]:  # It has no state to read.
         return next((each for each in problems_in(row) if each.code == "no_leader"), None)
     try:

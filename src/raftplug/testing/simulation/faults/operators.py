@@ -96,7 +96,9 @@ class Operators(Kind):
         if operation == "members":
             self._changes[future] = self.world.now
             future.add_done_callback(lambda _: self._check_change(arguments, future))
-            asked = [*arguments, driver.raft.configuration_index if driver is not None else 0]
+            index = driver.raft.configuration_index if driver is not None else 0
+            # Also a change that costs the quorum must be safe.
+            asked = [f"force:{arguments[0]}" if self.random.random() < 0.5 else arguments[0], arguments[1], index]
         elif operation == "transfer":
             asked = [*arguments, *((driver.raft.term, driver.inspect().transfers) if driver is not None else (0, 0))]
         deadline = self.world.now + 3_000 * MS

@@ -1,0 +1,114 @@
+"""`raftplug groups`: the cluster's list of groups, and changes of it."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftplug.cli import options, output
+from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.settings import Settings
+
+if TYPE_CHECKING:
+    from raftplug.client.client import Client
+
+_COLUMNS = ("name", "machine", "state", "nodes")
+_MOST_ASKED = 4
+
+
+@click.group("groups")
+def command() -> None:
+    """List, add and remove the groups of a cluster.
+
+    To add a group, put it into every node's configuration and restart the nodes one at a time. The cluster founds it on
+    its present members once a majority has it. A name that has existed is never founded again.
+
+    \b
+    Example:
+      raftplug groups list --redis redis://localhost:6379
+    """
+
+
+def _asks_cluster(function: Callable[..., None]) -> Callable[..., None]:
+    """The options of a command that any group can serve.  It gets a `client`, and the list is printed afterwards."""
+
+    @functools.wraps(function)
+    def ask(*, url: Any, prefix: str, key: Any, timeout: float, as_json: bool, **others: Any) -> None:
+        from raftplug.client.groups import served_groups
+
+        config, limit = options.configuration(), min(timeout, options.DISCOVERY_S)
+        own = config.get("group") if config.has("group") else others.get("name", "default")
+        served = served_groups(url, prefix=prefix, key=key, settings=Settings.load(), including=own, timeout=limit)
+        asked = [group for group in served if group != others.get("name")][:_MOST_ASKED]
+        if not asked:
+            raise InvalidArgument(f"{served[0]!r} is the only group that runs, and a cluster needs one")
+        for group in asked:
+            with options.Target(url, group, prefix, key).connect() as client:
+                try:
+                    client.groups(limit if group == asked[-1] else limit / len(asked))
+                except Unavailable:
+                    if group == asked[-1]:
+                        raise
+                    continue
+                function(client=client, timeout=timeout, **others)
+                _show(client.groups(timeout), as_json)
+                return
+
+    return options.redis(options.prefix(options.key(options.timeout(30.0)(options.as_json(ask)))))
+
+
+def _show(groups: list[dict[str, Any]], as_json: bool) -> None:
+    if as_json:
+        output.emit_json({"groups": groups})
+    else:
+        rows = [{**each, "nodes": ", ".join(map(str, each["nodes"]))} for each in groups]
+        output.table(_COLUMNS, [[row[column] or None for column in _COLUMNS] for row in rows])
+
+
+@command.command("list")
+@_asks_cluster
+def list_(client: Client, timeout: float) -> None:
+    """List the groups, with their state machines and the nodes that are configured for them.
+
+    A group is active, not started (it has data, but no node is configured for it), waiting (it is not founded yet) or
+    removed.
+
+    \b
+    Example:
+      raftplug groups list --redis redis://localhost:6379
+    """
+
+
+@command.command("add")
+@click.argument("name", type=options.GROUP, metavar="NAME")
+@_asks_cluster
+def add(name: str, client: Client, timeout: float) -> None:
+    """Allow nodes without --bootstrap to found a group, or undo its removal.
+
+    Then restart the nodes with the group in their configuration. A removed group comes back with its data.
+
+    \b
+    Example:
+      raftplug groups add locks --redis redis://localhost:6379
+    """
+    client.add_group(name, timeout)
+
+
+@command.command("remove")
+@click.argument("name", type=options.GROUP, metavar="NAME")
+@click.option("--force", is_flag=True, help="Stop the group on the nodes that are still configured for it.")
+@_asks_cluster
+def remove(name: str, force: bool, client: Client, timeout: float) -> None:
+    """Remove a group from the cluster.
+
+    First take it out of the nodes' configuration and restart them, or use --force. Its data stays on the disks, so
+    `raftplug groups add` undoes the removal.
+
+    \b
+    Example:
+      raftplug groups remove locks --redis redis://localhost:6379
+    """
+    client.remove_group(name, timeout, force=force)

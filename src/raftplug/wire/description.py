@@ -1,0 +1,179 @@
+"""What a cluster stores about itself: its name, its groups with their machines, and the addresses of its services.
+
+A description is a note in a group's configuration, so it is replicated with the members, and is part of snapshots and
+backups.  Every group describes its own machine and the cluster's name.  A few groups also hold the list of all groups
+and the addresses; `raftplug.node.registry` keeps those up to date.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftplug import codec
+from raftplug._util.foreign import short_name
+from raftplug.constants import DESCRIPTION
+from raftplug.errors import MalformedMessage
+from raftplug.ids import check_cluster_name
+
+if TYPE_CHECKING:
+    from raftplug.core import Configuration
+
+NAME_VARIABLE: Final = "RAFTPLUG_CLUSTER"
+_MOST_CLASSES: Final = 8
+_COMMON: Final = ("raftplug", "builtins", "abc", "typing", "collections")  # Their classes identify no machine.
+
+
+class MachineName(NamedTuple):
+    """Identifies a state machine.
+
+    Attributes:
+        plugin: the name under which a plugin provides it; empty for one that was given as an object.
+        classes: the names of its class and of that class's bases.
+    """
+
+    plugin: str
+    classes: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return self.plugin or self.classes[0]
+
+    @classmethod
+    def of(cls, machine: object, plugin: str = "") -> MachineName:
+        """The name of a machine.  It has no module, so a class may move, except that of a plugin package."""
+        own, *bases = type(machine).__mro__
+        kinds = [own, *(kind for kind in bases if _package(kind) not in _COMMON)][:_MOST_CLASSES]
+        packages = (f"{name}." if name.startswith("raftplug_") else "" for name in map(_package, kinds))
+        return cls(plugin, tuple(package + short_name(kind) for package, kind in zip(packages, kinds, strict=True)))
+
+    @classmethod
+    def from_plain(cls, data: object) -> MachineName | None:
+        """The inverse of `plain`; None if the data is invalid."""
+        match data:
+            case [str(plugin), str(), *_] if isinstance(data, list) and all(type(each) is str for each in data):
+                return cls(plugin, tuple(data[1 : 1 + _MOST_CLASSES]))
+        return None
+
+    def plain(self) -> list[str]:
+        return [self.plugin, *self.classes]
+
+    def matches(self, other: MachineName, renamed: Mapping[str, str]) -> bool:
+        """Whether this machine may run the data of `other`; `renamed` maps old names to new ones."""
+        if renamed.get(str(other)) in (str(self), self.classes[0]):
+            return True
+        if self.plugin and other.plugin:
+            return self.plugin == other.plugin
+        return self.classes[0] in other.classes or other.classes[0] in self.classes
+
+
+def _package(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
+class GroupEntry(NamedTuple):
+    """A group in the cluster's list.  An entry is never dropped, so no name is founded twice.
+
+    Attributes:
+        removals: how often the group was removed, or added again; odd while it is removed.
+        is_founded: whether it may hold data.  If not, `raftplug groups add` has only allowed its founding.
+        founders: its first configuration, encoded; empty for a group that was founded before it was listed.
+        machine: the name of its machine, for people; empty if it is unknown.
+    """
+
+    removals: int = 0
+    is_founded: bool = False
+    founders: bytes = b""
+    machine: str = ""
+
+    @property
+    def is_removed(self) -> bool:
+        return self.removals % 2 == 1
+
+    def merged(self, other: GroupEntry) -> GroupEntry:
+        """Combine two copies: no field ever goes back."""
+        return GroupEntry(
+            max(self.removals, other.removals),
+            self.is_founded or other.is_founded,
+            self.founders or other.founders,
+            self.machine or other.machine,
+        )
+
+
+class Description(NamedTuple):
+    """The description in one group's configuration.  Its dicts are shared, and must not be changed.
+
+    Attributes:
+        machine: that of this group; None until a quorum has agreed on it.
+        cluster: the cluster's name; empty if it has none.
+        groups: every group of the cluster, by name; empty unless this group holds the list.
+        services: the URLs that each member serves, by the text of its id; a member is missing until it has reported.
+    """
+
+    machine: MachineName | None = None
+    cluster: str = ""
+    groups: Mapping[str, GroupEntry] = {}
+    services: Mapping[str, list[str]] = {}
+
+    def encode(self) -> bytes:
+        rows: dict[GroupEntry, list[str]] = {}
+        for name in sorted(self.groups):
+            rows.setdefault(self.groups[name], []).append(name)
+        machine = self.machine.plain() if self.machine else None
+        groups = [[*entry, names] for entry, names in rows.items()]
+        return codec.encode([machine, self.cluster, groups, dict(sorted(self.services.items()))])
+
+
+def description_of(configuration: Configuration) -> Description:
+    """The description in a configuration; an empty one if it has none that is valid."""
+    return _decode(configuration.departed.get(DESCRIPTION, b""))
+
+
+@lru_cache(maxsize=32)
+def _decode(note: bytes) -> Description:
+    try:
+        data = codec.decode(note)
+    except MalformedMessage:
+        return Description()
+    match data:
+        case [machine, str(cluster), list(rows), dict(services), *_]:
+            groups: dict[str, GroupEntry] = {}
+            for row in rows:
+                match row:
+                    case [int(removals), bool(is_founded), bytes(founders), str(name), list(names)] if removals >= 0:
+                        groups |= dict.fromkeys(texts_in(names), GroupEntry(removals, is_founded, founders, name))
+            urls = {id: texts_in(each) for id, each in services.items() if type(id) is str}
+            return Description(MachineName.from_plain(machine), cluster, groups, urls)
+    return Description()
+
+
+def with_description(configuration: Configuration, description: Description | None) -> Configuration:
+    """A configuration that is not joint, with another description or none."""
+    now, notes = configuration, {id: note for id, note in configuration.departed.items() if id != DESCRIPTION}
+    if description is not None:
+        notes[DESCRIPTION] = description.encode()
+    return type(now)(now.voters, (), now.learners, now.joining, now.directory_ids, now.witnesses, now.cluster_id, notes)
+
+
+def texts_in(data: object) -> list[str]:
+    """The texts in a list from another process; none if it is no list."""
+    return [each for each in data if type(each) is str] if isinstance(data, list | tuple) else []
+
+
+def cluster_name(given: Any) -> str:
+    """The name in the argument `cluster` of a node or client, else in the environment; empty if there is none.
+
+    Raises:
+        InvalidArgument: it is no valid name.
+    """
+    name = given if isinstance(given, str) else os.environ.get(NAME_VARIABLE, "").strip()
+    return name and check_cluster_name(name)
+
+
+def other_name(group: str, names: Iterable[str], own: str) -> str:
+    """The reason for refusing a process that expects the cluster `own`, where a cluster of these names runs."""
+    theirs = " or ".join(map(repr, sorted(names)))
+    ours = f"not {own!r}" if own else "and this node has no name"
+    found = f"the cluster {theirs}" if theirs else "a cluster without a name"
+    return f"group {group!r} is served by {found}, {ours}: check the URL, prefix= and cluster="

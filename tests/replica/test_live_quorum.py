@@ -1,0 +1,89 @@
+"""A change of the members that would leave no working quorum is refused."""
+
+import pytest
+
+from raftplug.errors import InvalidArgument, Unavailable
+from support.deployment import IDS, Deployment
+
+
+@pytest.fixture
+def three(tmp_path):
+    with Deployment(tmp_path) as deployment:
+        deployment.start().client().propose(1)
+        deployment.client().transfer_leadership("n1")
+        yield deployment
+
+
+@pytest.mark.parametrize("action", ["remove", "demote"])
+@pytest.mark.parametrize("id", ["n1", "n2"])
+@pytest.mark.parametrize("dead_for", [0, 10])
+def test_a_live_voter_stays_while_another_is_dead(three, action, id, dead_for):
+    three.sleep(0.05)
+    three.kill("n3")
+    three.sleep(dead_for)
+    with pytest.raises(InvalidArgument, match="no working quorum: n3 does not answer"):
+        three.client().change_members(action, id)
+    three.client().propose(2)
+    assert three.client().change_members(action, "n3")["voters"] == ["n1", "n2"]
+
+
+def test_a_voter_that_waits_on_a_new_volume_counts_as_dead(three):
+    three.replace_volume("n3", bootstrap=False, auto_join=False, join=True)
+    with pytest.raises(InvalidArgument, match="no working quorum: n3"):
+        three.client().change_members("remove", "n2", timeout=30)
+
+
+def test_a_new_leader_does_not_count_a_voter_that_it_has_not_heard(three):
+    three.kill("n3")
+    three.client().transfer_leadership("n2")
+    with pytest.raises(InvalidArgument, match="no working quorum"):
+        three.client().change_members("remove", "n1")
+
+
+def test_a_quiesced_group_that_is_whole_takes_the_change(three):
+    three.sleep(5)
+    assert three.client().change_members("remove", "n2")["voters"] == ["n1", "n3"]
+
+
+def test_force_makes_the_change(three):
+    three.kill("n3")
+    three.sleep(2)
+    with pytest.raises(Unavailable):
+        three.client().change_members("remove", "n2", force=True, timeout=3)
+    three.start("n3")
+    assert three.until(three.voters) == ["n1", "n3"]
+
+
+def test_a_dry_run_gives_the_verdict_and_changes_nothing(three):
+    change = three.client().change_members
+    assert change("remove", "n2", dry_run=True)["voters"] == ["n1", "n3"]
+    assert change("add", "n4", dry_run=True)["joining"] == ["n4"]
+    assert change("replace", "n2", "n4", dry_run=True)["voters"] == ["n1", "n3", "n4"]
+    three.kill("n3")
+    three.sleep(2)
+    assert change("replace", "n3", "n3", dry_run=True)["voters"] == list(IDS)
+    with pytest.raises(InvalidArgument, match="no working quorum"):
+        change("remove", "n2", dry_run=True)
+    assert change("remove", "n2", dry_run=True, force=True)["voters"] == ["n1", "n3"]
+    assert three.voters() == list(IDS)
+
+
+def test_adding_or_replacing_with_a_node_that_never_runs_keeps_the_quorum(three):
+    three.kill("n3")
+    three.client().change_members("add", "n8")
+    with pytest.raises(Unavailable):
+        three.client().change_members("replace", "n2", "n9", timeout=3)
+    three.client().propose(2)
+    assert three.client().members()["voters"] == list(IDS)
+
+
+def test_the_last_live_voter_that_may_lead_stays(three):
+    for id in ("w1", "w2"):
+        three.start(id, bootstrap=False, auto_join=False, join=True)
+        three.client().change_members("witness", id)
+        three.client().wait_for_voter(id)
+    three.client().change_members("remove", "n3")
+    three.kill("n2")
+    three.sleep(2)
+    with pytest.raises(InvalidArgument, match="no working quorum: n2"):
+        three.client().change_members("remove", "n1")

@@ -1,0 +1,182 @@
+"""Real nodes on data directories and a virtual clock, for tests that play an operator."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+from raftplug import Client, Node, Settings
+from raftplug.errors import RaftplugError
+from raftplug.state_machine import Snapshot, StateMachine
+from raftplug.testing.clock import VirtualClock
+from raftplug.transport.memory import MemoryHub
+
+IDS = ("n1", "n2", "n3")
+
+
+class _Items(StateMachine):
+    __module__ = "raftplug.tests"  # A base that identifies no machine.
+
+    def __init__(self):
+        self.items = []
+
+    def query(self, request):
+        return self.items
+
+    def create_snapshot(self, index, term):
+        return Snapshot(index, term, self.items[:])
+
+    def set_snapshot(self, snapshot):
+        self.items = snapshot.data[:]
+
+
+class Ledger(_Items):
+    def apply_transition(self, transition):
+        self.items.append(transition)
+
+
+class Journal(_Items):
+    """`Ledger` under another name."""
+
+    apply_transition = Ledger.apply_transition
+
+
+class Shredder(_Items):
+    """Takes the snapshots and transitions of the others, and loses everything."""
+
+    def apply_transition(self, transition):
+        self.items = []
+
+    def set_snapshot(self, snapshot):
+        pass
+
+
+class _Node(Node):
+    is_killed = False
+
+    def _hand_over(self, loop):
+        if not self.is_killed:
+            super()._hand_over(loop)
+
+    def _save(self, loop, thread):
+        if not self.is_killed:
+            super()._save(loop, thread)
+
+
+class Deployment:
+    """A context manager.  `file` holds the arguments that all nodes share; its groups map to classes."""
+
+    def __init__(self, root: Path, groups=None, **file: Any) -> None:
+        self.root = root
+        self.url = f"memory://{os.urandom(8).hex()}"
+        self.hub = MemoryHub.named(self.url.partition("://")[2])
+        self.clock = self.hub.clock = VirtualClock()
+        self.clock.settle_us = 10**12  # Operators act among elections and timeouts, so no heartbeat is skipped.
+        self.cut: set[Any] = set()
+        self.hub.drop = lambda source, target, message: source in self.cut or target in self.cut
+        self.file = {"peers": IDS, "bootstrap": True, "auto_join": True, "groups": groups or {"a": Ledger}, **file}
+        self.file.setdefault("settings", Settings())
+        self.nodes: dict[Any, Node] = {}
+        self._started: list[Node] = []
+        self._clients: dict[str, Client] = {}
+
+    def __enter__(self) -> Deployment:
+        self.clock.__enter__()
+        return self
+
+    def __exit__(self, *_) -> None:
+        with contextlib.ExitStack() as stack:
+            stack.push(self.clock)
+            self.forget_clients()
+            for node in self._started:
+                node.is_killed = True
+                node.stop()
+
+    def launch(self, id, directory=None, **changes) -> Node:
+        """Start a process that is not one of `nodes`."""
+        options = {**self.file, **changes}
+        options["groups"] = {group: each if type(each) is str else each() for group, each in options["groups"].items()}
+        node = _Node(id, url=self.url, data_dir=self.root / str(directory or id), **options).start()
+        self._started = [each for each in self._started if not each.join(0)] + [node]
+        return node
+
+    def start(self, *ids, **changes) -> Deployment:
+        for id in ids or IDS:
+            self.nodes[id] = self.launch(id, **changes)
+        return self
+
+    def stop(self, *ids) -> None:
+        for id in ids or list(self.nodes):
+            self.nodes.pop(id).stop()
+
+    def kill(self, id) -> None:
+        """As kill -9: no hand-over, no snapshot, and the record and the pid stay."""
+        node, records = self.nodes.pop(id), {key: each for key, each in self.hub.records.items() if key[1] == id}
+        node.is_killed, is_cut = True, id in self.cut
+        self.cut.add(id)
+        node.stop()
+        if not is_cut:
+            self.cut.discard(id)
+        self.hub.records.update(records)
+        (self.root / str(id) / "pid").write_text("1\n")
+
+    def restart(self, id, **changes) -> None:
+        if id in self.nodes:
+            self.stop(id)
+        self.start(id, **changes)
+
+    def roll(self, **changes) -> None:
+        """Change the file, and restart one node after the other."""
+        self.file.update(changes)
+        for id in list(self.nodes):
+            self.restart(id)
+            self.sleep(1)
+
+    def replace_volume(self, id, **changes) -> None:
+        self.kill(id)
+        shutil.rmtree(self.root / str(id))
+        self.start(id, **changes)
+
+    def copy(self, id) -> str:
+        name = f"copy-{len(list(self.root.iterdir()))}"
+        shutil.copytree(self.root / str(id), self.root / name)
+        return name
+
+    def client(self, group="a") -> Client:
+        if group not in self._clients:
+            self._clients[group] = Client(self.url, group, settings=self.file["settings"])
+        return self._clients[group]
+
+    def forget_clients(self) -> None:
+        while self._clients:
+            self._clients.popitem()[1].close()
+
+    def sleep(self, seconds) -> None:
+        self.clock.sleep(seconds)
+
+    def until(self, condition, seconds=30):
+        end = self.clock.monotonic() + seconds
+        while True:
+            with contextlib.suppress(RaftplugError):
+                if value := condition():
+                    return value
+            assert self.clock.monotonic() < end, "it did not happen in time"
+            self.sleep(0.1)
+
+    def voters(self, group="a"):
+        members = self.client(group).members()
+        return None if members["outgoing"] or members["learners"] else members["voters"]
+
+    def has_caught_up(self, id, group="a") -> bool:
+        """Whether the node's present directory votes, and has the group's state."""
+        row = self.nodes[id].status(group)
+        return id in row["voters"] and row["leader"] is not None and not row["lag"] and not row["learners"]
+
+    def codes(self, id, group="a") -> set[str]:
+        return {each["code"] for each in self.nodes[id].status(group)["problem_details"]}
+
+    def states(self, through="a") -> dict[str, str]:
+        return {each["name"]: each["state"] for each in self.client(through).groups()}
