@@ -79,6 +79,8 @@ def test_two_nodes_that_disagree_store_no_machine_and_report_it(tmp_path):
     with Deployment(tmp_path, auto_join=False) as two:
         two.start("n1").start("n2", groups={"a": Journal})
         two.until(lambda: two.nodes["n1"].leader and "machine_differs" in two.codes("n1") & two.codes("n2"))
+        two.sleep(2)
+        assert [node.failure for node in two.nodes.values()] == [None, None]
         two.restart("n2")
         two.client().propose(1)
         assert "machine_differs" not in two.codes("n1")

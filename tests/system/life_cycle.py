@@ -2,8 +2,8 @@
 
     python tests/system/life_cycle.py [--old-python PATH] [--redis sentinel|cluster] [--only STEP ...]
 
-There are two lives, each with one file that never changes.  The one on Sentinel begins with release 892cfac, which gets
-the file's values as options, and is upgraded.  The one on Redis Cluster begins with this release.
+There are two lives.  The one on Sentinel begins with release 892cfac, the one on Redis Cluster with 0d552a0.  The old
+release gets the file's values as options, and is upgraded; without that step a life begins with this release.
 
 The script exits with 0 if the history is linearizable, no call failed, no write was lost or doubled, no replica
 diverged, and fencing tokens grew.  Otherwise it keeps the logs.  Without --old-python the old release is installed from
@@ -32,6 +32,7 @@ from raftplug_kv import KV, DistributedDict
 from raftplug import Client
 from raftplug.testing import NodeProcesses
 from raftplug.testing.linearizability import Operation, check
+from raftplug.version import VERSION
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -43,6 +44,7 @@ STEPS = (
     "First start",
     "Restart",
     "Upgrade",
+    "Add a group",
     "Lost node",
     "Change members",
     "Redis failover",
@@ -51,18 +53,19 @@ STEPS = (
     "Lost quorum",
 )
 """The sections of the page, and the methods of `Life`."""
-RELEASE = "892cfac"
+RELEASES = {"sentinel": "892cfac", "cluster": "0d552a0"}
 IDS = ("n1", "n2", "n3")
 GROUPS = ("kv", "primitives")
+ADDED = "flags"
 SNAPSHOT_ENTRIES = 40
 SETTINGS = {"SNAPSHOT_ENTRIES": SNAPSHOT_ENTRIES, "KEEP_ENTRIES": 5, "DIGEST_ENTRIES": 16}
 
 
-def install_old(directory):
+def install_old(directory, release):
     """Install the old release; return the environment in which this interpreter imports it."""
-    source, target = directory / "source", directory / "old"
+    source, target = directory / f"source-{release}", directory / release
     source.mkdir()
-    archive = subprocess.check_output(["git", "archive", RELEASE], cwd=Path(__file__).resolve().parents[2])
+    archive = subprocess.check_output(["git", "archive", release], cwd=Path(__file__).resolve().parents[2])
     subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
     packages = [source, *sorted(source.glob("plugins/raftplug-*"))]
     env = {"RAFTPLUG_NO_EXT": "1", "RAFTPLUG_REQUIRE_EXT": "0", "RAFTPLUG_CORE": "python"}
@@ -90,11 +93,12 @@ class Deployment:
         self.configured = {"RAFTPLUG_CONFIG": str(directory / "raftplug.toml")}
         self.processes = stack.enter_context(NodeProcesses("kv", (), url=self.url, directory=directory))
         self.running, self.log, self.clients = self.processes.nodes, self.processes.log, {}
+        self.groups = list(GROUPS)
 
     def connect(self):
         for client in self.clients.values():
             client.close()
-        self.clients = {group: self.stack.enter_context(Client(self.url, group, key=self.key)) for group in GROUPS}
+        self.clients = {group: self.stack.enter_context(Client(self.url, group, key=self.key)) for group in self.groups}
 
     def spawn(self, name, release, *arguments, env=None):
         python, own = self.releases[release]
@@ -202,6 +206,8 @@ class Life(Deployment):
             getattr(self, step.lower().replace(" ", "_"))()
             self.settle()
         self.end_era()
+        for id in IDS if ADDED in self.groups else ():
+            assert self.clients[ADDED].read({"op": "get", "key": "dark"}, TIMEOUT_S, at=id) == "on"
         for path in self.directory.glob("n?.log/*.err"):
             assert not re.search("diverge|Traceback", path.read_text()), path
 
@@ -209,7 +215,9 @@ class Life(Deployment):
         for id in IDS:
             self.start(id, self.release)
         self.connect()
-        assert (self.clients["kv"].info(TIMEOUT_S)["protocol"] is None) == (self.release == "old"), "wrong release"
+        self.is_protocol_1 = self.clients["kv"].info(TIMEOUT_S)["protocol"] is None
+        versions = {row["version"] for row in self.clients["kv"].status()["nodes"]}
+        assert (VERSION not in versions) == (self.release == "old"), "wrong release"
         self.begin_era("first", self.release)
         self.settle()
         self.shell("raftplug status --group kv")
@@ -229,7 +237,39 @@ class Life(Deployment):
         for client in self.clients.values():
             client.upgrade_protocol(TIMEOUT_S)
         self.reinstall("n2", "new", leader="n3")
-        self.refuse_downgrade()
+        if self.is_protocol_1:
+            self.refuse_downgrade()
+        self.refuse_mistakes()
+
+    def refuse_mistakes(self):
+        """The upgraded cluster has described itself."""
+        self.stop("n1")
+        for wrong, refusal in (
+            (["--group", "kv=primitives", "--group", "primitives=primitives"], "holds data of the state machine kv"),
+            (["--cluster", "staging"], "belongs to the cluster 'prod'"),
+        ):
+            self.spawn("n1", "new", "-m", "raftplug", "node", "--id", "n1", *wrong, env=self.configured)
+            assert self.wait("n1") == 1 and refusal in self.log("n1"), self.log("n1")
+        self.start("n1")
+
+    def add_a_group(self):
+        """Backups work while only one node has the group, and it takes writes once two have."""
+        line = f'{ADDED} = "kv"'
+        assert line in PAGE, f"the page lacks: {line}"
+        with open(self.directory / "raftplug.toml", "a") as file:
+            print(line, file=file)
+        for id in IDS:
+            self.stop(id)
+            self.start(id)
+            self.settle()
+            if id == "n1":
+                assert re.search(rf"{ADDED} +kv +waiting", self.shell("raftplug groups list"))
+                self.shell("raftplug backup - | gzip > all.backup.gz")
+            if id == "n2":
+                with Client(self.url, ADDED, key=self.key) as client:
+                    client.propose({"op": "put", "key": "dark", "value": "on"}, TIMEOUT_S)
+        self.groups.append(ADDED)
+        self.connect()
 
     def refuse_downgrade(self):
         """After protocol 2 was logged, an old node gets no later entry, and does not start on a log that has one."""
@@ -367,7 +407,7 @@ class Life(Deployment):
 def main():
     lives = {"sentinel": shapes.Sentinel, "cluster": shapes.Cluster}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--old-python", help=f"an interpreter that has release {RELEASE} and its plugins")
+    parser.add_argument("--old-python", help="an interpreter that has the life's old release and its plugins")
     parser.add_argument("--redis", choices=lives, help="play only this life")
     parser.add_argument("--only", nargs="+", choices=STEPS, default=STEPS, metavar="STEP", help=", ".join(STEPS))
     arguments = parser.parse_args()
@@ -379,10 +419,10 @@ def main():
     directory = Path(tempfile.mkdtemp(prefix="raftplug-life-"))
     for name in [arguments.redis] if arguments.redis else lives:
         print(f"on {name}; logs in {directory / name}", flush=True)
-        steps = [step for step in STEPS if step in wanted and (step != "Upgrade" or name == "sentinel")]
+        steps = [step for step in STEPS if step in wanted]
         releases, python = {"new": (sys.executable, {})}, arguments.old_python
         if "Upgrade" in steps:
-            releases["old"] = (python, {}) if python else (sys.executable, install_old(directory))
+            releases["old"] = (python, {}) if python else (sys.executable, install_old(directory, RELEASES[name]))
         with ExitStack() as stack:
             Life(stack, directory / name, releases, lives[name]).play("old" if "old" in releases else "new", steps)
     shutil.rmtree(directory)

@@ -5,6 +5,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 
 from mutants import (
     compiled,
+    description,
     directory,
     driver,
     identity,
@@ -24,6 +25,7 @@ AREAS: dict[str, tuple[Mutant, ...]] = {
     "replay": replay.MUTANTS,
     "rules": rules.MUTANTS,
     "joining": joining.MUTANTS,
+    "description": description.MUTANTS,
     "compiled": compiled.MUTANTS,
     "driver": driver.MUTANTS,
     "node": node.MUTANTS,

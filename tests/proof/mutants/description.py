@@ -1,0 +1,59 @@
+"""Bugs in the cluster's description, and in the checks against it."""
+
+from mutants.mutant import Mutant
+
+_REGISTRY, _GROUPS, _QUORUM = "node/registry.py", "node/group_list.py", "replica/live_quorum.py"
+_DESCRIPTION = "tests/node/test_description.py::test_"
+_LIST = "tests/node/test_group_list.py::test_"
+_LIVE = "tests/replica/test_live_quorum.py::test_"
+
+MUTANTS = (
+    Mutant(
+        "a leader alone decides on the machine",
+        _REGISTRY,
+        "Registry.describe",
+        "configuration.has_quorum(agreeing) or agreeing.issuperset(replicas)",
+        "True",
+        tests=(_DESCRIPTION + "two_nodes_that_disagree_store_no_machine_and_report_it",),
+    ),
+    Mutant(
+        "a leader alone names the cluster",
+        _REGISTRY,
+        "Registry.describe",
+        "not cluster and configuration.has_quorum(agreeing)",
+        "not cluster",
+        tests=(_DESCRIPTION + "one_misspelt_name_does_not_name_the_cluster",),
+    ),
+    Mutant(
+        "a group that exists gets new founders",
+        _GROUPS,
+        "GroupList._groups",
+        "entry is None or not (entry.is_founded or entry.is_removed)",
+        "entry is None or not entry.founders",
+        tests=(_LIST + "a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_again[3-b]",),
+    ),
+    Mutant(
+        "a voter counts for a change without a new answer",
+        _QUORUM,
+        "LiveQuorum.is_confirmed",
+        "max(probe.began, raft.now - self._timeout_us)",
+        "0",
+        tests=(_LIVE + "a_live_voter_stays_while_another_is_dead[0-n2-remove]",),
+    ),
+    Mutant(
+        "a new directory counts for its member",
+        _QUORUM,
+        "LiveQuorum.is_confirmed",
+        " and self._is_known(id)",
+        "",
+        tests=(_LIVE + "a_voter_that_waits_on_a_new_volume_counts_as_dead",),
+    ),
+    Mutant(
+        "a copy takes its original for its own predecessor",
+        "node/founding.py",
+        "Founding._check_copy",
+        "path is None or is_in_place(path)",
+        "True",
+        tests=(_DESCRIPTION + "copies_of_running_nodes_are_refused[False]",),
+    ),
+)
