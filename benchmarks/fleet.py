@@ -39,6 +39,7 @@ from raftplug_kv.client import put
 
 from raftplug import Client
 from raftplug.errors import ClusterError
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 
 VALUE = os.urandom(1024)
@@ -104,10 +105,13 @@ async def client(url: str) -> None:
 class System:
     """Nodes and their client processes, which end with the stack."""
 
-    def __init__(self, stack: ExitStack, commands: dict[str, list[str]], *other_pids: int) -> None:
-        self.stack, self.commands, self.other_pids = stack, commands, other_pids
-        self.nodes = {name: self.spawn(command, stderr=subprocess.DEVNULL) for name, command in commands.items()}
+    def __init__(self, stack: ExitStack, *other_pids: int) -> None:
+        self.stack, self.other_pids = stack, other_pids
+        self.nodes: dict[str, subprocess.Popen[Any]] = {}
         self.clients: list[Any] = []
+
+    def start(self, node: str) -> None:
+        raise NotImplementedError
 
     def find_leader(self) -> str | None:
         raise NotImplementedError
@@ -170,8 +174,7 @@ class System:
             self.nodes[leader].wait()
 
         times = ask(self.clients, vars(load), kill)
-        command = [word for word in self.commands[leader] if word != "--bootstrap"]
-        self.nodes[leader] = self.spawn(command, stderr=subprocess.DEVNULL)
+        self.start(leader)
         return {"max_ms": 1e3 * times[-1]}
 
 
@@ -189,20 +192,30 @@ class Raftplug(System):
             self._url = stack.enter_context(EmbeddedServer(real=True)).url
             with redis.Redis.from_url(self._url) as server:
                 urls, pids = dict.fromkeys(ids, self._url), [int(server.info("server")["process_id"])]
-        self._client = stack.enter_context(Client(self._url))
-        node = [sys.executable, "-m", "raftplug", "node", "--peers=" + ",".join(ids), "--bootstrap", "--machine=kv"]
-        commands = {id: [*node, f"--url={urls[id]}", f"--id={id}", f"--data-dir={directory / id}"] for id in ids}
-        super().__init__(stack, commands, *pids)
+        super().__init__(stack, *pids)
+        self._cluster = NodeProcesses("kv", ids, url=self._url, directory=directory, node_url=urls.__getitem__)
+        self.nodes = {id: each.process for id, each in stack.enter_context(self._cluster).nodes.items()}
+
+    def start(self, node: str) -> None:
+        self.nodes[node] = self._cluster.start(node).process
 
     def find_leader(self) -> str | None:
-        leader: str | None = self._client.status()["leader"]
-        return leader
+        return self._cluster.leader()
 
     def url(self, node: str) -> str:
         return self._url
 
 
 class Etcd(System):
+    def __init__(self, stack: ExitStack, commands: dict[str, list[str]]) -> None:
+        super().__init__(stack)
+        self.commands = commands
+        for node in commands:
+            self.start(node)
+
+    def start(self, node: str) -> None:
+        self.nodes[node] = self.spawn(self.commands[node], stderr=subprocess.DEVNULL)
+
     def find_leader(self) -> str | None:
         for url in self.commands:
             with urllib.request.urlopen(f"{url}/v3/maintenance/status", b"{}", 5) as response:

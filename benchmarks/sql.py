@@ -59,7 +59,7 @@ def speed(cluster: NodeProcesses, kv: KV, found: Figures, scale: float) -> None:
         local.executescript(f"PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; {TABLE}")
         for _ in range(3):
             found["local"].append(1e6 / statistics.mean(timed(lambda: local.execute(INSERT, ROW), 3000 * scale)))
-            found["inserts"].append(asyncio.run(in_flight(cluster.client, int(60 * scale))))
+            found["inserts"].append(asyncio.run(in_flight(cluster.client, max(1, int(60 * scale)))))
             puts, inserts = list[float](), list[float]()
             while len(puts) < 500 * scale:  # In short turns: the host's speed changes within a second.
                 puts += timed(lambda: kv.put(b"key", b"x" * 20), 20)

@@ -458,9 +458,7 @@ class TwoGroups(Cluster):
             more = ("--peers", ",".join(PEERS), "--bootstrap") if bootstrap else ()
             more += () if core == "auto" else ("--core", core)
             options = ("--id", name, "--data-dir", str(self.directory / name), "--redis", self.server.url)
-            self.nodes[name] = processes.Running(
-                self.directory / f"{name}.log", "node", *options, "--group", "a=kv", "--group", "b=kv", *more
-            )
+            self.processes.launch(name, "node", *options, "--group", "a=kv", "--group", "b=kv", *more)
         for name in names:
             self.nodes[name].wait_for_line(rf"^{name}: node of 2 groups, ")
 

@@ -14,11 +14,11 @@ from decimal import Decimal
 
 import pytest
 
-import raftplug
+from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.pages import ROOT
 from support.ports import free_ports
-from support.processes import PEERS, Running
+from support.processes import PEERS
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
@@ -37,7 +37,7 @@ def install(version, directory):
 
 def test_every_acknowledged_order_is_there_once(tmp_path, core):
     paths = {version: install(version, tmp_path) for version in ("v1", "v2")}
-    (port,), nodes, bought, done = free_ports(1), {}, [], threading.Event()
+    (port,), bought, done = free_ports(1), [], threading.Event()
 
     def ask(method, path):
         request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method=method)
@@ -45,10 +45,7 @@ def test_every_acknowledged_order_is_there_once(tmp_path, core):
             return json.load(answer)
 
     def start(id, version):
-        words = f"node --id {id} --peers {','.join(PEERS)} --bootstrap --group shop --machine shop --core {core.name}"
-        place = ("--redis", server.url, "--data-dir", str(tmp_path / id))
-        nodes[id] = Running(tmp_path / "logs", *words.split(), *place, PYTHONPATH=paths[version])
-        stack.callback(nodes[id].end)
+        cluster.start(id, "--peers", ",".join(PEERS), "--bootstrap", "--core", core.name, PYTHONPATH=paths[version])
 
     def customer():
         while not done.is_set():
@@ -70,7 +67,8 @@ def test_every_acknowledged_order_is_there_once(tmp_path, core):
 
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(EmbeddedServer(real=True))
-        client = stack.enter_context(raftplug.Client(server.url, group="shop"))
+        cluster = stack.enter_context(NodeProcesses("shop", (), url=server.url, directory=tmp_path, group="shop"))
+        client, nodes = cluster.client, cluster.nodes
         for id in PEERS:
             start(id, "v1")
         command = [sys.executable, "-m", "uvicorn", "app:app", "--app-dir", SHOP, "--log-level", "warning"]
@@ -106,4 +104,4 @@ def test_every_acknowledged_order_is_there_once(tmp_path, core):
             assert client.read(last, 60, at=id)[0]["~object"][1]["number"] == len(bought)
         client.transfer_leadership(timeout=60)  # The replicas are compared after an election.
         assert all(each.process.poll() is None for each in nodes.values())
-        assert not any("diverged" in each.read_text() for each in (tmp_path / "logs").iterdir())
+        assert not any("diverged" in cluster.log(id) for id in PEERS)

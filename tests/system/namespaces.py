@@ -33,6 +33,7 @@ from pathlib import Path
 
 from raftplug import Client
 from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, RaftplugError, Unavailable
+from raftplug.testing import NodeProcesses
 from raftplug.testing.linearizability import Operation, check
 
 CLONE_NEWNET, TUNSETIFF, TUN_WITHOUT_HEADER = 0x40000000, 0x400454CA, 0x1001
@@ -94,21 +95,27 @@ class Run:
         self.ports, self.stopped = dict.fromkeys(NODES, 7400), threading.Event()
         self.hosts = NODES if self.is_tcp else SERVERS + NODES
         self.urls = ["tcp://192.0.2.1"] if self.is_tcp else [f"redis://192.0.2.{host}" for host in SERVERS]
+        more = ["--peers=n1,n2,n3,n4,n5", "--bootstrap", "--auto-join", *(f"--url={url}" for url in self.urls[1:])]
+        self.cluster = NodeProcesses(
+            "kv", (), url=self.urls[0], directory=directory, options=lambda id: more, node_url=self.node_url
+        )
         for host in self.hosts:
             self.start(host)
         self.observer = self.network.on(OBSERVER, Client, self.urls)
         self.workers = [self.network.on(host, ThreadPoolExecutor(1).submit, self.work, host, seed) for host in NODES]
 
+    def node_url(self, id):
+        host = int(id[1:])
+        return self.urls[0] + f"?listen=192.0.2.{host}:{self.ports[host]}" * self.is_tcp
+
     def start(self, host):
         if host in SERVERS:
-            command = [shutil.which("valkey-server") or "redis-server", "--save", "", "--protected-mode", "no"]
+            program = [shutil.which("valkey-server") or "redis-server"]
+            words = ["--save", "", "--protected-mode", "no", "--dir", str(self.directory)]
+            started = self.network.on(host, self.cluster.launch, f"server{host}", *words, program=program)
         else:
-            option = f"?listen=192.0.2.{host}:{self.ports[host]}" * self.is_tcp
-            words = f"node --id n{host} --peers n1,n2,n3,n4,n5 --machine kv --data-dir n{host} --bootstrap --auto-join"
-            command = [sys.executable, "-m", "raftplug", *words.split(), *(f"--url={url}{option}" for url in self.urls)]
-        with (self.directory / f"{host}.log").open("a") as log:
-            options = {"cwd": self.directory, "stdout": log, "stderr": log}
-            self.processes[host] = self.network.on(host, subprocess.Popen, command, **options)
+            started = self.network.on(host, self.cluster.start, f"n{host}")
+        self.processes[host] = started.process
 
     def kill(self, *hosts):
         for process in map(self.processes.pop, hosts):
@@ -253,7 +260,7 @@ def main():
     finally:
         run.stopped.set()
         run.observer.close()
-        run.kill(*run.processes)
+        run.cluster.close()
         run.judge()  # Safety also counts when progress failed.
     shutil.rmtree(directory)
 

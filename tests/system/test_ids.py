@@ -16,7 +16,7 @@ from raftplug.ids import as_known, check_group, check_id, check_ids, parse_id
 from raftplug.state_machine import StateMachine
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.processes import Cluster, Running, invoke, server, succeeded
+from support.processes import Cluster, invoke, server, succeeded
 from support.waiting import wait_until
 
 __all__ = ["server"]
@@ -91,10 +91,8 @@ def test_members_whose_ids_are_numbers_can_be_listed_removed_and_led(server: Emb
     peers = ("1", "2", "n3")
     try:
         for id in peers:
-            words = ("--id", id, "--machine", "kv", "--data-dir", str(tmp_path / id), "--peers", ",".join(peers))
-            cluster.nodes[id] = Running(tmp_path / f"{id}.log", "node", *words, "--bootstrap", *cluster.options)
-        for id in peers:
-            cluster.nodes[id].wait_for_line(rf"^{id}: node of group g, ")
+            cluster.processes.start(id, "--peers", ",".join(peers), "--bootstrap")
+        cluster.processes.wait_for(*peers)
         wait_until(lambda: cluster.status()["leader"] is not None, "a leader")
         listed = succeeded(cluster.run("members list"))
         assert [line.split()[0] for line in listed.stdout.splitlines()[1:]] == ["1", "2", "n3"]
