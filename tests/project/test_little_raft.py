@@ -1,4 +1,7 @@
-"""little_raft's two scenarios and its transition states, on its own API: three threads, a calculator machine."""
+"""little_raft's two scenarios and its transition states, on its own API: three threads, a calculator machine.
+
+Groups of three run on a virtual clock; the tests of a single replica use real time and real queues.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,16 @@ import queue
 import random
 import threading
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftplug import Cluster, Replica, Snapshot, StateMachine, TransitionAbandonedReason, TransitionState
 from raftplug.ids import names_digest
+from raftplug.replica import little_raft
 from raftplug.storage.records import MemoryStorage
+from raftplug.testing.clock import VirtualClock
 
 NOOP = {"delta": 0, "id": 0}
 
@@ -58,6 +64,24 @@ class Calculator(StateMachine):
     def wait_for(self, condition: Callable[[], bool], what: str) -> None:
         with self.changed:
             assert self.changed.wait_for(condition, timeout=30), f"not within 30 s: {what}"
+
+
+class VirtualCalculator(Calculator):
+    def __init__(self, clock):
+        super().__init__()
+        self.clock = clock
+
+    def wait_for(self, condition, what):
+        assert self.clock.wait(condition, 30), f"not within 30 virtual seconds: {what}"
+
+
+class VirtualQueue(queue.SimpleQueue):
+    def __init__(self, clock):
+        self.clock = clock
+
+    def get(self, timeout=None):
+        self.clock.wait(self.qsize, timeout)
+        return self.get_nowait()
 
 
 class Network:
@@ -106,10 +130,11 @@ class Link(Cluster):
 class Group:
     """Three replicas in threads."""
 
-    def __init__(self, core: Any, network: Network, heartbeat: float, election: tuple[float, float]) -> None:
+    def __init__(self, core: Any, network: Network, clock: VirtualClock) -> None:
         ids = list(network.inboxes)
-        self.network = network
-        self.machines = {i: Calculator() for i in ids}
+        self.network, self.clock = network, clock
+        network.wake_ups = {i: VirtualQueue(clock) for i in ids}
+        self.machines = {i: VirtualCalculator(clock) for i in ids}
         self.links = {i: Link(i, network) for i in ids}
         self.transitions: dict[int, queue.SimpleQueue[Any]] = {i: queue.SimpleQueue() for i in ids}
         self.replicas = {
@@ -120,18 +145,15 @@ class Group:
                 state_machine=self.machines[i],
                 snapshot_delta=1,
                 noop_transition=NOOP,
-                heartbeat_timeout=heartbeat,
-                election_timeout_range=election,
+                heartbeat_timeout=0.05,
+                election_timeout_range=(0.25, 0.45),
                 core=core,
             )
             for i in ids
         }
         self.threads = [
-            threading.Thread(target=self.replicas[i].start, args=(network.wake_ups[i], self.transitions[i]))
-            for i in ids
+            clock.start("replica", self.replicas[i].start, network.wake_ups[i], self.transitions[i]) for i in ids
         ]
-        for thread in self.threads:
-            thread.start()
 
     def submit(self, replica: int, transition: Any) -> None:
         self.machines[replica].pending.append(transition)
@@ -139,7 +161,7 @@ class Group:
 
     def leader(self) -> int:
         """The replica that leads, once there is one that has committed its no-op."""
-        while True:
+        for _ in range(3_000):
             for i, machine in self.machines.items():
                 if (
                     self.replicas[i].is_leader
@@ -147,9 +169,8 @@ class Group:
                     and machine.in_state(TransitionState.Committed)
                 ):
                     return i
-            machine = self.machines[next(iter(self.machines))]
-            with machine.changed:
-                machine.changed.wait(0.05)
+            self.clock.sleep(0.01)
+        raise AssertionError("no leader within 30 virtual seconds")
 
     def stop(self) -> None:
         self.network.halted.set()
@@ -159,17 +180,21 @@ class Group:
 
 
 @pytest.fixture
-def start(core: Any) -> Iterator[Callable[..., Group]]:
+def start(core: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Group]]:
     groups: list[Group] = []
 
-    def start_group(heartbeat: float = 0.05, election: tuple[float, float] = (1.0, 1.3), **network: Any) -> Group:
-        group = Group(core, Network([0, 1, 2], **network), heartbeat, election)
+    def start_group(**network: Any) -> Group:
+        group = Group(core, Network([0, 1, 2], **network), clock)
         groups.append(group)
         return group
 
-    yield start_group
-    for group in groups:
-        group.stop()
+    with VirtualClock() as clock:
+        monkeypatch.setattr(little_raft, "_now", clock.now_us)
+        # A replica's nonce seeds its election timeouts.
+        monkeypatch.setattr(little_raft, "secrets", SimpleNamespace(randbits=random.Random(1).getrandbits))
+        yield start_group
+        for group in groups:
+            group.stop()
 
 
 OPERATIONS = [(1, 5, 5), (2, -51, -46), (3, -511, -557), (4, 3, -554)]
@@ -190,7 +215,7 @@ def test_on_a_stable_network_every_replica_applies_each_transition_once_in_order
 
 
 def test_on_a_lossy_shuffled_network_every_replica_reaches_the_same_sums(start: Callable[..., Group]) -> None:
-    group = start(drop=0.25, shuffle=True, election=(0.75, 0.95))
+    group = start(drop=0.25, shuffle=True)
     done = 0
     for identity, delta, total in OPERATIONS:
         # Leaders may change on such a network: submit until somebody has applied it, each attempt under the same id.
