@@ -5,6 +5,7 @@ import fcntl
 import gc
 import os
 import re
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -42,6 +43,12 @@ def pytest_configure(config):
         cache = tempfile.TemporaryDirectory(prefix="bytecode-", ignore_cleanup_errors=True)
         config.add_cleanup(cache.cleanup)
         os.environ["PYTHONPYCACHEPREFIX"] = cache.name
+        subprocess.run([sys.executable, "-c", "import pytest, hypothesis, xdist.remote"])  # Not in each worker at once.
+    providers = sys.modules.get("hypothesis.internal.conjecture.providers")
+    if providers and not config.getoption("hypothesis_profile", None):
+        # Hypothesis would parse each imported module outside site-packages for constants, in every worker, and the
+        # seeded examples would depend on which tests were collected.
+        providers.is_local_module_file = lambda path: False
 
 
 @pytest.hookimpl(wrapper=True)
@@ -54,6 +61,7 @@ def pytest_collection():
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 
