@@ -59,16 +59,12 @@ def three(valkey_server: EmbeddedServer, tmp_path: Path) -> Iterator[SimpleNames
                     data_dir=tmp_path / name,
                     state_machine=Counter(),
                     bootstrap=True,
-                    settings=raftplug.Settings(election_timeout_ms=1000),  # A busy machine is no reason to elect.
                 )
             )
             for name in ("n1", "n2", "n3")
         ]
-        wait_until(lambda: len({node.leader for node in nodes} - {None}) == 1, "one leader that all know")
-        yield SimpleNamespace(
-            leader=next(node for node in nodes if node.is_leader),
-            follower=next(node for node in nodes if not node.is_leader),
-        )
+        leader = wait_until(lambda: next((node for node in nodes if node.is_leader), None), "a leader")
+        yield SimpleNamespace(leader=leader, follower=nodes[nodes.index(leader) - 1])
 
 
 def test_a_future_can_be_waited_for_and_awaited(node: raftplug.Node) -> None:

@@ -11,9 +11,9 @@ import pytest
 
 from raftplug import Node, Settings, StateMachine
 from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, Unavailable
+from raftplug.testing import VirtualCluster
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from support.servers import inside
-from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
 
@@ -97,15 +97,12 @@ def test_a_node_that_fails_ends_everything_that_somebody_waits_for(start: Callab
         node.propose(1)
 
 
-def test_a_leader_that_stops_has_a_successor_before_it_is_gone(start: Callable[..., Node]) -> None:
-    ids = ("n1", "n2", "n3")
-    patient = Settings(election_timeout_ms=1_500)  # The hand-over may take as long on a busy machine.
-    nodes = {id: start(id, ids, settings=patient) for id in ids}
-    wait_until(lambda: any(node.is_leader for node in nodes.values()), "a leader")
-    leader = next(id for id, node in nodes.items() if node.is_leader)
-    assert nodes[leader].propose(1, timeout=PATIENCE_S).result(PATIENCE_S) == 1
-    nodes[leader].stop()
-    assert any(node.leader not in (None, leader) for id, node in nodes.items() if id != leader)
+def test_a_leader_that_stops_has_a_successor_before_it_is_gone() -> None:
+    with VirtualCluster(Sum) as cluster:
+        assert cluster.client.propose(1) == 1
+        leader = cluster.client.status()["leader"]
+        cluster.nodes.pop(leader).stop()
+        assert any(node.leader not in (None, leader) for node in cluster.nodes.values())
 
 
 def test_a_start_that_is_refused_keeps_no_hold_of_the_directory(start: Callable[..., Node]) -> None:

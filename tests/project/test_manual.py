@@ -11,6 +11,7 @@ import raftplug
 from support import servers
 from support.dev import dev
 from support.pages import DOCS, ROOT
+from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
 valkey_server = servers.valkey_server
@@ -44,9 +45,11 @@ def test_the_example_of_the_readme_runs_twice(tmp_path):
 def test_the_quick_start_of_the_readme_runs(tmp_path):
     start, use = blocks((ROOT / "README.md").read_text().split("## Quick start")[1], "sh")
     assert start == "raftplug dev\n"
-    with dev(env={"RAFTPLUG_ELECTION_TIMEOUT_MS": "1500"}) as cluster:  # A busy machine must not cause an election.
+    with dev() as cluster:
         assert f"export RAFTPLUG_REDIS={cluster.redis}\n" in cluster.localized(use)
-        assert "group default: leader" in paste(cluster, use, tmp_path)
+        *writes, status = use.splitlines()
+        paste(cluster, "\n".join(writes), tmp_path)
+        wait_until(lambda: "group default: leader" in paste(cluster, status, tmp_path), "no election is under way")
 
 
 @pytest.mark.timeout(230)  # About thirty processes, one after another.

@@ -35,7 +35,7 @@ runpy.run_module("raftplug", run_name="__main__", alter_sys=True)
 
 
 def raftplug(
-    *arguments: str, stdin: str = "", offline: bool = False, timeout: float = PATIENCE_S, **environment: str
+    *arguments: str, stdin: str = "", offline: bool = False, **environment: str
 ) -> subprocess.CompletedProcess[str]:
     """Run `raftplug` to its end.  If `offline`, name lookups and connections fail, with a line on stderr."""
     return subprocess.run(
@@ -43,7 +43,6 @@ def raftplug(
         input=stdin,
         capture_output=True,
         text=True,
-        timeout=timeout,
         env=_environment(environment),
         check=False,
     )
@@ -86,7 +85,12 @@ def installed(directory: Path, name: str, source: str) -> str:
     (site / f"{name}_machine.py").write_text(source)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}-machine\nVersion: 1.0\n")
     (info / "entry_points.txt").write_text(f"[raftplug]\n{name} = {name}_machine\n")
-    return os.pathsep.join([str(site), *filter(None, [os.environ.get("PYTHONPATH")])])
+    return path_with(site)
+
+
+def path_with(directory: Path) -> str:
+    """This process's PYTHONPATH, after `directory`."""
+    return os.pathsep.join([str(directory), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
 LOG_LINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z (DEBUG|INFO|WARNING|ERROR) ")

@@ -24,7 +24,7 @@ from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
 from raftplug.errors import InvalidArgument
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.processes import Running, invoke, raftplug, refused, succeeded
+from support.processes import Running, invoke, path_with, raftplug, refused, succeeded
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
@@ -38,7 +38,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]
     """The file of one very short run, and what was printed."""
     EmbeddedServer(real=True)  # Without one, the tests are skipped.
     file = tmp_path_factory.mktemp("bench") / "b.json"
-    done = raftplug("bench", "--quick", "--seconds", "0.02", "--json", str(file), timeout=240)  # It takes 30 s.
+    done = raftplug("bench", "--quick", "--seconds", "0.02", "--json", str(file))
     assert not done.stderr, done.stderr
     succeeded(done)
     return json.loads(file.read_text()), done.stdout
@@ -221,7 +221,7 @@ def test_a_peer_that_is_not_installed_is_skipped_with_a_line(bare_path: str, tmp
     (tmp_path / "hidden").mkdir()
     (tmp_path / "hidden" / "sitecustomize.py").write_text("import sys\nsys.modules['pysyncobj'] = None\n")
     options = ("--quick", "--only", "peers", "--seconds", "0.05", "--json", str(tmp_path / "p.json"))
-    done = raftplug("bench", *options, PATH=bare_path, PYTHONPATH=str(tmp_path / "hidden"))
+    done = raftplug("bench", *options, PATH=bare_path, PYTHONPATH=path_with(tmp_path / "hidden"))
     succeeded(done)
     skipped = done.stderr.splitlines()
     assert len(skipped) == 3 and all(line.startswith("skipped: ") for line in skipped), done.stderr
@@ -309,7 +309,7 @@ def test_the_pictures_of_the_docs_show_the_recorded_figures(name: str, scripts: 
 
 def test_a_plot_without_matplotlib_is_refused_before_anything_is_measured(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['matplotlib'] = None\n")
-    done = raftplug("bench", "--plot", str(tmp_path / "b.svg"), PYTHONPATH=str(tmp_path))
+    done = raftplug("bench", "--plot", str(tmp_path / "b.svg"), PYTHONPATH=path_with(tmp_path))
     refused(done, 1, "pip install 'raftplug[bench]'")
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,10 @@ import pytest
 
 import raftplug
 from raftplug import errors
+from raftplug.testing import VirtualCluster
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.processes import PEERS, Cluster, Running, installed, server
+from support.servers import Sum
 from support.waiting import wait_until
 
 __all__ = ["server"]
@@ -83,32 +84,42 @@ def client(odd: Odd) -> Iterator[raftplug.Client]:
         yield client
 
 
+def test_an_apply_of_two_seconds_on_every_replica_costs_no_election() -> None:
+    class Slow(Sum):
+        def apply_transition(self, transition: Any) -> int:
+            cluster.sleep(transition)
+            return super().apply_transition(transition)
+
+    def seen() -> Any:
+        found = cluster.client.status()
+        return found["leader"], found["quorum"]["reachable"], {row["term"] for row in found["nodes"]}
+
+    with VirtualCluster(Slow) as cluster:
+        cluster.client.propose(0.001)
+        leader, _, terms = seen()
+        began, looks = cluster.now(), 0
+        futures = [cluster.client.propose_async(2), cluster.client.propose_async(2)]
+        while not all(future.done() for future in futures):
+            assert seen() == (leader, 3, terms)
+            looks += 1
+            cluster.sleep(0.2)
+        assert cluster.now() - began >= 4, "one after the other"
+        assert looks > 10, "the nodes answered all the time"
+        assert [round(future.result(0)) for future in futures] == [2, 4]
+        assert seen() == (leader, 3, terms)
+
+
 @pytest.mark.slow
-def test_an_apply_of_two_seconds_on_every_replica_costs_no_election(odd: Odd, client: raftplug.Client) -> None:
-    odd.start(**{name: {"RAFTPLUG_ELECTION_TIMEOUT_MS": "900"} for name in PEERS})  # Twice that is less than an apply.
-    client.propose({"add": 1})
-    for name in PEERS:
-        client.read(None, 60, at=name)  # The last node to start may not be in the leader's term yet.
-    before = client.status()
-    began = time.monotonic()
-    futures = [client.propose_async({"add": 1, "sleep": 2}), client.propose_async({"add": 1, "sleep": 2})]
-    looks = 0
-    while not all(future.done() for future in futures):
-        found = client.status()
-        assert (found["leader"], found["quorum"]["reachable"]) == (before["leader"], 3)
-        assert {row["term"] for row in found["nodes"]} == {row["term"] for row in before["nodes"]}
-        looks += 1
-        time.sleep(0.05)
-    assert time.monotonic() - began >= 4, "one after the other"
-    assert looks > 10, "the nodes answered all the time"
-    assert [future.result(0) for future in futures] == [None, None]
-    assert client.read(None) == 3
+def test_a_slow_machine_moves_to_its_own_thread_and_needs_no_action(odd: Odd, client: raftplug.Client) -> None:
+    odd.start()
+    assert client.propose_many([{"add": 1, "sleep": 2}] * 2, timeout=60) == [None, None]
+    assert client.read(None) == 2
     for name in PEERS:
         wait_until(lambda name=name: "its own thread" in odd.problems(name, "notes"), f"{name} says that it is slow")
         assert odd.problems(name) == "", "it needs no action"
-    assert {row["term"] for row in client.status()["nodes"]} == {row["term"] for row in before["nodes"]}
 
 
+@pytest.mark.slow
 def test_the_replica_whose_machine_is_not_deterministic_is_named_and_serves_nothing(
     odd: Odd, client: raftplug.Client
 ) -> None:

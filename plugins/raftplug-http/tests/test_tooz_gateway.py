@@ -19,7 +19,7 @@ CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with served(tmp_path_factory.mktemp("node")) as cluster:
-        yield f"etcd3+{cluster.urls['n1']}?membership_timeout=20"  # One test waits until a member has gone.
+        yield f"etcd3+{cluster.urls['n1']}"
 
 
 def load(name: str) -> unittest.TestSuite:
@@ -36,14 +36,17 @@ def run(test: unittest.TestCase) -> unittest.TestResult:
 @pytest.mark.slow
 def test_tooz_passes_its_own_tests(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most of them sleep most of their time, so they run at the same time; those that fork run before."""
-    monkeypatch.setenv("TOOZ_TEST_URL", url)
     redirect_port_one(monkeypatch)
     # It changes the temporary directory of the process, which this driver does not need.
     monkeypatch.setattr(fixtures, "NestedTempfile", fixtures.Fixture)
     tests: list[Any] = [test for case in CASES for test in load(case)]
-    results = [run(test) for test in tests if "process" in test.id()]
-    others = [test for test in tests if "process" not in test.id()]
-    with ThreadPoolExecutor(20) as pool:  # With all at once, a test can outlast its unrenewed membership.
+    (expiring,) = (test for test in tests if test.id().endswith("group_disappear"))  # It waits for a member's expiry.
+    monkeypatch.setenv("TOOZ_TEST_URL", f"{url}?membership_timeout=10")
+    results = [run(expiring)]
+    monkeypatch.setenv("TOOZ_TEST_URL", f"{url}?membership_timeout=3600")  # The others never renew their members.
+    results += [run(test) for test in tests if "process" in test.id()]
+    others = [test for test in tests if "process" not in test.id() and test is not expiring]
+    with ThreadPoolExecutor(20) as pool:
         results += pool.map(run, others)
     failed = [text for result in results for _, text in (*result.errors, *result.failures)]
     assert not failed, "\n".join(failed)

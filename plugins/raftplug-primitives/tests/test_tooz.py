@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import unittest
 from collections.abc import Iterator
+from concurrent.futures import Executor, Future
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,6 @@ from tooz.coordination import get_coordinator
 from raftplug import Node
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.ports import redirect_port_one
-from support.waiting import wait_until
 
 CASES = ("test_coordination.TestAPI", "test_partitioner.TestPartitioner")
 SKIPPED = {
@@ -85,8 +85,19 @@ def test_a_coordinator_that_stops_gives_back_what_it_holds(url: str) -> None:
     second.stop()
 
 
-def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_locks(url: str) -> None:
-    late, other = get_coordinator(f"{url}&timeout=4", "late"), get_coordinator(url, "other")
+class AtOnce(Executor):
+    """Runs the driver's requests in the caller's thread, which is on the virtual clock."""
+
+    def submit(self, function, *arguments):
+        future = Future()
+        future.set_result(function(*arguments))
+        return future
+
+
+def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_locks(virtual, monkeypatch) -> None:
+    url = f"raftplug+{virtual.url}"
+    late, other = get_coordinator(f"{url}?timeout=4", "late"), get_coordinator(url, "other")
+    monkeypatch.setattr(f"{type(late).__module__}.ThreadPoolExecutor", lambda *_: AtOnce())
     late.start()
     other.start()
     lock = late.get_lock("late")
@@ -94,8 +105,10 @@ def test_without_heartbeats_a_member_leaves_and_leads_no_more_but_keeps_its_lock
     late.update_capabilities("late", {"v": 2}).get()
     late.watch_elected_as_leader("late", lambda event: event.member_id)
     assert late.run_watchers() == [b"late"] and lock.acquire()
-    wait_until(lambda: other.get_members("late").get() == set(), "it has left")
-    wait_until(lambda: other.get_leader("late").get() is None, "it leads no more")
+    virtual.sleep(3)
+    assert other.get_members("late").get() == {b"late"}
+    virtual.sleep(2)
+    assert other.get_members("late").get() == set() and other.get_leader("late").get() is None
     assert lock.is_still_owner() and not other.get_lock("late").acquire(blocking=False)
     assert late.heartbeat() == 2
     assert other.get_member_capabilities("late", "late").get() == {"v": 2}  # It has rejoined.
