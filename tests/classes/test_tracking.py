@@ -128,9 +128,20 @@ def outcome(subject, code):
         return type(error)
 
 
-@settings(max_examples=60)
+@settings(max_examples=12)
 @given(st.integers(0, 1 << 32))
 def test_random_statements_equal_an_untracked_copy_in_result_rollback_and_snapshot(seed):
+    compare_random_statements(seed)
+
+
+@pytest.mark.slow
+@settings(max_examples=48)
+@given(st.integers(1 << 32, 1 << 33))
+def test_more_random_statements_equal_an_untracked_copy(seed):
+    compare_random_statements(seed)
+
+
+def compare_random_statements(seed):
     random, accepted = Random(seed), []
     tracked, other, plain = Tracked(), Tracked(), Untracked()
     pending = []

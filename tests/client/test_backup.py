@@ -27,6 +27,7 @@ from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.records import MemoryStorage
 from raftplug.storage.snapshot_format import Reader
 from support.backups import DATA, written
+from support.leaders import node_of
 from support.processes import PEERS, Cluster, cluster, invoke, raftplug, refused, server, succeeded
 from support.waiting import wait_until
 from support.world import Counter
@@ -172,6 +173,7 @@ def test_an_unfinished_archive_leaves_the_previous_backup(tmp_path):
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [before]
 
 
+@pytest.mark.slow
 def test_streams_are_written_and_restored_in_bounded_memory(tmp_path):
     snapshot = written(tmp_path / "file", [bytes(1 << 20)] * 64)
     tracemalloc.start()
@@ -336,9 +338,10 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_is_restore
         new.end()
 
 
-def test_a_restore_into_a_used_directory_or_from_no_backup_is_one_line(three: Cluster, tmp_path: Path) -> None:
+def test_a_restore_into_a_used_directory_or_from_no_backup_is_one_line(cluster: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "g.backup"
-    succeeded(three.run("backup", str(file)))
+    with node_of(cluster, "n1", peers=["n1"], bootstrap=True):
+        succeeded(cluster.run("backup", str(file)))
     arguments = ("--id", "n1", "--peers", "n1", "--data-dir")
     refused(invoke("restore", str(file), *arguments, str(tmp_path / "n1")), 2, "is not empty")
     file.write_bytes(b"something else")

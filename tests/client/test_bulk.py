@@ -31,6 +31,7 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps
 from raftplug.settings import Settings
+from support.cores import other_core_is_slow
 from support.fake_node import FakeNode, connect, hub, node
 from support.world import World
 
@@ -54,6 +55,7 @@ def sender(world: World, client: ClientLoop) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@other_core_is_slow
 def test_each_of_many_is_executed_once_though_leaders_are_killed(core: Any, seed: int) -> None:
     world = World(core, seed)
     world.elect()

@@ -12,6 +12,7 @@ import pytest
 from raftplug import Client, Node
 from raftplug.errors import InvalidArgument, Unavailable
 from support.children import in_child
+from support.cores import other_core_is_slow
 from support.ports import free_ports
 from support.processes import story
 from support.servers import valkey_server as valkey_server
@@ -65,7 +66,10 @@ def use_client(kind, url, data_dir):
         assert append(client) == 13
 
 
-@pytest.mark.parametrize("kind", ["url", "object", "pool", "tcp"])
+@pytest.mark.parametrize(
+    "kind", ["url", "object", *(pytest.param(each, marks=pytest.mark.slow) for each in ("pool", "tcp"))]
+)
+@other_core_is_slow
 def test_a_client_works_in_children_and_grandchildren(core, valkey_server, tmp_path, kind):
     story(core, use_client, kind, valkey_server.url, tmp_path / "n1")
 
@@ -79,6 +83,7 @@ def connect_without_imports(url):
     assert not (late := [name for thread, name in importers if thread != threading.get_ident()]), late
 
 
+@other_core_is_slow
 def test_the_threads_of_a_client_import_nothing(core, valkey_server):
     story(core, connect_without_imports, valkey_server.url)
 
@@ -91,6 +96,7 @@ def use_what_cannot_be_reopened(url):
             assert not in_child(lambda client=client: (refused(client.info, client.__enter__), client.close()))
 
 
+@other_core_is_slow
 def test_a_named_session_and_a_transport_inside_the_process_are_refused_in_a_child(core, valkey_server):
     story(core, use_what_cannot_be_reopened, valkey_server.url)
 
@@ -186,5 +192,6 @@ def use_sqlite(url, data_dir):
 
 
 @pytest.mark.parametrize("use", [use_kv, use_primitives, use_queue, use_sqlite])
+@pytest.mark.slow
 def test_the_objects_of_a_plugin_work_in_a_child_and_leave_the_parent_what_it_holds(core, valkey_server, tmp_path, use):
     story(core, use, valkey_server.url, tmp_path / "n1")

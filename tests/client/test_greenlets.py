@@ -8,7 +8,7 @@ import pytest
 
 from raftplug.testing import ThreeNodes
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.cores import load_core
+from support.cores import other_core_is_slow
 from support.servers import Sum
 
 PROGRAM = """
@@ -24,10 +24,9 @@ with raftplug.Client(sys.argv[1]) as client:
 
 @pytest.mark.server
 @pytest.mark.process
-@pytest.mark.parametrize("name", ["python", "cython"])
-def test_greenlets_share_a_client(name):
-    load_core(name)
+@other_core_is_slow
+def test_greenlets_share_a_client(core):
     with EmbeddedServer() as server, ThreeNodes(Sum, url=server.url) as three:
-        command, environment = [sys.executable, "-c", PROGRAM, three.url], {**os.environ, "RAFTPLUG_CORE": name}
+        command, environment = [sys.executable, "-c", PROGRAM, three.url], {**os.environ, "RAFTPLUG_CORE": core.name}
         printed = subprocess.check_output(command, env=environment, text=True, timeout=60)
     assert printed == f"{list(range(1, 101))}\n"

@@ -45,6 +45,7 @@ from raftplug.errors import (
 )
 from raftplug.operations import ShowStatus
 from raftplug.settings import Settings
+from support.cores import other_core_is_slow
 
 SECOND = 1_000_000
 SESSION = 77
@@ -498,6 +499,7 @@ def test_an_answer_that_reveals_the_leader_brings_everything_else_there() -> Non
     assert (target, args[1]) == ("b", late)
 
 
+@other_core_is_slow
 def test_the_window_and_the_span_bound_what_is_under_way() -> None:
     wire = Wire()
     futures = [wire.propose(number, seconds=10_000) for number in range(WINDOW + 10)]

@@ -25,6 +25,7 @@ from raftplug.constants import LIMIT, EntryKind, ItemKind, MessageKind, Progress
 from raftplug.core import manifest, raft
 from raftplug.core.log import Log
 from raftplug.errors import InvalidArgument
+from support.cores import other_core_is_slow
 
 SHARED = settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 CLASSES = ("Log", "Progress", "Message", "Configuration", "Raft", "Ready")
@@ -449,6 +450,7 @@ def test_the_source_hash_covers_every_included_file(tmp_path: Path) -> None:
     assert len(hashes) == 1 + len(manifest.SOURCES)
 
 
+@other_core_is_slow
 def test_optimised_bytecode_changes_no_refusal(core: SimpleNamespace) -> None:
     code = """
 from raftplug import core, errors

@@ -22,6 +22,7 @@ from raftplug.plugins import Plugins
 from raftplug.testing import VirtualCluster
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
+from support.cores import other_core_is_slow
 from support.processes import story
 from support.servers import inside
 from support.waiting import wait_until
@@ -144,6 +145,7 @@ def wait_in_callbacks(url: str, data_dir: str) -> None:
         assert found[2] is None and found[3] == found[4] and found[5:] == ["leader", "n1", ["n1"], False], (name, found)
 
 
+@other_core_is_slow
 def test_a_callback_and_an_observer_may_wait_for_anything(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -184,6 +186,7 @@ def wait_for_callbacks(url: str, data_dir: str) -> None:
         assert outer.is_set(), "close waits for both"
 
 
+@other_core_is_slow
 def test_a_callback_may_wait_for_another_one(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -233,6 +236,7 @@ def stop_in_callbacks(url: str, base: str) -> None:
         ).start().stop()
 
 
+@other_core_is_slow
 def test_a_node_is_stopped_at_once_by_a_callback_an_observer_and_its_state_machine(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -374,6 +378,7 @@ def wait_in_a_machine(url: str, base: str, slow: bool) -> None:
         assert node.failure is None and node.status()["role"] == "leader"
 
 
+@other_core_is_slow
 def test_a_state_machine_that_waits_is_refused_at_once_and_its_node_goes_on(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -427,6 +432,7 @@ def use_asyncio(url: str, data_dir: str) -> None:
     asyncio.run(main())
 
 
+@other_core_is_slow
 def test_nodes_and_clients_are_opened_and_closed_by_async_with_and_futures_can_be_wrapped(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

@@ -17,6 +17,7 @@ from raftplug.settings import Settings
 from raftplug.storage.interface import Write
 from raftplug.wire.frames import Sender, decode_frame
 from support import world as worlds
+from support.cores import other_core_is_slow
 from support.world import GROUP, IDS
 
 
@@ -283,6 +284,7 @@ def forget_clients(world: World, count: int = 10_050) -> None:
 
 
 @pytest.mark.parametrize("forgotten", [False, True])
+@other_core_is_slow
 def test_a_recorded_request_to_change_members_changes_nothing_again(core: Any, forgotten: bool) -> None:
     world = World(core)
     world.founded()
@@ -327,6 +329,7 @@ def test_a_recorded_request_to_hand_over_moves_no_leadership_again(core: Any) ->
     assert world.raft(leader).transferee is None
 
 
+@other_core_is_slow
 def test_a_client_that_was_forgotten_is_asked_to_count_on_and_goes_on(core: Any) -> None:
     world = World(core)
     world.founded()

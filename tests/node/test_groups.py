@@ -20,6 +20,7 @@ from raftplug.node.deadlines import NEVER, Agenda
 from raftplug.settings import Settings
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import processes
+from support.cores import other_core_is_slow
 from support.groups import Adder, World
 from support.ports import REFUSED_URL
 from support.processes import PEERS, Cluster, refused
@@ -191,6 +192,7 @@ def test_idle_groups_cost_nothing_but_one_frame_from_node_to_node_a_heartbeat(qu
     assert set(quiet.frames.values()) == {5_000 // quiet.settings.heartbeat_ms}
 
 
+@other_core_is_slow
 def test_the_heartbeats_of_busy_groups_share_a_frame(core: Any) -> None:
     world = World(core, groups=50, settings=Settings(quiesce_after_ms=0))
     world.elect()
@@ -469,7 +471,7 @@ class TwoGroups(Cluster):
         """Wait until there is one that runs, and return its id."""
 
         def look() -> str | None:
-            done = processes.raftplug("status", "--redis", self.server.url, "--group", group, "--json")
+            done = processes.invoke("status", "--redis", self.server.url, "--group", group, "--json")
             leader = json.loads(done.stdout.splitlines()[-1])["leader"] if done.returncode == 0 else None
             return leader if leader in self.nodes else None
 
@@ -485,10 +487,9 @@ def two(server: EmbeddedServer, tmp_path: Path) -> Iterator[TwoGroups]:
         cluster.end()
 
 
-@pytest.mark.parametrize("core_name", ["python", "cython"])
 @pytest.mark.slow
-def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGroups, core_name: str) -> None:
-    two.start(*PEERS, bootstrap=True, core=core_name)
+def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGroups, core: Any) -> None:
+    two.start(*PEERS, bootstrap=True, core=core.name)
     with two.client("a") as a, two.client("b") as b:
         a.propose({"op": "put", "key": "k", "value": "of a"})
         b.propose({"op": "put", "key": "k", "value": "of b"})
@@ -500,7 +501,7 @@ def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGr
         a.propose({"op": "put", "key": "more", "value": 2}, 30)
         assert two.leader_of("a") != "n1"
         assert (a.read({"op": "get", "key": "k"}), b.read({"op": "get", "key": "k"})) == ("of a", "of b")
-        two.start("n1", core=core_name)
+        two.start("n1", core=core.name)
         two.kill("n2")
         a.propose({"op": "put", "key": "last", "value": 3}, 30)
         b.propose({"op": "put", "key": "last", "value": 4}, 30)
@@ -508,8 +509,8 @@ def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGr
 
 
 def test_the_directory_must_carry_each_group_that_is_given(two: TwoGroups) -> None:
-    two.start(*PEERS, bootstrap=True)
-    two.kill(*PEERS)
+    two.start("n1", bootstrap=True)
+    two.kill("n1")
     options = ("--id", "n1", "--data-dir", str(two.directory / "n1"), "--redis", two.server.url)
     refused(
         processes.raftplug("node", *options, "--group", "a=kv", "--group", "c=kv"),
@@ -543,12 +544,9 @@ def sleep_well(*nodes: raftplug.Node) -> None:
     wait_until(lambda: all(node.status(group)["quiesced"] for node in nodes for group in ("a", "b")), "all quiet")
 
 
-CORES = pytest.mark.parametrize("core_name", ["python", "cython"])
-
-
-@CORES
-def test_over_a_real_server_groups_go_quiet_and_each_wakes_on_its_own(two: TwoGroups, core_name: str) -> None:
-    with two_in_sight(two, core_name) as (n1, n2):
+@other_core_is_slow
+def test_over_a_real_server_groups_go_quiet_and_each_wakes_on_its_own(two: TwoGroups, core: Any) -> None:
+    with two_in_sight(two, core.name) as (n1, n2):
         term = n1.status("b")["term"]
         for value in (1, 2):
             n1.propose({"op": "put", "key": "k", "value": value}, group="a").result(10)
@@ -557,27 +555,26 @@ def test_over_a_real_server_groups_go_quiet_and_each_wakes_on_its_own(two: TwoGr
         assert n1.status("b")["term"] == term and n1.leaders()["b"] == "n3"
 
 
-@CORES
 @pytest.mark.slow
-def test_over_a_real_server_quiet_groups_outlive_the_kill_of_their_leaders_node(two: TwoGroups, core_name: str) -> None:
-    with two_in_sight(two, core_name) as (n1, n2):
+def test_over_a_real_server_quiet_groups_outlive_the_kill_of_their_leaders_node(two: TwoGroups, core: Any) -> None:
+    with two_in_sight(two, core.name) as (n1, n2):
         two.kill("n3")
         wait_until(lambda: not {"n3", None} & {*n1.leaders().values(), *n2.leaders().values()}, "new leaders of both")
         for group in ("a", "b"):
             n1.propose({"op": "put", "key": "k", "value": 3}, group=group).result(10)
         sleep_well(n1, n2)  # Without n3, whose return wakes them.
-        two.start("n3", core=core_name)
+        two.start("n3", core=core.name)
         with two.client("a") as client:
             wait_until(lambda: client.status()["nodes"][2]["applied"] == n1.status("a")["applied"], "n3 has caught up")
         sleep_well(n1, n2)
 
 
-@CORES
-def test_over_a_real_server_a_restart_of_the_leaders_node_wakes_its_groups(two: TwoGroups, core_name: str) -> None:
-    with two_in_sight(two, core_name) as (n1, n2):
+@pytest.mark.slow
+def test_over_a_real_server_a_restart_of_the_leaders_node_wakes_its_groups(two: TwoGroups, core: Any) -> None:
+    with two_in_sight(two, core.name) as (n1, n2):
         terms = {group: n1.status(group)["term"] for group in ("a", "b")}
         two.kill("n3")
-        two.start("n3", core=core_name)
+        two.start("n3", core=core.name)
         wait_until(lambda: all(n1.status(group)["term"] > terms[group] for group in terms), "both have elected anew")
         for group in ("a", "b"):
             n2.propose({"op": "put", "key": "k", "value": 4}, group=group).result(10)

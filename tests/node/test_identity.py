@@ -11,6 +11,7 @@ from raftplug.errors import WrongDirectory
 from raftplug.storage.records import MemoryStorage
 from raftplug.wire.frames import decode_frame
 from support import groups as many_groups
+from support.cores import other_core_is_slow
 from support.processes import PEERS
 
 OLDER = "a frame of an older or copied data directory of 'n1'"
@@ -180,6 +181,7 @@ def test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused(wo
         world.run(2_000)
 
 
+@other_core_is_slow
 def test_who_was_not_heard_for_many_lives_and_whose_first_frames_are_lost_is_asked_and_believed(world: World) -> None:
     world.cut.add("n1")
     for _ in range(150):

@@ -625,6 +625,7 @@ def test_the_command_of_the_documentation_works(tmp_path: Path, monkeypatch: pyt
     assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (2, "", 1)
 
 
+@pytest.mark.slow
 def test_from_the_command_line_the_transport_of_the_documentation_works_too(installed: Any, tmp_path: Path) -> None:
     installed("files-plugin", TRANSPORT)
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])

@@ -27,7 +27,7 @@ from raftplug.plugins import Plugins
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.memory import open_memory
 from support.pages import PLUGIN_GUIDE
-from support.processes import Running, installed, raftplug, refused, succeeded
+from support.processes import Running, installed, invoke, raftplug, refused, succeeded
 from support.processes import server as server
 from support.threads import no_threads, threads_started
 from support.waiting import wait_until
@@ -456,6 +456,7 @@ def raftplug_services():
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: EmbeddedServer, tmp_path: Path) -> None:
     path = installed(tmp_path, "appends", PLUGIN)
     where = ("--redis", server.url, "--group", "g")
@@ -474,7 +475,7 @@ def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: 
         number = int(wait_until(lambda: port.exists() and port.read_text(), "it listens"))
         with socket.create_connection(("127.0.0.1", number), PATIENCE_S) as client:
             assert client.recv(100) == b"'x'"
-        text = succeeded(raftplug("status", *where)).stdout
+        text = succeeded(invoke("status", *where)).stdout
         header, sound, broken = text.splitlines()[-3:]
         assert header.split() == ["NODE", "URL", "STATE", "RESTARTS", "ERROR"]
         assert sound.split() == ["n1", f"appends://{port}", "running", "0", "-"]

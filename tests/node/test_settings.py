@@ -12,7 +12,7 @@ import pytest
 from raftplug.errors import InvalidArgument
 from raftplug.settings import Settings
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.processes import Running, raftplug, refused, succeeded
+from support.processes import Running, invoke, raftplug, refused, succeeded
 from support.processes import server as server
 
 FIELDS = [field.name for field in dataclasses.fields(Settings)]
@@ -185,14 +185,14 @@ def test_a_node_takes_its_settings_from_file_and_environment(server: EmbeddedSer
     running = Running(tmp_path / "log", "node", *options, *more, "--config", str(file))
     try:
         running.wait_for_line("leads")
-        succeeded(raftplug("propose", *options, put % "x"))
-        refused(raftplug("propose", *options, put % ("x" * 40)), 1, "may have 40 bytes")
+        succeeded(invoke("propose", *options, put % "x"))
+        refused(invoke("propose", *options, put % ("x" * 40)), 1, "may have 40 bytes")
         # A client has the same variables.
-        refused(raftplug("propose", *options, put % "x", RAFTPLUG_MAX_TRANSITION_BYTES="10"), 1, "at most 10")
+        refused(invoke("propose", *options, put % "x", RAFTPLUG_MAX_TRANSITION_BYTES="10"), 1, "at most 10")
     finally:
         running.end()
     refused(raftplug("node", *options, *more, "--config", str(tmp_path / "none")), 2, "none", "No such file")
     file.write_text("[raftplug]\nheartbeat_ms = 0\n")
     refused(raftplug("node", *options, *more, "--config", str(file)), 2, "raftplug.toml", "heartbeat_ms")
-    line = refused(raftplug("read", *options, "{}", RAFTPLUG_HEARTBEAT_MS="x"), 2, "RAFTPLUG_HEARTBEAT_MS")
+    line = refused(invoke("read", *options, "{}", RAFTPLUG_HEARTBEAT_MS="x"), 2, "RAFTPLUG_HEARTBEAT_MS")
     assert "invalid duration" in line

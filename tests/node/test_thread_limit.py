@@ -20,6 +20,7 @@ from raftplug.node.loop_thread import LoopThread
 from raftplug.plugins import Plugins
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
+from support.cores import other_core_is_slow
 from support.processes import story
 from support.servers import inside
 from support.threads import Loop, assert_, no_threads
@@ -298,6 +299,7 @@ def meet_a_real_limit(url: str, base: str) -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="no /proc here")
+@other_core_is_slow
 def test_a_node_and_a_client_survive_a_real_limit_of_threads(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

@@ -19,6 +19,7 @@ from raftplug.settings import Settings
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
 from raftplug.wire.frames import Sender, decode_frame
+from support.cores import other_core_is_slow
 from support.world import GROUP, IDS, World
 
 
@@ -160,6 +161,7 @@ def test_a_leader_whose_disk_hangs_gives_up_the_lead_and_not_before_a_slow_one_w
     assert world.result(world.propose(new, {"add": 1})) == 3
 
 
+@other_core_is_slow
 def test_a_leader_whose_machine_is_stuck_hands_over_and_waits_longer_each_time(core: Any) -> None:
     world = World(core, settings=Settings(election_timeout_ms=100, heartbeat_ms=10))
     jobs: list[Any] = []

@@ -70,6 +70,7 @@ async def use(client: Client, level: Consistency, plain: Future, number: Future[
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_mypy_finds_exactly_the_wrong_names_values_and_result_types(tmp_path, pytestconfig):
     pytest.importorskip("mypy")
     root = pytestconfig.rootpath

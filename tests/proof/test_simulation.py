@@ -18,6 +18,7 @@ from raftplug import core as chosen_core
 from raftplug.testing.simulation import FAULTS, Register, Simulation
 from raftplug.testing.simulation.faults.table import LEASED, PARKED, THEMES, TIMED
 from raftplug.testing.simulation.report import PATHS
+from support.cores import other_core_is_slow
 from support.processes import raftplug, refused
 
 pytestmark = pytest.mark.sim
@@ -27,7 +28,7 @@ def _seeds(quick: int, count: int) -> list[Any]:
     return [pytest.param(seed, marks=pytest.mark.slow if seed >= quick else ()) for seed in range(count)]
 
 
-@pytest.mark.parametrize("seed", _seeds(6, 18))
+@pytest.mark.parametrize("seed", _seeds(3, 18))
 def test_no_invariant_is_violated_and_a_majority_recovers(both_cores: Any, seed: int) -> None:
     report = Simulation(seed, core=both_cores[seed % 2], events=4_000, nodes=(5, 3, 4)[seed % 3]).run()
     assert report.violation is None, f"{report.violation}; raftplug sim --seed {seed} --events 4000"
@@ -47,7 +48,7 @@ def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
     assert sum(each.operation["op"] == "get" for each in report.history) >= 300
 
 
-@pytest.mark.parametrize("seed", _seeds(4, 12))
+@pytest.mark.parametrize("seed", _seeds(2, 12))
 def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     python, cython = (
         Simulation(seed, core=core, events=4_000, nodes=(5, 3)[seed % 2], keep_trace=True).run() for core in both_cores
@@ -56,6 +57,7 @@ def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed:
     assert (python.trace_sha256, python.faults, python.events) == (cython.trace_sha256, cython.faults, cython.events)
 
 
+@other_core_is_slow
 def test_every_path_of_production_runs(core: Any) -> None:
     missing = set(PATHS) - (set() if core.name == chosen_core.name == "cython" else {"tail_commit"})
     for seed in range(60):

@@ -33,6 +33,7 @@ from raftplug.replica.results import Results
 from raftplug.replica.state_digests import KEPT, Digests
 from raftplug.settings import Settings
 from raftplug.testing.simulation import Batching
+from support.cores import other_core_is_slow
 from support.machines import (
     FOREVER,
     Adder,
@@ -310,6 +311,7 @@ def test_with_two_voters_the_leaders_state_is_right(core: Any) -> None:
     assert named(world) == {follower}
 
 
+@other_core_is_slow
 def test_who_was_named_by_a_leader_that_had_diverged_itself_serves_again(core: Any) -> None:
     """The leader's state counts as right while a majority says nothing; then the others show that it was not."""
     world = World(core, settings=Settings(digest_entries=10), machine=DigestedCounter)
@@ -445,6 +447,7 @@ def test_a_machine_that_waits_is_slow_once_it_holds_up_the_loop_or_does_so_again
     world.until(lambda: world.modes() == {"thread"})
 
 
+@other_core_is_slow
 def test_a_machine_that_is_fast_again_comes_back_to_the_loop_and_later_each_time(core: Any) -> None:
     world = Measured(core)
     for away_ms in (5_000, 10_000, 20_000):

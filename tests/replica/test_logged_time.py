@@ -12,6 +12,7 @@ from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, Overloaded, QueryFailed, TransitionFailed, Unavailable
 from raftplug.settings import Settings
 from raftplug.state_machine import Snapshot, StateMachine, Wait, abilities
+from support.cores import other_core_is_slow
 from support.world import World
 
 SECOND = 1_000_000
@@ -125,6 +126,7 @@ def test_an_alarm_rings_at_its_time_and_at_one_index(core: Any) -> None:
 
 
 @pytest.mark.parametrize("moves", [False, True])
+@other_core_is_slow
 def test_a_deadline_that_stays_in_the_past_is_reported_and_slows_nothing(core: Any, moves: bool) -> None:
     class Stuck(Alarms):
         calls = 0

@@ -39,6 +39,7 @@ from raftplug.state_machine import Snapshot, StateMachine, abilities
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.memory import MemoryCluster, MemoryHub
+from support.cores import other_core_is_slow
 from support.machines import FOREVER, once
 from support.pages import PLUGIN_GUIDE
 from support.world import GROUP, IDS, Counter, World
@@ -697,6 +698,7 @@ def _refuses(raised: Callable[[], BaseException], base: type) -> type:
 
 @pytest.mark.parametrize("base", [Kept, Piecewise])
 @pytest.mark.parametrize("name", [*STOPS, *RESULTS])
+@other_core_is_slow
 def test_a_machine_that_cannot_read_its_snapshot_is_a_typed_error_of_start(
     core: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, base: type
 ) -> None:

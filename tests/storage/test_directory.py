@@ -12,6 +12,7 @@ import signal
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -32,6 +33,7 @@ from raftplug.storage.interface import Piece, StoredSnapshot, Write
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
 from support.backups import written
+from support.cores import other_core_is_slow
 from support.directories import CLUSTER, GROUP, founded, term_of
 from support.ports import REFUSED_URL
 
@@ -178,20 +180,22 @@ def by_another_spelling(path: Path) -> Path:
 WAYS = {each.__name__: each for each in (all_but_the_data, by_a_symbolic_link, by_a_hard_link, by_another_spelling)}
 
 
-@pytest.mark.parametrize("core", ["python", pytest.param("cython", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    "way", [*list(WAYS)[:1], *(pytest.param(way, marks=pytest.mark.slow) for way in list(WAYS)[1:])]
+)
+@other_core_is_slow
 def test_two_processes_never_have_one_directory(
-    tmp_path: Path, begin: Callable[..., Process], way: str, core: str
+    tmp_path: Path, begin: Callable[..., Process], way: str, core: Any
 ) -> None:
-    first = begin(tmp_path / "n1", "new", core=core)
-    assert first.said == ["started", core]
+    first = begin(tmp_path / "n1", "new", core=core.name)
+    assert first.said == ["started", core.name]
     assert first.propose() == ["done", 1]
-    second = begin(WAYS[way](tmp_path / "n1"), core=core)
+    second = begin(WAYS[way](tmp_path / "n1"), core=core.name)
     assert second.said[:2] == ["refused", "DirectoryInUse"]
     assert "in use by" in second.said[2] and "\n" not in second.said[2]
     assert [first.propose() for _ in range(3)] == [["done", number] for number in (2, 3, 4)]
     assert first.end() == ["stopped", "None"]
-    third = begin(tmp_path / "n1", core=core)
+    third = begin(tmp_path / "n1", core=core.name)
     assert third.propose() == ["done", 5]
 
 
@@ -426,23 +430,11 @@ def closed(path: Path) -> None:
 
 
 def killed(path: Path) -> None:
-    with_a_snapshot(path, kill=True)
-
-
-def with_a_snapshot(path: Path, kill: bool = False) -> None:
-    code = f"""
-import os, sys
-from raftplug.storage.interface import Write
-from support import directories
-opened = directories.founded({str(path)!r})
-for term in range(1, 20):
-    opened.commit([Write("default", term, None)])
-if {kill}:
-    os._exit(0)
-opened.close()
-"""
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    subprocess.run([sys.executable, "-c", code], check=True, env=environment)
+    """What a killed process leaves: the files as they are while the directory is open."""
+    with tempfile.TemporaryDirectory() as other, contextlib.closing(founded(Path(other) / "n1")) as opened:
+        for term in range(1, 20):
+            opened.commit([Write(GROUP, term, None)])
+        shutil.copytree(Path(other) / "n1", path)
 
 
 def empty(path: Path) -> None:

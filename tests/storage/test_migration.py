@@ -110,6 +110,7 @@ def test_a_crash_at_any_step_leaves_one_format_complete(old, monkeypatch):
 
 @only_killed
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+@pytest.mark.slow
 def test_a_failed_write_at_any_step_loses_nothing(old, monkeypatch, code):
     expected, files, calls, failing = state_of(old, begin=False), files_of(old), [], 0
 

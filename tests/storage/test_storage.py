@@ -588,7 +588,7 @@ class Compared(RuleBasedStateMachine):
             assert self.snapshot is None or data_of(disk.now) == self.data
 
 
-test_memory_a_directory_and_a_list_agree_under_any_writes = Compared.TestCase
+test_memory_a_directory_and_a_list_agree_under_any_writes = pytest.mark.slow(Compared.TestCase)
 test_memory_a_directory_and_a_list_agree_under_any_writes.settings = settings(
     max_examples=40, stateful_step_count=25, deadline=None, suppress_health_check=list(HealthCheck)
 )
@@ -992,6 +992,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_kill_9_of_a_writing_process_loses_no_acknowledged_commit(real_disk: Disk) -> None:
     real_disk.found()
     generator, acknowledged = random.Random(9), 0

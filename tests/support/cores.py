@@ -19,3 +19,11 @@ def load_core(name: str) -> SimpleNamespace:
         if os.environ.get("RAFTPLUG_REQUIRE_EXT") == "1":
             pytest.fail(str(error))
         pytest.skip(str(error))
+
+
+other_core_is_slow = pytest.mark.parametrize(
+    "core",
+    [pytest.param(name, marks=() if name == cores.name else pytest.mark.slow) for name in ("python", "cython")],
+    indirect=True,
+)
+"""For a costly test: by default it runs on this process's core, and with `-m slow` on the other."""

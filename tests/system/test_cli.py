@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import redis
 
-from raftplug import Client
+from raftplug import Client, Node
 from raftplug.cli import built_in_commands, main
 from raftplug.cli.log import _shown
 from raftplug.constants import SESSION_CLOSE, TICK
@@ -42,15 +42,11 @@ def three(cluster: Cluster) -> Cluster:
 
 @pytest.fixture
 def one(cluster: Cluster, tmp_path: Path) -> Iterator[tuple[str, ...]]:
-    """A group "g" of one node, which is enough where nothing is killed: the options that name it."""
-    options = ("--redis", cluster.server.url, "--group", "g")
-    where = ("--data-dir", str(tmp_path / "solo"), "--machine", "kv", "--bootstrap", "--peers", "n1")
-    running = Running(tmp_path / "solo.log", "node", "--id", "n1", *where, *options)
-    try:
-        running.wait_for_line("leads")
-        yield options
-    finally:
-        running.end()
+    """A group "g" of one node in this process, for tests of other commands: the options that name it."""
+    url = cluster.server.url
+    with Node("n1", peers=["n1"], url=url, groups={"g": "kv"}, data_dir=tmp_path / "solo", bootstrap=True) as node:
+        wait_until(lambda: node.is_leader, "it leads")
+        yield "--redis", url, "--group", "g"
 
 
 def put(key: str, value: Any) -> str:
@@ -181,7 +177,7 @@ def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer
     node = Running(tmp_path / "log", "node", "--id", "n1", *where, *options, PYTHONPATH=path)
     try:
         node.wait_for_line("leads")
-        refused(raftplug("propose", *options, "1", "--timeout", "3"), 1, "may have been executed")
+        refused(invoke("propose", *options, "1", "--timeout", "3"), 1, "may have been executed")
         assert node.wait() == 1
     finally:
         node.end()
@@ -199,8 +195,8 @@ def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer
 
 def test_results_are_json_and_wrapped_when_an_object_is_asked_for(one: tuple[str, ...]) -> None:
     assert succeeded(raftplug("propose", *one, append("k", "é"))).stdout == '"\\u00e9"\n'
-    assert json.loads(succeeded(raftplug("propose", *one, "--json", append("k", "!"))).stdout) == {"result": "é!"}
-    assert json.loads(succeeded(raftplug("read", *one, "--json", get("k"))).stdout) == {"result": "é!"}
+    assert json.loads(succeeded(invoke("propose", *one, "--json", append("k", "!"))).stdout) == {"result": "é!"}
+    assert json.loads(succeeded(invoke("read", *one, "--json", get("k"))).stdout) == {"result": "é!"}
     assert read(one, "nothing") is None
 
 
@@ -211,18 +207,18 @@ def test_bytes_in_a_result_are_shown_in_base64(one: tuple[str, ...]) -> None:
 
 
 def test_what_the_machine_raises_is_the_result(one: tuple[str, ...]) -> None:
-    refused(raftplug("propose", *one, '{"op":"what"}'), 1, "ValueError", "op must be one of")
-    refused(raftplug("read", *one, '{"op":"what"}'), 1, "ValueError", "op must be one of")
+    refused(invoke("propose", *one, '{"op":"what"}'), 1, "ValueError", "op must be one of")
+    refused(invoke("read", *one, '{"op":"what"}'), 1, "ValueError", "op must be one of")
 
 
 def test_a_transition_in_a_named_session_is_executed_once(one: tuple[str, ...]) -> None:
     for _ in range(2):
-        succeeded(raftplug("propose", *one, "--session", "s", append("k", "x")))
+        succeeded(invoke("propose", *one, "--session", "s", append("k", "x")))
     assert read(one, "k") == "x"
 
 
 def test_a_redis_url_may_come_from_the_environment(one: tuple[str, ...]) -> None:
-    succeeded(raftplug("propose", *one[2:], put("k", 1), RAFTPLUG_REDIS=one[1]))
+    succeeded(invoke("propose", *one[2:], put("k", 1), RAFTPLUG_REDIS=one[1]))
 
 
 # -- propose - -------------------------------------------------------------------------------------------------------
@@ -440,7 +436,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
 
 
 def test_status_of_a_group_that_nobody_carries_is_an_error(server: EmbeddedServer) -> None:
-    refused(raftplug("status", "--redis", server.url, "--group", "nobody"), 1, "nobody")
+    refused(invoke("status", "--redis", server.url, "--group", "nobody"), 1, "nobody")
 
 
 def test_status_of_an_unreachable_redis_is_an_error_in_time() -> None:
@@ -453,7 +449,7 @@ def test_status_names_a_redis_that_has_not_answered_yet(timeout: str) -> None:
         server.pause()
         try:
             refused(
-                raftplug("status", "--redis", server.url, "--timeout", timeout),
+                invoke("status", "--redis", server.url, "--timeout", timeout),
                 1,
                 f"127.0.0.1:{server.port}: no answer",
             )
@@ -465,7 +461,7 @@ def test_status_names_a_redis_that_has_not_answered_yet(timeout: str) -> None:
 
 
 def doctor(*arguments: str, **environment: str) -> tuple[int, dict[str, dict[str, Any]]]:
-    done = raftplug("doctor", "--json", *arguments, **environment)
+    done = (raftplug if environment else invoke)("doctor", "--json", *arguments, **environment)
     report = json.loads(done.stdout.splitlines()[-1])
     assert report["ok"] == (done.returncode == 0)
     return done.returncode, {check["check"]: check for check in report["checks"]}
@@ -481,7 +477,7 @@ def test_doctor_checks_server_disk_and_core_and_leaves_nothing_behind(server: Em
     assert "median" in checks["fsync"]["found"]
     assert checks["core"]["found"].startswith("python: RAFTPLUG_CORE=python")
     assert list(tmp_path.iterdir()) == []
-    text = succeeded(raftplug("doctor", "--redis", server.url)).stdout
+    text = succeeded(invoke("doctor", "--redis", server.url)).stdout
     assert text.splitlines()[0].split() == ["CHECK", "RESULT", "FOUND", "ADVICE"]
 
 

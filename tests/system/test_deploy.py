@@ -169,6 +169,7 @@ def test_one_command_line_founds_restarts_and_replaces_a_volume(engine, server, 
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_sighup_reloads_secrets_and_a_bad_file_keeps_the_old(core, server, run, manager, tmp_path):  # noqa: F811
     pytest.importorskip("raftplug_http")
     [port] = free_ports(1)

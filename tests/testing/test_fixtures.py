@@ -26,6 +26,7 @@ def test_a_cluster_outlives_its_leader_and_its_redis(raftplug_cluster, raftplug_
         assert client.propose(1, timeout=60) == 3
 
 
+@pytest.mark.slow
 def test_two_clusters_of_a_test_stay_apart_and_carry_large_transitions(raftplug_cluster):
     sums, echo = raftplug_cluster(Sum), raftplug_cluster(Echo)
     data = random.Random(1).randbytes(500_000)

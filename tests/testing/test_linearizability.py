@@ -391,6 +391,7 @@ def test_what_a_true_store_did_is_linearizable_and_with_a_value_nobody_wrote_is_
         assert fits(verdict.order)
 
 
+@pytest.mark.slow
 def test_a_stale_read_late_in_a_long_history_is_found_and_named() -> None:
     history = simulate(1, 3000, keys=1, clients=3)
     end = max(each.returned or each.called for each in history)

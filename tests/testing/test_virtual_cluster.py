@@ -18,6 +18,7 @@ import raftplug
 from raftplug import Client, Future, Node, logged
 from raftplug.errors import Unavailable
 from raftplug.testing import ThreeNodes, VirtualCluster
+from support.cores import other_core_is_slow
 from support.processes import story
 from support.world import Counter
 
@@ -42,6 +43,7 @@ def expire_a_lease():
         assert second.obtain() and leader_and_term(cluster) == before
 
 
+@other_core_is_slow
 def test_a_lease_of_an_hour_ends_on_time_and_costs_no_election(core):
     story(core, expire_a_lease)
 
@@ -87,6 +89,7 @@ def count_messages():
         assert len(messages) < 1_000, "the heartbeats of two hours are 400,000 messages"
 
 
+@other_core_is_slow
 def test_renewals_keep_a_lease_for_hours_whose_heartbeats_are_skipped(core):
     story(core, count_messages)
 
@@ -200,6 +203,7 @@ def use_asyncio():
         cluster.run(main(cluster))
 
 
+@other_core_is_slow
 def test_asyncio_sleeps_and_times_out_in_virtual_time(core):
     story(core, use_asyncio)
 

@@ -440,16 +440,16 @@ def test_a_node_that_joins_without_the_key_is_told(start: Start) -> None:
 
 def test_the_commands_take_the_key_from_a_file(start: Start, valkey_server: EmbeddedServer, tmp_path: Path) -> None:
     key_file = tmp_path / "key"
-    succeeded(run("doctor", "--redis", valkey_server.url))
+    succeeded(invoke("doctor", "--redis", valkey_server.url))
     key_file.write_text("a-key-that-is-long-enough\n")
     start("n1", read_key_file(key_file), peers=("n1",))
     options = ("--redis", valkey_server.url, "--key-file", str(key_file))
-    assert succeeded(run("propose", *options, "1")).stdout == "1\n"
+    assert succeeded(invoke("propose", *options, "1")).stdout == "1\n"
     assert succeeded(run("propose", *options, "--session", "s", "-", stdin="1\n1\n")).stdout.startswith("2 ack")
     assert succeeded(invoke("read", *options, "null")).stdout == "3\n"
     assert "leader n1" in succeeded(invoke("status", *options)).stdout
     assert "n1" in succeeded(invoke("members", "list", *options)).stdout
-    assert "given" in succeeded(run("doctor", *options)).stdout
+    assert "given" in succeeded(invoke("doctor", *options)).stdout
 
 
 def test_doctor_says_that_a_key_is_missing() -> None:

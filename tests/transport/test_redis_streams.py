@@ -118,6 +118,7 @@ PROTOCOLS = pytest.mark.parametrize("protocol", ["2", "3"], ids=["RESP2", "RESP3
 
 
 @PROTOCOLS
+@pytest.mark.slow
 def test_ten_thousand_frames_each_way_arrive_in_order_and_none_twice(
     redis_server: EmbeddedServer, open_streams: Open, protocol: str
 ) -> None:

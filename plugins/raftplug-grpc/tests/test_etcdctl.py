@@ -60,6 +60,7 @@ def test_the_next_candidate_leads_when_the_first_resigns(address):
             assert two.stdout.readline().startswith("e/") and "one" not in etcdctl(address, "get --prefix e/")
 
 
+@pytest.mark.slow
 def test_make_mirror_moves_keys_in_from_etcd(address):
     with etcd() as source:
         etcdctl(source, "put m/old 1")
@@ -70,6 +71,7 @@ def test_make_mirror_moves_keys_in_from_etcd(address):
             wait_until(lambda: etcdctl(address, "get --prefix m/") == "m/new\n2\n", "the changes")
 
 
+@pytest.mark.slow
 def test_certificates_and_tokens_are_required(tmp_path):
     words = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=test"
     words += " -addext subjectAltName=IP:127.0.0.1 -keyout key -out pem"

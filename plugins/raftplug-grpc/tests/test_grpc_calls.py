@@ -139,6 +139,7 @@ def test_a_damaged_message_gets_an_answer_or_one_of_etcds_errors(etcd):
         assert etcd.channel.unary_unary("/etcdserverpb.KV/Txn").future(bytes(data)).code().value[0] in (0, 3, 5, 11)
 
 
+@pytest.mark.slow
 def test_the_quota_raises_an_alarm_and_streams_are_limited():
     with nodes(options="?streams=1", settings="max_state_bytes = 100000") as cluster:
         etcd = Stubs(cluster.address)

@@ -71,6 +71,7 @@ def status(url, *request):
 
 @seeded
 @given(data=st.data(), path=st.sampled_from(list(BODIES)))
+@pytest.mark.slow
 def test_no_body_is_a_server_error(url, data, path):
     body = data.draw(BODIES[path] | ODD | st.binary(max_size=8))
     assert status(url, "POST", path, body if type(body) is bytes else json.dumps(body).encode()) < 500
@@ -84,6 +85,7 @@ def test_no_body_is_a_server_error(url, data, path):
     query=st.dictionaries(st.sampled_from(["prefix", "limit", "level", "after"]), TEXT, max_size=2),
     headers=st.dictionaries(st.sampled_from(["Host", "Origin", "Authorization", "Last-Event-ID"]), TEXT, max_size=1),
 )
+@pytest.mark.slow
 def test_no_path_query_or_header_is_a_server_error(url, method, path, query, headers):
     pairs = "&".join(f"{name}={quote(value, encoding='latin-1')}" for name, value in query.items())
     assert status(url, method, f"{path}?{pairs}", None, headers) < 500

@@ -120,6 +120,7 @@ def test_a_watch_of_what_was_compacted_is_gone(cluster: Served) -> None:
     assert changes(f"{url}/watch?prefix=c&after={revision - 1}", 1)[0][0] == revision
 
 
+@pytest.mark.slow
 def test_slow_readers_delay_no_other_request(cluster: Served) -> None:
     """Streams that are not read, of more than the buffers of the sockets take."""
     url = cluster.urls["n1"]

@@ -42,6 +42,7 @@ def opened(url, path, body=None, headers=()):
 
 
 @both_paths
+@pytest.mark.slow
 def test_a_large_range_shows_one_revision(url, headers):
     with opened(url, "/v3/kv/range", ALL, headers) as response:
         assert ask(f"{url}/v3/kv/deleterange", ALL)[1]["deleted"] == "400"

@@ -18,6 +18,7 @@ PATIENCE_MS = 60_000
 CHROMIUM = shutil.which("chromium")
 pytestmark = [
     pytest.mark.process,
+    pytest.mark.slow,
     pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
 ]
 
@@ -145,7 +146,6 @@ def test_a_group_with_another_state_machine_has_a_page_without_keys(tmp_path: Pa
         page.close()
 
 
-@pytest.mark.slow
 def test_the_page_works_without_a_leader_and_says_what_to_do(tmp_path: Path, browser: Any) -> None:
     with served(tmp_path, 3) as cluster:
         ask(f"{cluster.urls['n1']}/key", {"kept": "1"})

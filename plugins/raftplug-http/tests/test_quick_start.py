@@ -14,6 +14,7 @@ PACKAGE = Path(__file__).parents[1]
 @pytest.mark.process
 @pytest.mark.server
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+@pytest.mark.slow
 def test_the_examples_run_as_printed():
     with dev() as cluster:
         for page in (PACKAGE / "README.md", PACKAGE.parents[1] / "docs/http.md"):

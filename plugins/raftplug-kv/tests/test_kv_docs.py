@@ -50,6 +50,7 @@ def test_every_example_prints_what_the_page_says(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.process
 @pytest.mark.server
+@pytest.mark.slow
 def test_the_readme_runs_as_written(capsys):
     blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", (Path(__file__).parents[1] / "README.md").read_text())
     printed = ""

@@ -108,6 +108,7 @@ class Calls:
 
 @pytest.mark.parametrize("is_free", [True, False])
 @pytest.mark.parametrize("name", CALLS)
+@pytest.mark.slow
 def test_a_call_that_is_cancelled_at_any_point_leaves_no_ticket(name: str, is_free: bool) -> None:
     resource, call = CALLS[name]
 

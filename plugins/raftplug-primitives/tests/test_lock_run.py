@@ -81,6 +81,7 @@ def test_a_terminated_waiter_withdraws_its_ticket(run, lock):
         assert runner.wait(PATIENCE_S) == 143 and len(lock.contenders()) == 1
 
 
+@pytest.mark.slow
 def test_hold_at_least_keeps_out_a_late_host(run):
     assert run("./missing").wait(PATIENCE_S) == 127
     assert run("--hold-at-least", "1h", "--ttl", "2", "true").wait(PATIENCE_S) == 0

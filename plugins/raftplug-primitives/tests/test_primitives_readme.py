@@ -50,6 +50,7 @@ def url(cluster):
     return cluster.redis
 
 
+@pytest.mark.slow
 def test_the_quick_start_runs_as_printed(cluster, tmp_path, capsys):
     assert "\nreport " in cluster.shell(blocks("sh"), tmp_path)
     for _ in range(2):
@@ -58,6 +59,7 @@ def test_the_quick_start_runs_as_printed(cluster, tmp_path, capsys):
     assert first < second
 
 
+@pytest.mark.slow
 def test_a_group_with_another_machine_is_named(url):
     with Client(url, "default") as client:
         for call in (Lock(client, "a").acquire, Lock(client, "a").locked, Election(client, "a").observe().__next__):

@@ -46,6 +46,7 @@ def connect(processes, port):
 
 
 @needs_beanstalkd
+@pytest.mark.slow
 def test_random_commands_get_the_replies_of_beanstalkd(tmp_path):
     assert len(beanstalkd_oracle.run(tmp_path, seed=2, count=2500, nodes=1)) >= 19
 

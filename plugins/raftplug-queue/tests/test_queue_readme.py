@@ -23,6 +23,7 @@ def cluster():
         yield running
 
 
+@pytest.mark.slow
 def test_the_quick_starts_run_as_printed(cluster, tmp_path):
     _, python, tasks, celery, beanstalkd = cluster.blocks
     for name, text in {"first": python, "tasks": tasks, "last": beanstalkd}.items():
@@ -31,6 +32,7 @@ def test_the_quick_starts_run_as_printed(cluster, tmp_path):
     assert all(text in output for text in ("sending welcome\nhello\n", "raftplug+redis://", "sum 5\n", "\ncelery "))
 
 
+@pytest.mark.slow
 def test_the_commands_change_and_show_a_tube(cluster):
     def run(line, group="queue"):
         return invoke("queue", *line.split(), "--redis", cluster.redis, "--group", group)

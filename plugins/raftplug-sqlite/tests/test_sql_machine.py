@@ -45,7 +45,7 @@ def db(tmp_path, monkeypatch):
     driven.machine.close()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.sim) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_replicas_agree_with_a_local_sqlite(seed):
     assert sql_oracle.run(seed) > 300
 

@@ -11,6 +11,7 @@ from support.dev import dev
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.slow
 def test_the_python_quick_starts_run_as_printed(tmp_path):
     with dev("--nodes", "1") as running:
         text = running.localized((Path(__file__).parents[1] / "README.md").read_text())
@@ -40,6 +41,7 @@ print(ticket["ready"], raftplug_sqlite.connect(client).execute("select a from t"
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_goes_on_and_an_exit_rolls_back_at_once(tmp_path):
     with dev("--nodes", "1") as running:
         for name, text in (("forks.py", FORKS), ("looks.py", LOOKS)):
