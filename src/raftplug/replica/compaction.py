@@ -236,7 +236,8 @@ class Compaction:
 
         That of a stop leaves the last entries on the disk, for `raftplug log`.
         """
-        return index - self._entries_to_keep(index) if self._steps.is_urgent else index
+        keep = min(self._entries_to_keep(index), self._settings.keep_entries) if self._steps.is_urgent else 0
+        return index - keep
 
     def _entries_to_keep(self, index: int) -> int:
         """How many entries up to a snapshot at `index` stay: replicas that fetch an older snapshot need them."""

@@ -72,6 +72,7 @@ class NodeProcess(Component, Process):
         self.timers: list[int] = []  # … and the events that were queued for turns, the last one first.
         self.term = self.commit = self.applied = 0
         self.turned_at = self.late_at = self.wall_us = 0
+        self.saved_through: dict[str, int] = {}  # By group: a snapshot up to this index may be that of a clean stop.
         self.led_from = self.elected_at = self.term_asked = self.term_campaigned = 0
         self.struck = self.waited = b""
         self._heartbeat_us = self.plan.settings.heartbeat_ms * MS

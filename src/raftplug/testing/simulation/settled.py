@@ -75,7 +75,11 @@ class Settled(Component):
             yield f"{who} holds {len(found - named)} pieces of no snapshot, and lacks {len(named - found)}"
         numbers = [number for number, _ in rows.scan("log", group)]
         base = process.node.drivers[group].snapshots.current if process.node is not None else None
-        if base is not None and len(numbers) > 1 and numbers[1] <= base.index + 1:
+        if base is None:
+            return
+        # The snapshot of a clean stop leaves the last entries for `raftplug log`.
+        kept = self.plan.settings.keep_entries if base.index <= process.saved_through.get(group, 0) else 0
+        if len(numbers) > 1 and numbers[1] <= base.index - kept + 1:
             yield f"{who} holds entries from {numbers[0]} on, and its snapshot covers all up to {base.index}"
 
 

@@ -63,6 +63,7 @@ class ProcessFaults(Kind):
         if node.node is None or node.incarnation != incarnation:
             return
         steps = [] if ended is None else ended
+        node.saved_through |= {group: driver.raft.log.last_index for group, driver in node.node.drivers.items()}
         if (any(steps) or self.world.quiet) and node not in self.world.turning:
             node.end(MS if self.world.quiet else self.down_for())
             return
