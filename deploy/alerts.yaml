@@ -19,9 +19,11 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }}: waiting for Redis or its cluster; see /readyz"
+          summary: "{{ $labels.node }}: waiting for its transport or its cluster; see /readyz"
       - alert: RaftplugNoLeader
-        expr: max by (job, group) (raftplug_has_leader) == 0
+        expr: >-
+          max by (job, group) (raftplug_has_leader) == 0
+          unless on (job, group) raftplug_problem{code="group_waiting"}
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -33,12 +35,48 @@ groups:
         annotations:
           summary: "{{ $labels.node }}, group {{ $labels.group }}: only {{ $value }} voters are reachable"
       - alert: RaftplugDataAtRisk
-        expr: raftplug_problem{code=~"disk_full|diverged"} == 1
+        expr: max by (job, node, code) (raftplug_problem{code=~"disk_full|disk_stuck|diverged|entries_lost"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }}, group {{ $labels.group }}: {{ $labels.code }}"
-      - alert: RaftplugProblem
-        expr: raftplug_problem{code!~"disk_full|diverged|voter_dead|voter_unreachable"} == 1
+          summary: "{{ $labels.node }}: {{ $labels.code }}; see raftplug status"
+      - alert: RaftplugGroupFailed
+        expr: raftplug_problem{code=~"group_failed|machine_differs"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }}, group {{ $labels.group }}: {{ $labels.code }}; see raftplug status"
+      - alert: RaftplugClientsCannotConnect
+        expr: max by (job, node, code) (raftplug_problem{code=~"connections_refused|address_unreachable|service_down|certificate_expired"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} reports {{ $labels.code }}; see raftplug status"
+      - alert: RaftplugNodeNeedsMaintenance
+        expr: max by (job, node, code) (raftplug_problem{code=~"disk_nearly_full|certificate_expiring|reload_failed"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }}: {{ $labels.code }}; see raftplug status"
+      - alert: RaftplugBackupOld
+        expr: count by (job) (max by (job, group) (raftplug_problem{code="backup_old"}) == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup of {{ $value }} groups is older than max_backup_age_ms"
+      - alert: RaftplugGroupWaiting
+        expr: max by (job, group) (raftplug_problem{code="group_waiting"}) == 1
+        for: 20m # A rolling restart that adds a group takes a while.
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} is configured but not founded; see raftplug status"
+      - alert: RaftplugProblem # Every other code, also those of plugins.
+        expr: >-
+          raftplug_problem{
+            code!~"voter_dead|voter_unreachable",
+            code!~"disk_full|disk_stuck|diverged|entries_lost|group_failed|machine_differs",
+            code!~"connections_refused|address_unreachable|service_down|certificate_expired",
+            code!~"disk_nearly_full|certificate_expiring|reload_failed|backup_old|group_waiting"
+          } == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -26,10 +26,10 @@ CODES: Final = {
     ),
     "node_silent": _Code(
         "The node does not answer, and no other node can tell whether it runs.",
-        "Check that it runs and reaches Redis. If its data directory is lost, use `raftplug members replace`.",
+        "Check that it runs, and its network connection.",
     ),
     "node_unreachable": _Code(
-        "The node runs, but this client or the other nodes do not hear it.", "Check its connection to Redis."
+        "The node runs, but this client or the other nodes do not hear it.", "Check its network connection."
     ),
     "voter_dead": _Code(
         "Neither this node nor the others hear a voter, so the group tolerates fewer failures.",
@@ -86,6 +86,42 @@ CODES: Final = {
         "The node acknowledges nothing because its disk is full.",
         "Free space on the disk of its data directory; the node resumes automatically.",
     ),
+    "disk_nearly_full": _Code(
+        "The disk of the data directory has less than min_free_disk_bytes free, and less than a tenth of its size.",
+        "Enlarge the disk, or free space outside the data directory.",
+    ),
+    "disk_stuck": _Code(
+        "The disk has not answered for eight election timeouts, so the node acknowledges nothing.",
+        "Check the volume and the kernel's log. If the disk does not recover, stop the node and give it a new one.",
+    ),
+    "certificate_expiring": _Code(
+        "A certificate of a service or of the TCP transport expires within certificate_warning_ms.",
+        "Replace the named file, and send the node SIGHUP.",
+    ),
+    "certificate_expired": _Code(
+        "A certificate of a service or of the TCP transport has expired, so new connections fail.",
+        "Replace the named file, and send the node SIGHUP.",
+    ),
+    "reload_failed": _Code(
+        "The node could not reload its key, tokens or certificates. It uses the previous ones, but could not restart.",
+        "Correct the named file, and send the node SIGHUP.",
+    ),
+    "connections_refused": _Code(
+        "A service or the TCP transport turns new connections away, for lack of file descriptors or of memory.",
+        "Raise the node's limit of open files, or reduce the number of clients.",
+    ),
+    "address_unreachable": _Code(
+        "Another node is connected to this one, but accepts no connections itself, so clients cannot reach it.",
+        "Check that node's listen and advertise options, its firewall, and its limit of open files.",
+    ),
+    "service_down": _Code(
+        "A service has failed and is being restarted, or blocks the event loop of the node's services.",
+        "Fix the named error, such as a port that is in use. Restart the node if a service keeps blocking.",
+    ),
+    "backup_old": _Code(
+        "The group's last backup is older than max_backup_age_ms, or there was none in that time.",
+        "Run `raftplug backup`, and find out why the scheduled one fails.",
+    ),
     "quota_reached": _Code(
         "The state is at or close to its quota, so writes that add data are refused.",
         "Delete data, or raise max_state_bytes on every node.",
@@ -127,6 +163,18 @@ CODES: Final = {
     "unknown": _Code("A problem without a code, as nodes of release 0.1.1 report them.", "See the node's log."),
 }
 
+_ON_EMPTY: Final = "start it on an empty one: it joins by itself while a quorum runs"
+_REMEDIES: Final = {
+    ("node_down", "auto_join"): f"Restart it on its data directory. If that is lost, {_ON_EMPTY}.",
+    ("voter_dead", "auto_join"): f"Restart that node, or reconnect it. If its data directory is lost, {_ON_EMPTY}.",
+    ("entries_lost", "auto_join"): f"Stop that member, move its data directory away, and {_ON_EMPTY}.",
+    ("not_member", "auto_join"): "Start the other members. If this node was removed, use `raftplug members add`.",
+    ("node_silent", "redis"): "Check that it runs and reaches Redis.",
+    ("node_unreachable", "redis"): "Check its connection to Redis.",
+    ("node_unreachable", "tcp"): "Check its listen and advertise options, its firewall, and its limit of open files.",
+}
+"""Remedies that replace the usual one, by code and by the node's transport or option."""
+
 
 class Problem(str):
     """The text of a problem, with a code and a remedy.  It is a `str`, so a transport can return it from `problems`.
@@ -153,6 +201,20 @@ class Problem(str):
 def coded(code: str, texts: Iterable[str]) -> list[Problem]:
     """Turn each text that has no code into a `Problem` with `code`."""
     return [text if isinstance(text, Problem) else Problem(code, text) for text in texts]
+
+
+def fitted(problems: Iterable[Problem], row: Mapping[str, Any]) -> list[Problem]:
+    """Adapt the usual remedies to the fields "transport" and "auto_join" of a node's status."""
+    traits = str(row.get("transport")), "auto_join" if row.get("auto_join") is True else ""
+
+    def fit(problem: Problem) -> Problem:
+        for trait in traits:
+            remedy = _REMEDIES.get((problem.code, trait))
+            if remedy is not None and problem.remedy == CODES[problem.code].remedy:
+                return Problem(problem.code, problem, remedy)
+        return problem
+
+    return [fit(problem) for problem in problems]
 
 
 def columns(texts: Iterable[str]) -> dict[str, list[Any]]:

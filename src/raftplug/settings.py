@@ -25,7 +25,14 @@ _NEAR: Final = 0.85  # A name that is this similar to a known one is a misspelli
 _FILE_BYTES: Final = 16 << 20
 _RENAMED: Final = {"quiet_after_ms": "quiesce_after_ms"}
 _BOOLEAN: Final = ("repair_log", "accept_changed_outcomes")
-_OPTIONAL: Final = ("quiesce_after_ms", "snapshot_entries", "digest_entries", "lease_ms")  # 0 or false disables them.
+_WARNINGS: Final = ("min_free_disk_bytes", "certificate_warning_ms", "max_backup_age_ms")
+_OPTIONAL: Final = (
+    "quiesce_after_ms",
+    "snapshot_entries",
+    "digest_entries",
+    "lease_ms",
+    *_WARNINGS,
+)  # 0 or false: off.
 _PER_SECOND: Final = {"ms": 10**3, "us": 10**6}
 CONFIG_VARIABLE: Final = "RAFTPLUG_CONFIG"
 OPTIONS: Final = {
@@ -125,6 +132,15 @@ class Settings:
     """Whether a restarted node continues when a replayed entry has a different outcome than before, because the
     state machine was edited. With 0 or false it stops instead. With 1 or true the new outcomes replace acknowledged
     ones, so set it for one start only; see docs/operations.md."""
+    min_free_disk_bytes: int = 4 << 30
+    """A node reports `disk_nearly_full` when the disk of its data directory has less free space than this, and less
+    than a tenth of its size. 0 disables the check."""
+    certificate_warning_ms: int = 14 * 86_400_000
+    """A node reports `certificate_expiring` this long before a certificate of its services or its TCP transport
+    expires; the default is 14 days. Lower it for short-lived certificates. With 0 it reports only expired ones."""
+    max_backup_age_ms: int = 0
+    """A node reports `backup_old` when a group's last backup is older than this, such as `"26h"`. With 0, backups are
+    neither recorded nor expected."""
 
     @classmethod
     def load(

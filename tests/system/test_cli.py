@@ -397,15 +397,18 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
 
     wait_until(healthy, "three nodes in status")
     status = json.loads(succeeded(three.run("status", "--json")).stdout)
-    assert list(status) == STATUS
-    assert all(set(node) == {*NODE, "problem_details", "metrics", "sizes", "peer_states"} for node in status["nodes"])
+    assert list(status) == [*STATUS, "cluster", "waiting", "backup_ms", "groups", "group_count"]
+    host = {"address", "urls", "disk", "certificates", "machine_version"}
+    keys = {*NODE, *host, "problem_details", "metrics", "sizes", "peer_states"}
+    assert all(set(node) == keys for node in status["nodes"])
     assert [node["id"] for node in status["nodes"]] == list(PEERS)
     assert status["quorum"] == {"needed": 2, "reachable": 3}
     text = succeeded(three.run("status")).stdout.splitlines()
     assert text[0] == f"group g: leader {leader}, term {status['term']}, quorum 2, 3 of 3 up, survives 1 more failure"
     assert text[1].split() == [name.upper() for name in NODE]
     assert text[5].split() == ["NODE", "STATE", "QUOTA", "HISTORY", "LOG", "SNAPSHOT", "SESSIONS"]
-    assert len(text) == 9 and all(" B " in line for line in text[6:])
+    assert all(" B " in line for line in text[6:9]) and all("iB of " in line for line in text[10:13])
+    assert len(text) == 15 and text[14].split()[:3] == ["g", "ok", leader]
 
     other = next(name for name in PEERS if name != leader)
     three.kill(other)
@@ -426,7 +429,7 @@ def test_status_tells_of_a_healthy_a_degraded_and_a_leaderless_group(three: Clus
     assert done.returncode == 1
     text = done.stdout.splitlines()
     assert text[0].startswith("group g: waiting for quorum: 1 of 3 up")
-    assert {line.startswith("remedy for ") for line in text[5:-2]} == {True}
+    assert {line.startswith("remedy for ") for line in text[5:-8]} == {True}
 
     three.kill(*three.nodes)
     done = three.run("status")

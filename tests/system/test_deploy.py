@@ -200,6 +200,11 @@ def test_sighup_reloads_secrets_and_a_bad_file_keeps_the_old(core, server, run, 
     reload()
     manager.expect("reload failed")
     assert node.stderr().count("reload failed") == 2
+    with Client(server.url, key=NEW) as client:
+        details = client.status(timeout=60)["nodes"][0]["problem_details"]
+    assert [each["code"] for each in details].count("reload_failed") == 2
+    metrics = get(url, trust, NEW)
+    assert all(name in metrics for name in ('code="reload_failed"', "disk_free_bytes{", "expiry_timestamp_seconds{"))
     assert node.end(signal.SIGTERM) == 0
     manager.expect("STOPPING=1")
 
@@ -267,6 +272,12 @@ def test_every_alert_fires_on_its_fault_and_none_without(tmp_path):
         "raftplug_reachable_voters": ("3", "2"),
         'raftplug_problem{code="disk_full"}': ("_", "1"),
         'raftplug_problem{code="slow_round_trip"}': ("_", "1"),
+        'raftplug_problem{code="group_failed"}': ("_", "1"),
+        'raftplug_problem{code="service_down"}': ("_", "1"),
+        'raftplug_problem{code="reload_failed"}': ("_", "1"),
+        'raftplug_problem{code="backup_old"}': ("_", "1"),
+        'raftplug_problem{code="group_waiting",group="new"}': ("_", "1"),
+        'raftplug_has_leader{group="new"}': ("_", "0"),
         "raftplug_leader_changes_total": ("9", "0+1"),
         "raftplug_lag": ("5", "20000"),
         "raftplug_proposals_failed_total": ("9", "0+600"),

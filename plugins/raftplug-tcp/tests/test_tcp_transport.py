@@ -239,7 +239,19 @@ def test_strangers_and_clients_cannot_crowd_out_nodes(net, monkeypatch):
     assert a._ticks <= 3  # Not by their timeout.
     clients = [net.open(f"~{number}", a) for number in range(13)]
     net.until(lambda: any("too many clients" in str(each.problems()) for each in clients))
+    assert [each.code for each in a.problems() if each.code != "transport"] == ["connections_refused"]
     net.flow(a, net.open("b", a))
+
+
+def test_a_member_that_connects_but_accepts_no_connection_is_reported(net, monkeypatch):
+    monkeypatch.setattr(transport, "TICK_S", 0.2)
+    a = net.open("a")
+    b = net.open("b", a, f"&advertise={REFUSED}")
+    net.flow(a, b)
+    (problem,) = net.until(a.problems)
+    assert problem.code == "address_unreachable" and f"b runs, but accepts no connection at {REFUSED}" in problem
+    net.kill(b)
+    net.until(lambda: [each.code for each in a.problems()] == ["transport"])
 
 
 def test_peers_that_do_not_read_take_bounded_memory(net, monkeypatch):

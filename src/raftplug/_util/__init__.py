@@ -3,6 +3,7 @@
 foreign.py     safe text of foreign objects and exceptions
 forks.py       objects in a forked child
 libraries.py   tells installed libraries from an application's own modules
+reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions
 syncs.py       the sync calls of each platform
 threads.py     starts threads, and knows which of them may wait

@@ -51,7 +51,7 @@ _SHORT_HELP: Final = {
     "node": "Run a node in the foreground.",
     "propose": "Propose one or more transitions and print the result.",
     "read": "Query a state machine and print the result.",
-    "status": "Show the leader, quorum and nodes of a group.",
+    "status": "Show the health of the nodes and of all groups.",
     "members": "List and change the members of a group.",
     "groups": "List, add and remove the groups of a cluster.",
     "snapshot": "Take a snapshot and compact the log.",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftplug.cli import options, output
-from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
 from raftplug.ids import Id, listed
 
 if TYPE_CHECKING:
@@ -82,6 +82,14 @@ def command(
                     raise type(error)(
                         f"group {group}: {error}; to leave it out, name the others with --group"
                     ) from None
+    for group in groups:
+        try:
+            with options.Target(url, group, prefix, key).connect() as client:
+                if not client.record_backup(find_s):
+                    break  # The groups share their nodes' settings.
+        except RaftplugError as error:
+            output.note(f"warning: the backup is complete, but group {group} has not recorded it: {error}")
+            break
     if as_json:
         click.echo(output.as_json({**done[0], "groups": done}), err=streams)
     else:

@@ -231,13 +231,15 @@ class _Control:
     def _reload(self, node: Node) -> None:
         from raftplug.kit.listener import reload_all
 
-        errors, key = reload_all(), None
+        errors, key, failure = reload_all(), None, None
         try:
             if self._key_file is not None and not Path(self._key_file).is_fifo():  # A pipe can be read only once.
                 key = read_key_file(self._key_file)
                 node.rotate_key(key)
         except (InvalidArgument, OSError) as error:
-            errors.append(InvalidArgument(text_of(error)))
+            failure = text_of(error)
+            errors.append(InvalidArgument(failure))
+        node.reload_error = failure  # Listeners report their own.
         for each in errors:
             _logger.error("reload failed, the previous content stays in use: %s", each)
         self.note = f"; reload failed: {errors[0]}" if errors else ""

@@ -1,31 +1,39 @@
-"""`raftplug status`: the leader, the number of failures that the group survives, and a row per node."""
+"""`raftplug status`: the leader, the number of failures that the group survives, the nodes and all groups."""
 
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
 from raftplug.cli import options, output
+from raftplug.cli.status_search import Search
 from raftplug.client.status import COLUMNS, has_quorum, own_problems
+from raftplug.client.status_groups import unavailable
 from raftplug.errors import RaftplugError
 from raftplug.problems import problems_in
-
-if TYPE_CHECKING:
-    from raftplug.client.client import Client
 
 _COLUMNS: Final = (*COLUMNS, "liveness", "problems")
 _OF_SERVICES: Final = ("url", "state", "restarts", "error")
 _SIZES: Final = ("state", "quota", "history", "log", "snapshot", "sessions")
+_OF_HOSTS: Final = ("node", "addresses", "disk_free", "certificate_expires", "machine_version")
+_OF_GROUPS: Final = ("group", "state", "leader", "term", "up", "machine", "machine_version", "problems")
+_MOST_GROUPS: Final = 20
 _WATCH_S: Final = 1.0
 
 
 @click.command("status")
 @options.request_options(3.0)  # The whole command takes less than 5 s.
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
-def command(target: options.Target, timeout: float, as_json: bool, watch: bool) -> None:
-    """Show the leader, quorum and nodes of a group.
+@click.option("--all-groups", is_flag=True, help="Exit with 1 unless every group has a leader and a quorum.")
+def command(target: options.Target, timeout: float, as_json: bool, watch: bool, all_groups: bool) -> None:
+    """Show the health of the nodes and of all groups.
+
+    The first line and the first two tables describe one group: --group, or the configured one. If there is neither, and
+    no group is named default, they describe the cluster's first group, and --all-groups is implied.
 
     Works without a leader. Unknown values are shown as a dash, or as null with --json. LAST, COMMIT and APPLIED are log
     indexes. LAG is the number of entries that a node is behind the leader. CONTACT_MS is the time since a follower
@@ -39,6 +47,10 @@ def command(target: options.Target, timeout: float, as_json: bool, watch: bool) 
     A second table shows each node's sizes: the state and its quota (max_state_bytes), the state machine's history, the
     log, the last snapshot, and the results cached in sessions. With --json they are bytes, under "sizes".
 
+    The next tables show each node's addresses, free disk space, first certificate to expire and installed machine
+    version, and then the groups, worst first: at most 20, or 100 with --json. A group that waits to be founded does not
+    affect the exit code.
+
     \b
     Exit codes: 0 a quorum of voters is up; 1 no quorum, or no node was found; 2 usage error.
 
@@ -46,19 +58,30 @@ def command(target: options.Target, timeout: float, as_json: bool, watch: bool) 
     Example:
       raftplug status --redis redis://localhost:6379 --group accounts
     """
+    is_named = click.get_current_context().get_parameter_source("group") is not ParameterSource.DEFAULT
     with target.connect() as client:
+
+        def ask() -> dict[str, Any]:
+            search = Search(target, is_named, timeout)
+            status = search.status(client)
+            if all_groups or status["group"] != target.group:
+                search.complete(status)
+            return status
+
         if watch:
-            _watch(client, timeout, as_json)
-        status = client.status(timeout=timeout)
+            _watch(ask, as_json)
+        status = ask()
         _show(status, as_json)
-    if not has_quorum(status):
+    if not (has_quorum(status) or status.get("waiting")):
+        raise click.exceptions.Exit(1)
+    if (all_groups or status["group"] != target.group) and (unavailable(status) or not status["groups"]):
         raise click.exceptions.Exit(1)
 
 
-def _watch(client: Client, timeout: float, as_json: bool) -> None:
+def _watch(ask: Callable[[], dict[str, Any]], as_json: bool) -> None:
     while True:
         try:
-            status = client.status(timeout=timeout)
+            status = ask()
         except RaftplugError as error:
             output.error(output.with_options(str(error)))  # The next attempt may succeed.
         else:
@@ -74,7 +97,8 @@ def _show(status: dict[str, Any], as_json: bool) -> None:
         return
     click.echo(output.clean(headline(status)))
     rows = [{**node, "problems": list(map(output.with_options, node["problems"]))} for node in status["nodes"]]
-    output.table(_COLUMNS, [[row.get(column) for column in _COLUMNS] for row in rows])
+    if rows:
+        output.table(_COLUMNS, [[row.get(column) for column in _COLUMNS] for row in rows])
     remedies: dict[str, list[str]] = {}
     for node in status["nodes"]:
         for remedy in dict.fromkeys(f"[{each.code}]: {each.remedy}" for each in problems_in(node)):
@@ -92,6 +116,50 @@ def _show(status: dict[str, Any], as_json: bool) -> None:
     ]
     if services:
         output.table(("node", *_OF_SERVICES), services)
+    hosts = [_host(node) for node in status["nodes"]]
+    if any(cell for host in hosts for cell in host[1:]):
+        output.table(_OF_HOSTS, hosts)
+    _show_groups(status)
+
+
+def _host(node: dict[str, Any]) -> list[Any]:
+    disk, dates = node.get("disk"), [each["expires"] for each in node.get("certificates", ())]
+    return [
+        node["id"],
+        [each for each in (node.get("address"), *node.get("urls", ())) if each],
+        disk and f"{output.size(disk['free'])} of {output.size(disk['total'])}",
+        _date(min(dates)) if dates else None,
+        node.get("machine_version"),
+    ]
+
+
+def _show_groups(status: dict[str, Any]) -> None:
+    groups = status.get("groups", [])[:_MOST_GROUPS]
+    if groups:
+        output.table(_OF_GROUPS, [_group(each) for each in groups])
+    if groups and (more := (status.get("group_count") or 0) - len(groups)) > 0:
+        click.echo(f"and {more:,} more groups, none of them in a worse state")
+    explained = {each.code for node in status["nodes"] for each in problems_in(node)}
+    for group in groups:
+        for each in group["problems"]:
+            if each["code"] not in explained:
+                explained.add(each["code"])
+                click.echo(output.clean(output.with_options(f"group {group['name']}, {each['node']}: {each['text']}")))
+                click.echo(output.clean(f"remedy [{each['code']}]: {each['remedy']}"))
+    if status.get("backup_ms"):
+        click.echo(output.clean(f"last backup of group {status['group']}: {_date(status['backup_ms'] // 1000)}"))
+    if status.get("cluster"):
+        click.echo(output.clean(f"cluster {status['cluster']}"))
+
+
+def _group(row: dict[str, Any]) -> list[Any]:
+    up = f"{row['up']} of {len(row['voters'])}" if row["voters"] else None
+    codes = list(dict.fromkeys(each["code"] for each in row["problems"]))
+    return [row["name"], row["state"], row["leader"], row["term"], up, row["machine"], row["machine_version"], codes]
+
+
+def _date(seconds: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(max(0, seconds), 1 << 38)))
 
 
 def _sizes(sizes: dict[str, int]) -> list[str | None]:
@@ -108,6 +176,8 @@ def headline(status: dict[str, Any]) -> str:
     needed, reachable = status["quorum"]["needed"], status["quorum"]["reachable"]
     up = f"{reachable} of {len(status['nodes'])} up"
     ours = own_problems(status)
+    if status.get("waiting"):
+        return f"group {status['group']}: waiting to be founded"
     if needed is None and ours:
         return f"group {status['group']}: state unknown, no node is reachable from this client: {ours[0]}"
     if needed is None:

@@ -3,7 +3,8 @@
 `client` has `Client`, the public class; `connection` has its transport and thread.  `loop` sends requests and takes the
 answers; `discovery` finds the nodes of the group.  `download` fetches a snapshot, `backup` writes it into a file,
 `restore` makes a new cluster of the file.  `status_request` asks the nodes for their status, `status` merges the
-answers.  `admin` changes members and leadership.  `assembly` makes the loop and its parts.
+answers, `status_groups` their summaries of all groups.  `admin` changes members and leadership.
+`assembly` makes the loop and its parts.
 `groups` lists the groups of a cluster.  `deprecated_loop` is the `ClientLoop` of earlier releases.
 """
 

@@ -14,7 +14,7 @@ from raftplug.client.connection import Runner
 from raftplug.client.download import Download
 from raftplug.constants import LIMIT
 from raftplug.core import Future
-from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, Unavailable, Unconfirmed
+from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, RaftplugError, Unavailable, Unconfirmed
 from raftplug.ids import Id, as_known, check_group, check_id
 from raftplug.operations import ChangeMembers, CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
 from raftplug.outcomes import may_take_effect, unconfirmed
@@ -28,6 +28,7 @@ _POLL_S: Final = 0.05
 """The pause before a request is repeated that was refused, or whose effect is not there yet."""
 _TRANSFER_AGAIN_S: Final = 1.0
 """The first pause between attempts to transfer the leadership."""
+_RECORD_S: Final = 5.0
 _CHANGES_NOTHING: Final = ("list", "known", "check", "plan")
 _MODES: Final = {(True, False): "force", (False, True): "check", (True, True): "plan"}  # By `force` and `dry_run`.
 _GROUP_FIELDS: Final = ("name", "machine", "state", "nodes")
@@ -223,7 +224,10 @@ class Admin:
         until = self._until(timeout)
         if not isinstance(file, Archive):
             with Archive(file, overwrite=overwrite) as archive:
-                return self.backup(archive, id=id, timeout=timeout, progress=progress)
+                done = self.backup(archive, id=id, timeout=timeout, progress=progress)
+            with suppress(RaftplugError):  # The backup is good; at worst the nodes report `backup_old`.
+                self.record_backup(min(_RECORD_S, self._left(until)))
+            return done
         if progress is not None and not callable(progress):
             raise InvalidArgument(f"progress must be a function of two numbers, not {short(progress)}")
         if id is not None:
@@ -242,6 +246,16 @@ class Admin:
             return describe(file.name, self._group, snapshot)
         finally:
             self._runner.call(download.close)
+
+    def record_backup(self, timeout: float | None = 10.0) -> bool:
+        """See `Client.record_backup`."""
+        until = self._until(timeout)
+        index = self._list_members(until)[1]
+        try:
+            self._repeat("force:group_backed_up", (), index, until)
+        except InvalidArgument:  # The leader has no `max_backup_age_ms`, or runs an earlier release.
+            return False
+        return True
 
     def _node(self, id: Id | None, until: float) -> Id:
         """`id`, or the leader's id if it is None.

@@ -329,6 +329,8 @@ class Client(forks.OfOneProcess):
     def status(self, timeout: float | None = 4.0) -> dict[str, Any]:
         """The status of the group, as `raftplug status --json` prints it.  It needs no leader.
 
+        "groups" has a row for each of the cluster's groups, at most 100 and the worst first; "group_count" counts all.
+
         Args:
             timeout: the longest wait, in seconds.  The call takes all of it if a node is silent although its peers
                 reach it; a node that no peer reaches delays the call by two election timeouts.
@@ -504,6 +506,18 @@ class Client(forks.OfOneProcess):
             StorageFailed, DiskFull: the file cannot be written.
         """
         return self._admin().backup(file, id=id, overwrite=overwrite, timeout=timeout, progress=progress)
+
+    def record_backup(self, timeout: float | None = 10.0) -> bool:
+        """Record that the group was backed up now, so that its nodes do not report `backup_old`.
+
+        `backup` does this itself, except into an `Archive`: call it once that is complete.
+
+        Returns: False if the group records no backups, because its leader has no `max_backup_age_ms`.
+
+        Raises:
+            Unavailable: no leader confirmed it in time.
+        """
+        return self._admin().record_backup(timeout)
 
     def forked(self) -> None:
         """In a forked child: leave the parent's thread and connection alone, and open new ones at the first use."""

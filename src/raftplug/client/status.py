@@ -10,8 +10,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from raftplug.client.status_groups import merge_groups
 from raftplug.ids import Id
-from raftplug.problems import Problem, coded, columns, problems_in
+from raftplug.problems import Problem, coded, columns, fitted, problems_in
 
 COLUMNS: Final = ("id", "role", "term", "last", "commit", "applied", "lag", "contact_ms", "core", "version")
 """The columns of a node's row, besides "problems", "problem_details", and optional ones such as "liveness"."""
@@ -61,7 +62,7 @@ def merge_status(
     for id in sorted({*rows, *voters} if rows else silent, key=_order):
         row = rows.get(id)
         if row is None:
-            nodes.append(_silent_row(id, rows, (ages_ms or {}).get(id), problems))
+            nodes.append(_silent_row(id, rows, (ages_ms or {}).get(id), problems, reference) | _host(id, {}, reference))
             continue
         shown = {column: row.get(column) for column in COLUMNS}
         if shown["role"] == "follower":  # Show whether it votes, and whether it holds a state.
@@ -85,7 +86,7 @@ def merge_status(
             shown["metrics"] = row["metrics"]
         if isinstance(row.get("sizes"), dict):
             shown["sizes"] = {name: size for name, size in row["sizes"].items() if type(size) is int}
-        nodes.append(shown)
+        nodes.append(shown | _host(id, row, reference))
     if any("peer_states" in row for row in rows.values()):  # Release 892cfac has no failure detector.
         for node in nodes:
             node["liveness"] = _state(rows, node["id"])
@@ -98,7 +99,47 @@ def merge_status(
         **{name: reference[name] for name in INFO if name in reference},
         "quorum": {"needed": needed, "reachable": reachable},
         "nodes": nodes,
+        **_cluster(rows, reference),
     }
+
+
+def _cluster(rows: Mapping[Id, dict[str, Any]], reference: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields that only nodes from release 0.3.0 on report."""
+    described = [row for row in (reference, *rows.values()) if "overview" in row]
+    if not described:
+        return {}
+    return {
+        "cluster": described[0].get("cluster"),
+        "waiting": all(row.get("waiting") for row in rows.values()),
+        "backup_ms": _number(described[0], "backup_ms"),
+        **merge_groups(rows),
+    }
+
+
+def _host(id: Id, row: Mapping[str, Any], reference: Mapping[str, Any]) -> dict[str, Any]:
+    """The addresses, disk and certificates of a node.  The cluster remembers the URLs of one that is silent."""
+    if "addresses" not in row and "addresses" not in reference:  # Before release 0.3.0.
+        return {}
+    found: dict[str, Any] = {"address": None, "urls": [], "disk": None, "certificates": []}
+    for urls in (each.get("addresses") for each in (reference, row)):
+        if isinstance(urls, dict) and str(id) in urls:
+            found["urls"] = _texts(urls, str(id))
+    match row:
+        case {"address": str(address)}:
+            found["address"] = address
+    match row:
+        case {"disk": {"free": int(free), "total": int(total)}}:
+            found["disk"] = {"free": free, "total": total}
+    for each in row["certificates"] if isinstance(row.get("certificates"), list) else ():
+        match each:
+            case {"file": str(file), "expires": int(expires)}:
+                found["certificates"].append({"file": file, "expires": expires})
+    return {**found, "machine_version": _number(row, "installed_machine_version")}
+
+
+def _number(row: Mapping[str, Any], column: str) -> int | None:
+    value = row.get(column)
+    return value if type(value) is int else None
 
 
 def info_in(row: object) -> dict[str, Any]:
@@ -124,9 +165,12 @@ def own_problems(status: Mapping[str, Any]) -> list[str]:
 
 
 def _silent_row(
-    id: Id, rows: Mapping[Id, dict[str, Any]], age_ms: float | None, problems: Sequence[str]
+    id: Id, rows: Mapping[Id, dict[str, Any]], age_ms: float | None, problems: Sequence[str], like: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """The row of a node that did not answer: "down" if the others do not hear it, "no answer" if that is unknown."""
+    """The row of a node that did not answer: "down" if the others do not hear it, "no answer" if that is unknown.
+
+    Its remedy assumes that it is configured as the node that gave the answer `like`.
+    """
     hear, miss, contact_ms = _contacts(rows, id)
     fresh = age_ms is not None and age_ms <= _FRESH_MS
     announced = f"it announced itself {(age_ms or 0) / 1000:.0f} s ago"
@@ -140,7 +184,8 @@ def _silent_row(
     else:
         code, text = "node_down", f"down: no answer, and {_named(miss, False)}, either"
     about_us = [Problem(each.code, f"{_OURS}{each}", each.remedy) for each in coded("transport", problems)]
-    return {**dict.fromkeys(COLUMNS), "id": id, "contact_ms": contact_ms, **columns([Problem(code, text), *about_us])}
+    found = columns(fitted([Problem(code, text), *about_us], like))
+    return {**dict.fromkeys(COLUMNS), "id": id, "contact_ms": contact_ms, **found}
 
 
 def _peer_states(row: Mapping[str, Any]) -> list[dict[str, Any]]:

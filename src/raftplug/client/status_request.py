@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from raftplug.client.status import is_heard, members_in, merge_status
+from raftplug.client.status_groups import is_pending
 from raftplug.core import Future, Requester
 from raftplug.errors import RaftplugError, Unavailable
 from raftplug.ids import Id
@@ -16,7 +17,7 @@ class StatusRequest:
     """One request for the status: asks every node, once in each election timeout, and merges the answers.
 
     It ends when every node has answered, at the deadline, or two election timeouts after the last new answer if no node
-    hears the silent ones.
+    hears the silent ones.  A node with many groups is asked again at once, until it has summarized them.
 
     Args:
         group: the group's name.
@@ -33,13 +34,16 @@ class StatusRequest:
         self._rows: dict[Id, dict[str, Any]] = {}
         self._silent: set[Id] = set()  # The nodes that were asked and have not answered.
         self._asked_at: dict[Id, int] = {}
+        self._unfinished: set[Id] = set()  # The nodes to ask again at once.
         self._heard = False
         self._give_up_at = deadline
 
     def due(self) -> int:
         """When `step` is due, microseconds."""
+        if self._unfinished:
+            return 0
         again = min(self._asked_at.values(), default=self._deadline) + self._timeout_us
-        return min(self._deadline, again, self._give_up_at if not self._is_any_silent_heard() else self._deadline)
+        return min(self._deadline, again, self._deadline if self._has_hope() else self._give_up_at)
 
     def step(
         self,
@@ -68,10 +72,11 @@ class StatusRequest:
         for id in wanted:
             if id not in self._rows:
                 self._silent.add(id)
-            if now - self._asked_at.get(id, now - self._timeout_us) >= self._timeout_us:
+            if id in self._unfinished or now - self._asked_at.get(id, now - self._timeout_us) >= self._timeout_us:
                 # A node that has answered is asked again, since it may hear a silent one by now.
                 self._asked_at[id] = now
                 self._ask(id, requester)
+        self._unfinished.clear()
         if self._heard:
             self._heard = False
             self._give_up_at = min(self._deadline, now + 2 * self._timeout_us)
@@ -88,12 +93,13 @@ class StatusRequest:
             self.future.set_exception(error)
 
     def _is_over(self, now: int) -> bool:
-        if now >= self._deadline or (self._rows and not self._silent):
+        if now >= self._deadline:
             return True
-        return bool(self._rows) and now >= self._give_up_at and not self._is_any_silent_heard()
+        return bool(self._rows) and (not self._silent or now >= self._give_up_at) and not self._has_hope()
 
-    def _is_any_silent_heard(self) -> bool:
-        return any(is_heard(self._rows, id) for id in self._silent)
+    def _has_hope(self) -> bool:
+        """Whether a silent node is heard by another, or a summary is under way."""
+        return any(is_heard(self._rows, id) for id in self._silent) or any(map(is_pending, self._rows.values()))
 
     def _ask(self, id: Id, requester: Requester) -> None:
         answer = Future()
@@ -103,6 +109,10 @@ class StatusRequest:
                 row = answer.result(0)
                 if isinstance(row, dict) and row.get("id") == id and isinstance(row.get("leader"), int | str | None):
                     self._heard = self._heard or id not in self._rows
+                    if is_pending(row):
+                        row["overview"] = self._rows.get(id, {}).get("overview")  # An earlier one will do.
+                    if is_pending(row):
+                        self._unfinished.add(id)
                     self._rows[id] = row
                     self._silent.discard(id)
 

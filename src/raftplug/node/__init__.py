@@ -12,6 +12,7 @@
 - `probes`: alive, suspect or dead.  `succession`: elections after a loss.
 - `campaigns`: how many elections at once.  `announcements`: the node's record in the directory.
 - `events`: observers.  `services`: servers of plugins.  `recovery`: a new cluster after a quorum is lost for good.
+- `health`: the node's disk, certificates and listeners.  `overview`: its summary of all groups.
 - `shutdown`: the snapshots of a clean stop.
 """
 

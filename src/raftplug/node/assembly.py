@@ -195,6 +195,7 @@ class Parts:
             alone_us=lambda id: self.claims.alone_us(id, loop.now),
             directory_of=self.incarnations.directory_of,
             more_status=loop.more_status,
+            overview=lambda: loop.overview.summary(),
             check=registry.check,
             describe=registry.describe,
             after_heartbeat=loop.after_heartbeat.__setitem__,

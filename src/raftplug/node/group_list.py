@@ -232,6 +232,15 @@ class GroupList:
                 groups.setdefault(group, GroupEntry(machine=str(machine)))
         return [[name, each.machine, _state(each, name in nodes), nodes.get(name, [])] for name, each in groups.items()]
 
+    def others(self) -> dict[str, tuple[str, str]]:
+        """The machine and state of each listed group that this node does not run; "unknown" if another one may."""
+        profiles, found = self._profiles.all(), {}
+        for group in self._entries.keys() - self._drivers.keys():
+            entry = self._entries[group]
+            state = _state(entry, any(group in profile.machines for profile in profiles))
+            found[group] = entry.machine, "unknown" if state == "active" else state
+        return found
+
     def change(self, holder: str, configuration: Configuration, name: Any, remove: bool, force: bool) -> Description:
         """The description of `holder` in which a group is removed, or added.
 

@@ -33,7 +33,9 @@ from raftplug.errors import (
 from raftplug.ids import NO_CLUSTER, Id, is_client
 from raftplug.node.assembly import Parts
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
+from raftplug.node.health import Health
 from raftplug.node.incarnations import incarnations_item
+from raftplug.node.overview import Overview
 from raftplug.node.registry import Declared
 from raftplug.problems import Problem
 from raftplug.replica.cluster_identity import greeting
@@ -169,6 +171,15 @@ class NodeLoop:
         self.registry = parts.make_registry(machines, declared)
         self._outcomes = parts.open_groups(machines, is_watched, self.registry)
         self.joining = parts.make_joining(declared.cluster)
+        self.health = Health(settings, parts.commit, executors.commit, wall_ms)
+        self.overview = Overview(
+            drivers=self.drivers,
+            machines=self.machine_names,
+            clock=clock,
+            misses=parts.probes.misses,
+            problems=lambda group: self.registry.problems(group) or self.joining.problems(group),
+            others=self.registry.groups.others,
+        )
 
     @property
     def cluster_id(self) -> bytes | None:
@@ -366,6 +377,7 @@ class NodeLoop:
             self._measurements.watch(self._peers.heard)
         self._find_lost(now)
         self.lanes.tick()
+        self.health.tick(now)
         for group in list(self.after_heartbeat):
             function = self.after_heartbeat.pop(group)
             if group in self.drivers:
@@ -521,6 +533,8 @@ class NodeLoop:
         }
         own = {"core": self.core.name, "version": VERSION, "peers": peers, "services": self.services(group)}
         own["peer_states"] = self._probes.plain()
+        own |= {"address": self.cluster.own_address(), **self.health.fields()}
+        problems += self.health.problems(now)
         driver = self.drivers.get(group)
         members, protocol = (driver.requester.nodes, driver.sessions.protocol.version) if driver else ((), 0)
         too_old, notes = self.releases.status(members, protocol, now)

@@ -15,6 +15,7 @@ from raftplug import core as chosen_core
 from raftplug._compat import StatusRow
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, notes_of, short, text_of, type_name
+from raftplug._util.reporters import Reporter, collecting
 from raftplug._util.threads import Executor, Worker
 from raftplug.adapters import subject_of
 from raftplug.arguments import check_consistency, seconds
@@ -26,6 +27,7 @@ from raftplug.facade import Steps, coroutine, sync
 from raftplug.ids import Id, as_known, check_group, check_id, check_ids, listed
 from raftplug.node.events import Event, Events, Subscription
 from raftplug.node.founding import Founding
+from raftplug.node.health import Host
 from raftplug.node.joining import ClusterFound
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.node.loop_thread import LoopThread
@@ -33,6 +35,7 @@ from raftplug.node.machines import Machines
 from raftplug.node.registry import Declared
 from raftplug.node.shutdown import LIMIT_US, Shutdown
 from raftplug.plugins import Plugins, default
+from raftplug.problems import Problem
 from raftplug.replica import results
 from raftplug.replica.applier import Query
 from raftplug.replica.driver import Driver
@@ -44,7 +47,7 @@ from raftplug.storage.place import note_place
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
 from raftplug.transport.key_policy import unsigned
 from raftplug.transport.memory import MemoryCluster, clock_of
-from raftplug.urls import Several
+from raftplug.urls import Several, scheme_of
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.description import cluster_name
 
@@ -168,11 +171,12 @@ class Node(forks.OfOneProcess):
         self._machines = Machines(groups, machine_options or {}, self._plugins, self._data_dir)
         self.group = next(iter(self._machines))
         """The default group of all methods."""
+        self._reporters: set[Reporter] = set()
         self._services: Services | None = None
         if serve:
             from raftplug.node.services import Services  # Imported here: only services need asyncio.
 
-            self._services = Services(self, serve, self._machines, self._plugins)
+            self._services = Services(self, serve, self._machines, self._plugins, self._reporters)
         self._settings = settings_of(settings)
         self._keys = list(cluster_keys(key))  # Shared with the loop; `rotate_key` changes it in place.
         self._key = key
@@ -208,6 +212,8 @@ class Node(forks.OfOneProcess):
         self._is_idle = False  # After the stop: no state machine is still at work.
         self.failure: BaseException | None = None
         """The error that stopped the node; None while it runs, and after `stop`."""
+        self.reload_error: str | None = None
+        """Set it while the program cannot reload a file, such as that of the key: `status` reports `reload_failed`."""
         forks.follow(self)
 
     def forked(self) -> None:
@@ -323,7 +329,20 @@ class Node(forks.OfOneProcess):
         loop.joining.may_move = self._url is not None
         if self._services is not None:
             loop.services = self._services.status
+        scheme = scheme_of(self._url) if self._url else None
+        loop.health.host = Host(
+            data_dir=self._data_dir,
+            transport="redis" if scheme and scheme.startswith(("redis", "valkey", "unix")) else scheme,
+            auto_join=self._founding.auto_join,
+            reporters=self._reporters,
+            problems=self._problems,
+        )
         return loop
+
+    def _problems(self) -> list[Problem]:
+        problems = [] if self._services is None else self._services.problems()
+        error = self.reload_error
+        return [*problems, Problem("reload_failed", f"reload failed: {error}")] if error else problems
 
     def _move(self, before: NodeLoop, storage: Storage, store: Worker, thread: LoopThread) -> NodeLoop:
         """Replace the loop of a node without entries by one at the address of the cluster that it has found."""
@@ -712,7 +731,8 @@ class Node(forks.OfOneProcess):
 
     def _open_cluster(self, own_id: Id, names: bytes) -> Cluster:
         options = {"own_id": own_id, "cluster": names, "prefix": self._prefix, "settings": self._settings}
-        return with_defaults(self._plugins.open_cluster(self._url or "", signed=bool(self._keys), **options))
+        with collecting(self._reporters):
+            return with_defaults(self._plugins.open_cluster(self._url or "", signed=bool(self._keys), **options))
 
     def _run(self, loop: NodeLoop, thread: LoopThread) -> None:
         while not self._stopping:

@@ -199,8 +199,8 @@ class Registry:
                 self._mark_ready(driver)
                 driver.directory_ids.reconsider()
 
-    def status(self, group: str) -> tuple[dict[str, Any], list[Problem]]:
-        """The fields that this part adds to a group's status, and its problems."""
+    def problems(self, group: str) -> list[Problem]:
+        """The problems that this part finds in a group."""
         driver, problems = self._drivers.get(group), []
         if driver is not None and description_of(driver.raft.configuration).machine is None:
             for id, machine in self._other_machines(group, driver.raft.configuration).items():
@@ -209,9 +209,15 @@ class Registry:
         reason = self.groups.obstacle(group)
         if reason is not None:
             problems.append(Problem("group_waiting", f"the group is not founded yet: {reason}"))
+        return problems
+
+    def status(self, group: str) -> tuple[dict[str, Any], list[Problem]]:
+        """The fields that this part adds to a group's status, and its problems."""
+        driver, problems = self._drivers.get(group), self.problems(group)
+        is_waiting = any(each.code == "group_waiting" for each in problems)
         name = self.names[-1] if self.names else None
         addresses = self.groups.addresses(driver.raft.configuration.members() if driver else ())
-        return {"cluster": name, "addresses": addresses, "waiting": reason is not None}, problems
+        return {"cluster": name, "addresses": addresses, "waiting": is_waiting}, problems
 
 
 def _replicas(configuration: Configuration) -> list[Id]:

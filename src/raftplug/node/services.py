@@ -20,10 +20,12 @@ from typing import Any, Final, Protocol
 from raftplug import urls
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, trace_of
+from raftplug._util.reporters import Reporter, collecting
 from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, listed
 from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets
+from raftplug.problems import Problem
 
 _logger = logging.getLogger("raftplug")
 _BACKOFF_S: Final = (0.1, 30.0)  # Before the first restart, and the longest; a service that ran for longer is sound.
@@ -94,15 +96,18 @@ class Services:
             that the service can serve.
         groups: the state machines that the node carries.
         plugins: have the services, by URL scheme.
+        reporters: gets the listeners of the services while they listen.
 
     Raises:
         InvalidArgument: one of them is no URL, or stands twice, no plugin serves it, or the node lacks its group.
     """
 
-    def __init__(self, node: _Node, urls: Iterable[str], groups: Machines, plugins: Plugins) -> None:
+    def __init__(
+        self, node: _Node, urls: Iterable[str], groups: Machines, plugins: Plugins, reporters: set[Reporter]
+    ) -> None:
         if isinstance(urls, str):
             raise InvalidArgument("serve= must be a list of URLs")
-        self._node, self._groups, self._plugins = node, groups, plugins
+        self._node, self._groups, self._plugins, self._reporters = node, groups, plugins, reporters
         self._standby: Services | None = None
         self._services = [_Service(url, groups, plugins) for url in urls]
         if len({each.url for each in self._services}) < len(self._services):
@@ -144,7 +149,7 @@ class Services:
     def standby(self, reason: Callable[[], str]) -> Iterator[None]:
         """Run the `standby` of the services that have one, until `start` or the end of the block."""
         able = [each.url for each in self._services if hasattr(each.serve, "standby") and not self._beat_at]
-        standby = self._standby = Services(self._node, able, self._groups, self._plugins)
+        standby = self._standby = Services(self._node, able, self._groups, self._plugins, set())
         for each in standby._services:
             each.serve = partial(each.serve.standby, reason=reason)
         try:
@@ -199,6 +204,15 @@ class Services:
             if each.group == group
         ]
 
+    def problems(self) -> list[Problem]:
+        """The services that accept no connections."""
+        if self._stopping or not self._beat_at:
+            return []
+        if time.monotonic() - self._beat_at > _BLOCKED_S:
+            return [Problem("service_down", "a service blocks the event loop of all services")]
+        down = (each for each in self._services if each.error is not None and not each.is_running)
+        return [Problem("service_down", f"service {each.shown} is restarting: {each.error}") for each in down]
+
     # ------------------------------------------------- in the services' thread
 
     def _run(self) -> None:
@@ -218,8 +232,9 @@ class Services:
     async def _serve(self) -> None:
         """Keep the services running until `stop`, then cancel every task of the loop."""
         this = asyncio.current_task()
-        for each in self._services:
-            each.task = asyncio.create_task(self._keep(each))
+        with collecting(self._reporters):
+            for each in self._services:
+                each.task = asyncio.create_task(self._keep(each))
         while not self._stopping:
             self._beat_at = time.monotonic()
             with contextlib.suppress(TimeoutError, asyncio.CancelledError):

@@ -136,7 +136,7 @@ def make_driver(
         compaction=compaction,
         waits=waits,
         upgrades=upgrades,
-        status=driver.status,
+        status=lambda: {**driver.status(), "overview": context.node.overview()},
     )
 
     driver.attach(

@@ -86,6 +86,7 @@ class NodeView:
         alone_us: counts a request to join under a member's id; for how long only its process was heard there, µs.
         directory_of: the data directory that was last heard under an id.
         more_status: fields of a group's `Driver.status` that only the node knows.
+        overview: the node's summary of all groups, which other processes get with the status.
         check: raises WrongDirectory if the node contradicts the description in a group's configuration.
         describe: the description that a group's leader should store with these members.
         after_heartbeat: has the loop visit a group at the next heartbeat, and call a function; None if it cannot.
@@ -103,6 +104,7 @@ class NodeView:
     alone_us: Callable[[Id], int] = lambda id: 0
     directory_of: Callable[[Id], bytes | None] = lambda id: None
     more_status: Callable[[str], dict[str, Any]] = lambda group: {}
+    overview: Callable[[], dict[str, Any] | None] = dict
     check: Callable[[str, Configuration], None] = lambda group, configuration: None
     describe: Callable[[str, Configuration], Description] = lambda group, configuration: description_of(configuration)
     after_heartbeat: Callable[[str, Callable[[], None]], None] | None = None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftplug.constants import MALFORMED, MOVED, OK, REFUSED_NOT_LEADER, UNKNOWN
 from raftplug.errors import ChangeRefused, InvalidArgument, NotLeader, Overloaded, WrongDirectory
 from raftplug.ids import Id, as_known, check_id, is_client
+from raftplug.replica.backups import Backups
 from raftplug.replica.environment import Context
 from raftplug.replica.live_quorum import LiveQuorum
 from raftplug.replica.replacement import ADMITTED, REMOVED, Replacement, role_of
@@ -87,12 +88,14 @@ class Membership:
     Attributes:
         is_witness: whether this member keeps no state machine; None until a committed configuration names it.  Until
             then nothing is executed: a new member receives entries before it receives the one that names it.
+        backups: the group's record of its last backup.
         waiting: the index of the first entry of each change, and its caller.
     """
 
     def __init__(self, context: Context) -> None:
         self.is_witness: bool | None = None
         self.waiting: list[tuple[int, RemoteCaller]] = []
+        self.backups = Backups(context)
         self._group = context.group
         self._raft = context.raft
         self._cluster_identity = context.node.cluster_identity
@@ -113,9 +116,9 @@ class Membership:
             caller: gets the members and the index of their configuration.
             action, members: see `plan`.  Also `join` with the caller's directory id in hexadecimal, `renew` with one
                 id (see `Replacement`), and `known`, which fails unless the ids are present or former members.
-                `groups` lists the cluster's groups, `add_group` and `remove_group` take the name of one.  The prefix
-                `force:` skips the checks against mistakes, `check:` only answers with the planned members, and
-                `plan:` does both.
+                `groups` lists the cluster's groups, `add_group` and `remove_group` take the name of one, and
+                `group_backed_up` records a backup.  The prefix `force:` skips the checks against mistakes, `check:`
+                only answers with the planned members, and `plan:` does both.
             index: of the configuration that the request was made for, so that a recorded request changes nothing.
 
         Raises:
@@ -177,9 +180,12 @@ class Membership:
 
     def _plan(self, action: str, members: list[Any], force: bool) -> Configuration:
         now = self._raft.configuration
-        if action not in ("add_group", "remove_group") or self._groups is None or len(members) != 1:
+        if action == "group_backed_up":
+            wanted = self.backups.record()
+        elif action in ("add_group", "remove_group") and self._groups is not None and len(members) == 1:
+            wanted = self._groups.change(self._group, now, members[0], action == "remove_group", force)
+        else:
             return plan(now, action, members)
-        wanted = self._groups.change(self._group, now, members[0], action == "remove_group", force)
         return plan(now, "list", []) if wanted == description_of(now) else with_description(now, wanted)
 
     def _begin(self, target: Configuration, directory_ids: dict[Id, bytes]) -> int:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from raftplug.constants import LEADER, LIMIT, ROLE_NAMES
 from raftplug.core.error_texts import DIVERGED_REMEDY
 from raftplug.ids import Id
-from raftplug.problems import Problem, coded, columns
+from raftplug.problems import Problem, coded, columns, fitted
 from raftplug.replica.replay import entries_named
 from raftplug.replica.state_digests import Divergence
 from raftplug.replica.stuck import TIMEOUTS
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from raftplug.replica.versions import Versions
     from raftplug.replica.waits import Waits
     from raftplug.settings import Settings
-
-"""For a replica that has diverged."""
 
 
 class _Driver(Protocol):
@@ -159,6 +157,8 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     entries = driver.applied - raft.log.base_index
     if not driver.applier.abilities.snapshots and entries > driver.settings.snapshot_entries > 0:
         yield Problem("no_snapshots", "the state machine makes no snapshots: the log is never compacted")
+    if (old := driver.membership.backups.problem()) is not None:
+        yield old
     if driver.compaction.failed:
         yield Problem("snapshot_failed", "the state machine failed to make a snapshot")
     if driver.applier.problem is not None:
@@ -187,6 +187,11 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
         yield Problem("snapshot_install", f"fetches the snapshot at {download.snapshot.index}: {pieces}")
     elif loading is not None:
         yield Problem("snapshot_install", f"loads the snapshot at {loading.snapshot.index}")
+
+
+def own_problems(driver: _Driver) -> list[Problem]:
+    """The problems of a replica, without those of its node and its connections."""
+    return list(_problems(driver, _sizes(driver)))
 
 
 def _connectivity(driver: _Driver, peers: list[dict[str, Any]]) -> Iterator[Problem]:
@@ -240,11 +245,13 @@ def status(driver: _Driver) -> dict[str, Any]:
         "protocol": driver.applier.sessions.protocol.version,
         "epoch": driver.applier.sessions.protocol.epoch,
         "machine_version": driver.applier.abilities.shown_version(driver.applier.sessions.tick.version),
+        "installed_machine_version": driver.applier.abilities.shown_version(driver.applier.abilities.version),
         "voters": list(raft.configuration.voters),
         "learners": list(raft.configuration.learners),
         "witness": bool(driver.is_witness),
         "sizes": sizes,
-        **columns(problems),
+        "backup_ms": driver.membership.backups.last_ms() or None,
+        **columns(fitted(problems, more)),
         "notes": notes + more.get("notes", []),
         "metrics": {
             **more.get("metrics", {}),

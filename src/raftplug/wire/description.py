@@ -109,12 +109,14 @@ class Description(NamedTuple):
         cluster: the cluster's name; empty if it has none.
         groups: every group of the cluster, by name; empty unless this group holds the list.
         services: the URLs that each member serves, by the text of its id; a member is missing until it has reported.
+        backup_ms: the Unix time of the group's last recorded backup; 0 if there is none.
     """
 
     machine: MachineName | None = None
     cluster: str = ""
     groups: Mapping[str, GroupEntry] = {}
     services: Mapping[str, list[str]] = {}
+    backup_ms: int = 0
 
     def encode(self) -> bytes:
         rows: dict[GroupEntry, list[str]] = {}
@@ -122,7 +124,8 @@ class Description(NamedTuple):
             rows.setdefault(self.groups[name], []).append(name)
         machine = self.machine.plain() if self.machine else None
         groups = [[*entry, names] for entry, names in rows.items()]
-        return codec.encode([machine, self.cluster, groups, dict(sorted(self.services.items()))])
+        backup = [self.backup_ms] if self.backup_ms else []
+        return codec.encode([machine, self.cluster, groups, dict(sorted(self.services.items())), *backup])
 
 
 def description_of(configuration: Configuration) -> Description:
@@ -137,14 +140,15 @@ def _decode(note: bytes) -> Description:
     except MalformedMessage:
         return Description()
     match data:
-        case [machine, str(cluster), list(rows), dict(services), *_]:
+        case [machine, str(cluster), list(rows), dict(services), *more]:
             groups: dict[str, GroupEntry] = {}
             for row in rows:
                 match row:
                     case [int(removals), bool(is_founded), bytes(founders), str(name), list(names)] if removals >= 0:
                         groups |= dict.fromkeys(texts_in(names), GroupEntry(removals, is_founded, founders, name))
             urls = {id: texts_in(each) for id, each in services.items() if type(id) is str}
-            return Description(MachineName.from_plain(machine), cluster, groups, urls)
+            backup_ms = more[0] if more and type(more[0]) is int else 0
+            return Description(MachineName.from_plain(machine), cluster, groups, urls, backup_ms)
     return Description()
 
 

@@ -28,6 +28,7 @@ _IDLE_S: Final = 30.0  # Without a request the others are not asked any more.
 _PATIENCE_S: Final = 2.0
 _MOST_GROUPS: Final = 100
 _MOST_GAUGES: Final = 200
+_MOST_PROBLEMS: Final = 20  # Of other groups.
 _OF_CLIENT: Final = "this client: "
 
 
@@ -110,8 +111,10 @@ class Cluster:
                 except RaftplugError as error:
                     found = await asyncio.to_thread(self._alone, str(error))
                 gauges = await self._gauges()
-                if self._samples:  # Only the newest sample keeps its gauges.
-                    self._samples[-1][1]["gauges"] = []
+                if self._samples:  # Only the newest sample keeps its gauges, and the details of its groups.
+                    old = self._samples[-1][1]
+                    old["gauges"] = []
+                    old["groups"] = [{"name": each["name"], "leader": each["leader"]} for each in old["groups"]]
                 self._count += 1
                 self._samples.append((self._count, self._complete(found) | gauges))
                 self._news.set()
@@ -145,7 +148,7 @@ class Cluster:
         return {"group": self._group, **known, "quorum": quorum, "nodes": [row]}
 
     def _complete(self, found: Json) -> Json:
-        """The status of the group, with what hraftd gives, URLs, remedies, and the other groups of this node."""
+        """The status of the group, with what hraftd gives, URLs, remedies, and all groups."""
         problems: dict[tuple[Any, str], Json] = {}
         for row in found["nodes"]:
             for service in row.get("services", ()):
@@ -156,7 +159,17 @@ class Cluster:
                 own = text.removeprefix(_OF_CLIENT)  # Of the client that asks: it is in this process.
                 node = row["id"] if own == text else self._node.id
                 problems[node, own] = {"node": node, "code": text.code, "text": own, "remedy": text.remedy}
-        leaders = self._node.leaders()
+        groups, count = found.get("groups"), found.get("group_count")
+        if not groups:
+            leaders = self._node.leaders()
+            groups = [{"name": name, "leader": leader} for name, leader in islice(leaders.items(), _MOST_GROUPS)]
+            count = len(leaders)
+        others = (
+            {**problem, "group": each["name"]}
+            for each in groups
+            if each["name"] != self._group
+            for problem in each.get("problems", ())
+        )
         members = [{"id": row["id"], "address": self.urls.get(row["id"], "")} for row in found["nodes"]]
         no_leader = {"id": "", "address": ""}
         return {
@@ -167,8 +180,9 @@ class Cluster:
             "term": found["term"],
             "quorum": found["quorum"],
             "nodes": [{**row, "url": self.urls.get(row["id"])} for row in found["nodes"]],
-            "problems": list(problems.values()),
-            "groups": [{"name": name, "leader": leader} for name, leader in islice(leaders.items(), _MOST_GROUPS)],
-            "group_count": len(leaders),
+            "problems": [*problems.values(), *islice(others, _MOST_PROBLEMS)],
+            "cluster": found.get("cluster"),
+            "groups": groups,
+            "group_count": count,
             "at": time.time_ns() // 1_000_000,
         }

@@ -44,14 +44,18 @@ METRICS: Final = {
     "sessions_bytes": "Size of the results that client sessions keep.",
     "snapshot_index": "Index of the last snapshot; 0 without one.",
     "snapshot_timestamp_seconds": "Unix time at which this process last made or installed a snapshot.",
+    "backup_timestamp_seconds": "Unix time of the group's last backup; it is recorded only with max_backup_age_ms.",
     "problem": "1 for each `code` among the node's problems.",
     "reachable_voters": "Voters that the node hears, itself included.",
     "gauges_failed": "1 if some of the state machine's own gauges are missing; /status has the reason.",
     "leader_changes_total": "Number of leader changes that the node has seen.",
     "proposals_failed_total": "Proposals that the node refused for overload, or that ended without a result.",
     "commit_seconds": "Time from the leader's append of an entry to its commit; sampled one entry at a time.",
-    "started": "0 while the node waits for Redis or opens its data directory, then 1.",
+    "started": "0 while the node waits for its transport or opens its data directory, then 1.",
     "build_info": "1, with the labels `version` and `core`.",
+    "disk_free_bytes": "Free space on the disk of the data directory.",
+    "disk_total_bytes": "Size of the disk of the data directory.",
+    "certificate_expiry_timestamp_seconds": "Unix time at which the certificate in a `file` expires.",
     "peers": "Other nodes that share a group with the node.",
     "reachable_peers": "Peers that the node hears directly.",
     "peer_state": "1 for the present `state` of each `peer`: alive, suspect or dead.",
@@ -111,11 +115,12 @@ class _Scrape(Collector):
             **{name: measured[name] for name in ("sessions", "waiting", "snapshot_index")},
             **{f"{name}_total": measured[name] for name in ("leader_changes", "proposals_failed")},
             "is_leader": row["role"] == "leader",
-            "has_leader": "no_leader" not in codes,
+            "has_leader": "no_leader" not in codes and not row["waiting"],
             "problems": len(row["problems"]),
             "voters": len(row["voters"]),
             "reachable_voters": len(reachable.intersection(row["voters"])),
             "snapshot_timestamp_seconds": measured["snapshot_ms"] and measured["snapshot_ms"] / 1000,
+            "backup_timestamp_seconds": row["backup_ms"] and row["backup_ms"] / 1000,
             "gauges_failed": reading.error is not None,
             **reading.store,
         }
@@ -136,6 +141,10 @@ class _Scrape(Collector):
         measured, peers = row["metrics"], row["peer_states"]
         self.add(group, "started", 1)
         self.add(group, "build_info", 1, version=row["version"], core=row["core"])
+        for name, size in (row["disk"] or {}).items():
+            self.add(group, f"disk_{name}_bytes", size)
+        for file, expires in {each["file"]: each["expires"] for each in reversed(row["certificates"])}.items():
+            self.add(group, "certificate_expiry_timestamp_seconds", expires, file=file)
         self.add(group, "peers", len(peers))
         self.add(group, "reachable_peers", sum(peer["reachable"] for peer in peers))
         for peer in peers:

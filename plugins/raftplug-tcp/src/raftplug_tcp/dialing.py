@@ -95,6 +95,13 @@ class Dialing:
             if not any(dial.is_up for dial in host.dials)
         ]
 
+    def failure_of(self, address: Address) -> str:
+        """Why the attempts to connect to an address fail; empty if one has succeeded, or none has ended."""
+        host = self._hosts.get(address)
+        if host is None or any(dial.is_up for dial in host.dials):
+            return ""
+        return host.dials[0].failure if host.dials else host.failure
+
     def rejections(self) -> list[str]:
         """A line for each address where something answers that this process cannot work with."""
         return sorted({f"{each.address}: {each.failure}" for each in self._dials.values() if each.is_rejected})

@@ -52,6 +52,10 @@ class Directory:
     def __contains__(self, name: Name) -> bool:
         return name in self._entries
 
+    def address_of(self, name: Name) -> Address | None:
+        """The address that a node advertises."""
+        return self._entries[name].address if name in self._entries else None
+
     def write(self, record: dict[str, Any], age: float, now: float) -> None:
         """Store the record of this process."""
         known = self._entries.get(_name(record))

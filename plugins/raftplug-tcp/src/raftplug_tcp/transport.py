@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from raftplug import Settings
 from raftplug.errors import InvalidArgument, TransportError
+from raftplug.problems import Problem
 from raftplug_tcp.addresses import Address, Options, listen, reason_of
 from raftplug_tcp.dialing import Dial, Dialing
 from raftplug_tcp.directory import SHOWN_S, Directory
@@ -37,6 +38,10 @@ _HELD_BYTES: Final = 2 << 20
 _MOST_FILES: Final = 32_768
 _ACCEPTS: Final = 16  # In one turn.
 _CLOSE_S: Final = 0.2
+_REPORTED_S: Final = 8.0  # After a connection was turned away.
+_ONE_WAY_TICKS: Final = 3  # A restarted node connects before it is connected to.
+_IF_REJECTED: Final = "Give both ends the same cluster key, prefix and TLS options, and valid certificates."
+_IF_ALONE: Final = "Check that the nodes run, the addresses in the URL, and the firewalls."
 
 
 class Tcp(Sockets):
@@ -73,7 +78,9 @@ class Tcp(Sockets):
         self._tick_at = self._held_until = 0.0
         self._search_until = math.inf
         self._has_searched = self._has_news = False
-        self._accept_failure = ""
+        self._is_accept_paused = False
+        self._refusal = "", 0.0  # Why a connection was last turned away, and until when that is reported.
+        self._one_way: dict[str, tuple[int, str]] = {}  # Members that only dial: since which tick, and the text.
 
     # -- the owner's calls ---------------------------------------------------------------------------------------------
 
@@ -135,11 +142,15 @@ class Tcp(Sockets):
 
     def problems(self) -> list[str]:
         """Misconfigured peers, and isolation.  Single nodes that are down are left to the failure detector."""
-        lines = self._dialing.rejections()
+        lines: list[str] = [Problem("transport", each, _IF_REJECTED) for each in self._dialing.rejections()]
         is_alone = all(id.startswith("~") or id == self._own.id for id in self._proven)
         if is_alone and self._has_searched and not lines and (self._own.is_client or self._members):
-            lines.append(f"no node is reachable: {', '.join(self._dialing.failures()[:5]) or 'no address is known'}")
-        return [*lines, self._accept_failure] if self._accept_failure else lines
+            failures = ", ".join(self._dialing.failures()[:5]) or "no address is known"
+            lines.append(Problem("transport", f"no node is reachable: {failures}", _IF_ALONE))
+        if monotonic() < self._refusal[1]:
+            lines.append(Problem("connections_refused", f"cannot accept connections: {self._refusal[0]}"))
+        lasting = (text for since, text in self._one_way.values() if self._ticks - since >= _ONE_WAY_TICKS)
+        return [*lines, *(Problem("address_unreachable", text) for text in lasting)]
 
     def examine_server(self) -> dict[str, Any] | None:
         """For a client, connect to every node.  A node starts whether or not others run."""
@@ -204,9 +215,11 @@ class Tcp(Sockets):
 
     def _tick(self) -> None:
         self._ticks += 1
-        if self._accept_failure and self._listener is not None:
-            self._accept_failure = ""
+        if self._is_accept_paused and self._listener is not None:
+            self._is_accept_paused = False
             self._poller.modify(self._listener, POLLIN)
+        if not self._own.is_client:
+            self._find_one_way()
         for link in list(self._links.values()):
             is_client = self._own.is_client or link.handshake.peer.is_client
             factor = _CLIENT_FACTOR if is_client and link.is_proven else 1
@@ -215,6 +228,16 @@ class Tcp(Sockets):
                 self._drop(link, TimeoutError("no answer"))
             elif link.is_proven and (self._ticks + link.fd) % factor == 0:
                 self._tell(link)
+
+    def _find_one_way(self) -> None:
+        """Note the members that are connected, although their address accepts no connection."""
+        before, self._one_way = self._one_way, {}
+        for id in self._members:
+            links, address = self._proven.get(id), self._directory.address_of((self._own.cluster, id))
+            only_dials = links and not any(link.dial for link in links)
+            if only_dials and address and (reason := self._dialing.failure_of(address)):
+                text = f"{id} runs, but accepts no connection at {address}: {reason}"
+                self._one_way[id] = before.get(id, (self._ticks,))[0], text
 
     def _tell(self, link: Link) -> None:
         """Send the records that changed since the last time, and a ping that marks their end."""
@@ -249,7 +272,7 @@ class Tcp(Sockets):
                 connection, _ = self._listener.accept()
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                    self._accept_failure = f"cannot accept connections: {reason_of(error)}"
+                    self._is_accept_paused, self._refusal = True, (reason_of(error), monotonic() + _REPORTED_S)
                     self._poller.modify(self._listener, 0)  # Until the next tick; else the loop would spin.
                 return
             with suppress(OSError):
@@ -312,6 +335,7 @@ class Tcp(Sockets):
         peer = link.handshake.peer
         if link.dial is None:
             if peer.is_client and len(self._links) - len(self._unproven) >= _files() * 3 // 8:
+                self._refusal = "too many clients for the limit of open files", monotonic() + _REPORTED_S
                 raise Rejected("the node has too many clients: raise its limit of open files")
             del self._unproven[link]
             self._note(link, "proof", *link.handshake.proofs(self._secrets))

@@ -6,15 +6,20 @@ It is enforced in the socket's `accept`, so it works under any asyncio server an
 from __future__ import annotations
 
 import asyncio
+import errno
 import resource
 import socket
+import time
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from raftplug.problems import LASTS_S
+
 BACKLOG: Final = 2048
+_EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _KEEPALIVE_S: Final = 60
 _budgets: WeakKeyDictionary[asyncio.AbstractEventLoop, _Budget] = WeakKeyDictionary()  # One event loop per node.
 
@@ -134,15 +139,28 @@ class Listening(socket.socket):
         self.budget.wanted += share
         self._share = share
         self._must_yield = False
+        self._refusal = "", 0.0
+
+    def refusal(self) -> str:
+        """Why a connection was not accepted in the last seconds; empty if all were.  Any thread."""
+        reason, until = self._refusal
+        return reason if time.monotonic() < until else ""
 
     def accept(self) -> tuple[socket.socket, Any]:
         """Accept within the budget.  asyncio takes both errors to mean "try again in the next iteration"."""
         if self._must_yield:  # A dropped connection keeps its descriptor until the event loop has run.
             self._must_yield = False
             raise BlockingIOError
-        accepted, peer = super().accept()
+        try:
+            accepted, peer = super().accept()
+        except OSError as error:
+            if error.errno in _EXHAUSTED:
+                self._refusal = str(error.strerror), time.monotonic() + LASTS_S
+                self._must_yield = True  # Else asyncio logs it, and plans a retry, once per place in the backlog.
+            raise
         self._must_yield = self.budget.is_full()
         if self._must_yield and not self.budget.make_room():
+            self._refusal = "all connections that the node allows are busy", time.monotonic() + LASTS_S
             accepted.close()
             raise ConnectionAbortedError
         return Connection(accepted, (accepted.getsockname()[:2], peer[:2]), self), peer

@@ -13,9 +13,12 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from raftplug import reading, urls
+from raftplug._util.reporters import Certificate, reporting
 from raftplug.errors import InvalidArgument
 from raftplug.kit.listener.connections import BACKLOG, Connection, Listening
 from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens
+from raftplug.kit.listener.expiry import expiries
+from raftplug.problems import Problem
 
 Talk = Callable[[asyncio.StreamReader, asyncio.StreamWriter, Connection], Awaitable[object]]
 _ACCESS: Final = ("tokens", "certificate", "clients")
@@ -30,6 +33,8 @@ _serving: set[Listener] = set()
 
 class Listener:
     """Validates the URL of a service and loads the files that it names; only `listen` and `serve` open a socket.
+
+    While it listens, its node reports expiring certificates, a failed reload and refused connections as problems.
 
     Args:
         url: the service's URL, with the options group, advertise, tokens, certificate, key, clients and insecure.
@@ -78,6 +83,9 @@ class Listener:
         self.tls = ReloadableContext(ssl.PROTOCOL_TLS_SERVER) if self.options["certificate"] else None
         self.generation = 0
         self._connections: Mapping[tuple[Any, Any], Connection] = {}
+        self._listening: Listening | None = None
+        self._expiries: tuple[Certificate, ...] = ()
+        self._reload_error = ""
         self.reload()
 
     def _check_security(self, scheme: str, tls_scheme: str, has_tokens: bool) -> None:
@@ -108,15 +116,24 @@ class Listener:
             if self._alpn:
                 context.set_alpn_protocols([self._alpn])
             self.tls.current = context
+            self._expiries = expiries(self.options["certificate"], self.options["clients"])
         self.tokens.replace(rights)
         self.generation += 1
+        self._reload_error = ""
+
+    def _problems(self) -> list[Problem]:
+        problems = [Problem("reload_failed", f"reload failed: {error}")] if (error := self._reload_error) else []
+        if self._listening is not None and (reason := self._listening.refusal()):
+            problems.append(Problem("connections_refused", f"port {self.port} accepts no connections: {reason}"))
+        return problems
 
     @contextmanager
     def reloadable(self) -> Iterator[None]:
-        """Register for `reload_all` during a block.  Only a server that opens its own socket needs this."""
+        """Register for `reload_all` and the node's status during a block.  `listen` and `serve` do so themselves."""
         _serving.add(self)
         try:
-            yield
+            with reporting(self):
+                yield
         finally:
             _serving.discard(self)
 
@@ -125,6 +142,7 @@ class Listener:
         """Open the socket, for an asyncio server in the running loop; it adds `connections` to the node's budget."""
         with self.reloadable(), closing(Listening(self.host, self.port, connections)) as listening:
             self.port, self._connections = listening.getsockname()[1], listening.connections
+            self._listening = listening
             try:
                 yield listening
             finally:
@@ -169,6 +187,7 @@ def reload_all() -> list[InvalidArgument]:
         try:
             listener.reload()
         except InvalidArgument as error:
+            listener._reload_error = str(error)
             errors.append(error)
     return errors
 

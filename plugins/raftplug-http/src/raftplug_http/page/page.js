@@ -4,6 +4,8 @@ const $ = (selector) => document.querySelector(selector);
 const number = new Intl.NumberFormat("en-US").format;
 const PAGE = 100; // Keys that are shown at first, and with each "Show more".
 const WINDOWS_S = [30, 120]; // The least and the most that the plots show.
+const GROUPS = 10; // Groups that are shown at first.
+const UNAVAILABLE = ["failed", "no quorum", "no leader", "not started", "unknown"];
 const LONG = 120; // A longer value is folded.
 
 function make(tag, attributes = {}, ...children) {
@@ -158,18 +160,27 @@ function showSummary(now) {
   const spare = reachable - needed;
   const more = spare > 0 ? `survives ${spare} more failure${spare > 1 ? "s" : ""}` : "survives no more failure";
   const missing = `${needed} must run`;
-  write($("#group"), now.group);
+  write($("#group"), now.cluster ? `${now.cluster} · ${now.group}` : now.group);
   write($("#headline"), leader ? `${leader} leads` : reachable >= needed ? "Electing a leader" : "Waiting for quorum");
   const term = `term ${number(now.term ?? 0)}`;
   write($("#quorum"), `${term} · ${reachable} of ${now.nodes.length} nodes up · ${leader ? more : missing}`);
-  document.title = `${$("#headline").textContent} · raftplug`;
+  const silent = now.nodes.filter((node) => !node.role);
+  const alarms = silent.map(({ id, liveness }) => `${id} ${liveness === "dead" ? "is dead" : "does not answer"}`);
+  const lost = now.groups.filter(({ state }) => UNAVAILABLE.includes(state));
+  const least = lost.length === now.groups.length && lost.length < now.group_count ? "at least " : "";
+  if (lost.length === 1) alarms.push(`group ${lost[0].name} is unavailable`);
+  if (lost.length > 1) alarms.push(`${least}${lost.length} groups are unavailable`);
+  $("#alarm").hidden = !alarms.length;
+  write($("#alarm"), alarms.join(" · "));
+  document.title = [...alarms, $("#headline").textContent, "raftplug"].join(" · ");
 }
 
 function showProblems(now) {
   $("#problems").hidden = !now.problems.length;
-  fill($("#problems ul"), now.problems, ({ node, text, remedy }) =>
-    make("li", {}, make("p", {}, `${node}: ${text}`), ...(remedy ? [make("p", {}, remedy)] : [])),
-  );
+  fill($("#problems ul"), now.problems, ({ node, group, text, remedy }) => {
+    const line = make("p", {}, `${node}${group ? `, group ${group}` : ""}: ${text}`);
+    return make("li", {}, line, ...(remedy ? [make("p", {}, remedy)] : []));
+  });
 }
 
 const nodeRows = new Map();
@@ -208,12 +219,53 @@ function sent(was, is, ms) {
   return `${short(Math.max(0, total(is) - total(was)) / ms)} kB/s`;
 }
 
+let groupLimit = GROUPS;
 function showGroups(now) {
-  $("#groups").hidden = now.group_count < 2;
-  const left = now.group_count - now.groups.length;
-  const more = left > 0 ? [{ name: `and ${number(left)} more` }] : [];
-  fill($("#groups ul"), [...now.groups, ...more], ({ name, leader }) =>
-    make("li", {}, name, make("span", {}, leader === undefined ? "" : leader === null ? "no leader" : `${leader} leads`)),
+  const shown = now.groups.slice(0, groupLimit);
+  const count = number(now.group_count);
+  write($("#groups h2 span"), shown.length < now.group_count ? `${shown.length} of ${count}, worst first` : "");
+  $("#all-groups").hidden = shown.length === now.groups.length;
+  fill($("#groups tbody"), shown, ({ name, state, leader, up, voters, machine, machine_version: version }) =>
+    make(
+      "tr",
+      UNAVAILABLE.includes(state) ? { class: "unavailable" } : {},
+      make("th", { scope: "row" }, name),
+      make("td", state === "degraded" ? { class: "bad" } : {}, state ?? "–"),
+      make("td", {}, `${leader ?? "–"}`),
+      make("td", {}, voters?.length ? `${up} of ${voters.length}` : "–"),
+      make("td", { class: "wide" }, machine ?? "–"),
+      make("td", { class: "wide number" }, `${version ?? "–"}`),
+    ),
+  );
+}
+
+function size(bytes) {
+  return bytes >= 2 ** 30 ? `${short(bytes / 2 ** 30)} GiB` : `${short(bytes / 2 ** 20)} MiB`;
+}
+
+function showHosts(now) {
+  const rows = now.nodes.map((node) => {
+    const codes = (node.problem_details ?? []).map(({ code }) => code);
+    const mark = (start) => (codes.some((code) => code.startsWith(start)) ? " bad" : "");
+    const expires = Math.min(...(node.certificates ?? []).map((each) => each.expires));
+    const date = Number.isFinite(expires) ? new Date(1000 * expires).toISOString().slice(0, 10) : "–";
+    const addresses = new Set([node.address, node.url, ...(node.urls ?? [])].filter(Boolean));
+    const cells = [
+      ["", [...addresses].join(", ") || "–"],
+      ["wide", node.version ?? "–"],
+      ["wide number", `${node.machine_version ?? "–"}`],
+      [`number${mark("disk_")}`, node.disk ? size(node.disk.free) : "–"],
+      [`date${mark("certificate_")}`, date],
+    ];
+    return { id: node.id, isSilent: !node.role, cells };
+  });
+  fill($("#hosts tbody"), rows, ({ id, isSilent, cells }) =>
+    make(
+      "tr",
+      isSilent ? { class: "silent" } : {},
+      make("th", { scope: "row" }, `${id}`),
+      ...cells.map(([kind, text]) => make("td", { class: kind }, text)),
+    ),
   );
 }
 
@@ -243,6 +295,7 @@ function takeSample(now) {
     PLOTS.forEach(showPlot);
     showNodes(now, samples.at(-2));
     showGroups(now);
+    showHosts(now);
     showGauges(now);
     connected(true);
   });
@@ -369,6 +422,10 @@ $("#prefix").addEventListener("input", () => {
 $("#more").addEventListener("click", () => {
   limit += PAGE;
   browse();
+});
+$("#all-groups").addEventListener("click", () => {
+  groupLimit = Infinity;
+  showGroups(samples.at(-1));
 });
 document.addEventListener("visibilitychange", run);
 run();

@@ -1,0 +1,99 @@
+"""Finds the status for `raftplug status`, also if no node runs its group, and asks for groups of other nodes."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug.cli import options
+from raftplug.client.status import has_quorum
+from raftplug.errors import RaftplugError, Unavailable
+from raftplug.settings import Settings
+from raftplug.wire.overview import MOST_ROWS, STATES, GroupRow
+
+if TYPE_CHECKING:
+    from raftplug.client.client import Client
+
+_FOUND_S: Final = 0.3  # A group that has not answered by then may not exist.
+_MOST_ASKED: Final = 8
+
+
+class Search:
+    """One status; all of its requests end within `timeout` seconds.
+
+    Args:
+        target: the group to show.
+        is_named: False if the group is only the default, so that another one will do.
+        timeout: seconds.
+    """
+
+    def __init__(self, target: options.Target, is_named: bool, timeout: float) -> None:
+        self._target, self._is_named, self._until = target, is_named, time.monotonic() + timeout
+
+    def status(self, client: Client) -> dict[str, Any]:
+        """The status of the client's group, else of another one.  Raises as `Client.status`."""
+        group, future = self._target.group, client.status_async(self._left())
+        served: list[str] = []
+        try:
+            client.info(min(_FOUND_S, self._left() / 4))
+        except Unavailable:
+            with suppress(RaftplugError):
+                served = self._served(self._left() / 2)
+        except RaftplugError:
+            pass  # The future has the same error.
+        if served and group not in served:
+            if not self._is_named:
+                return self._ask(served[0], self._left())
+            with suppress(RaftplugError):
+                other = self._ask(served[0], self._left())
+                if any((each["name"], each["state"]) == (group, "waiting") for each in other.get("groups", ())):
+                    unknown = dict.fromkeys(other.keys() - {"cluster", "groups", "group_count"})
+                    quorum = {"needed": None, "reachable": None}
+                    return {**other, **unknown, "group": group, "quorum": quorum, "nodes": [], "waiting": True}
+        return future.result()
+
+    def complete(self, status: dict[str, Any]) -> None:
+        """Ask the first few groups in an unknown state: other nodes run them, or nodes of an earlier release."""
+        rows = {each["name"]: each for each in status.get("groups", ())}
+        if status.setdefault("group_count", None) is None:
+            with suppress(RaftplugError):
+                names = self._served(self._left() / 2)
+                status["group_count"] = len(names)
+                rows = {name: GroupRow(name, "unknown", "")._asdict() for name in names[:MOST_ROWS]}
+        unknown = [name for name, row in rows.items() if row["state"] == "unknown"][:_MOST_ASKED]
+        for place, name in enumerate(unknown):
+            with suppress(RaftplugError):
+                if name == status["group"]:
+                    rows[name] = _row(status)
+                elif self._left():
+                    rows[name] = _row(self._ask(name, self._left() / (len(unknown) - place)))
+        status["groups"] = sorted(rows.values(), key=lambda row: (STATES.index(row["state"]), row["name"]))
+
+    def _ask(self, group: str, timeout: float) -> dict[str, Any]:
+        until = time.monotonic() + timeout
+        with replace(self._target, group=group).connect() as client:
+            return client.status(max(0.0, until - time.monotonic()))
+
+    def _served(self, timeout: float) -> list[str]:
+        from raftplug.client.groups import served_groups
+
+        url, group, prefix, key = self._target.url, self._target.group, self._target.prefix, self._target.key
+        return served_groups(url, prefix=prefix, key=key, settings=Settings.load(), including=group, timeout=timeout)
+
+    def _left(self) -> float:
+        return max(0.0, self._until - time.monotonic())
+
+
+def _row(status: dict[str, Any]) -> dict[str, Any]:
+    """The row of a group in "groups", from its own status."""
+    for row in status.get("groups", ()):
+        if row["name"] == status["group"]:
+            return dict(row)
+    state = "no quorum" if not has_quorum(status) else "no leader" if status["leader"] is None else "ok"
+    if state == "ok" and any(node["problems"] for node in status["nodes"]):
+        state = "degraded"
+    voters = [node["id"] for node in status["nodes"] if node["role"] != "learner"]
+    known = {name: status.get(name) for name in ("machine", "machine_version", "leader", "term")}
+    return {**GroupRow(status["group"], state, "", voters=voters, up=status["quorum"]["reachable"])._asdict(), **known}

@@ -1,0 +1,73 @@
+"""The status of all groups: merges the summaries in the nodes' answers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from raftplug.ids import Id
+from raftplug.problems import Problem, fitted
+from raftplug.wire.overview import MOST_ROWS, STATES, UNAVAILABLE, GroupRow, rank, read_row
+
+
+class _Summary(NamedTuple):
+    total: int
+    unavailable: int
+    rows: dict[str, GroupRow]
+
+    def vouches_for(self, name: str) -> bool:
+        """Whether it left out the group, and left out only groups that are available."""
+        listed = sum(row.state in UNAVAILABLE for row in self.rows.values())
+        return name not in self.rows and self.total > len(self.rows) and listed == self.unavailable
+
+
+def is_pending(answer: Mapping[str, Any]) -> bool:
+    """Whether a node must be asked again for its summary."""
+    return answer.get("overview", {}) is None
+
+
+def merge_groups(answers: Mapping[Id, dict[str, Any]]) -> dict[str, Any]:
+    """The fields "groups" and "group_count" of a status; [] and None if no node has sent a summary."""
+    summaries = {id: found for id, answer in answers.items() if (found := _read(answer.get("overview")))}
+    merged = []
+    for name in {name for summary in summaries.values() for name in summary.rows}:
+        views = {id: summary.rows[name] for id, summary in summaries.items() if name in summary.rows}
+        best = max(views.values(), key=_authority)
+        problems = [
+            {"node": id, "code": each.code, "text": str(each), "remedy": each.remedy}
+            for id, view in views.items()
+            for each in fitted([Problem(code, text) for code, text in view.problems], answers[id])
+        ]
+        if best.state in UNAVAILABLE:
+            if any(summaries[id].vouches_for(name) for id in best.voters or summaries if id in summaries):
+                continue  # Only the nodes that listed it are cut off.
+        elif best.state == "ok" and (problems or any(views[id].state != "ok" for id in best.voters if id in views)):
+            best = best._replace(state="degraded")
+        merged.append((best, problems))
+    merged.sort(key=lambda each: rank(each[0]))
+    count = max([len(merged), *(summary.total for summary in summaries.values())]) if summaries else None
+    return {"groups": [_plain(*each) for each in merged[:MOST_ROWS]], "group_count": count}
+
+
+def unavailable(status: Mapping[str, Any]) -> list[str]:
+    """The listed groups that lack a leader or a quorum.  They are listed first, so none means that no group does."""
+    return [each["name"] for each in status.get("groups", ()) if each["state"] in UNAVAILABLE]
+
+
+def _authority(row: GroupRow) -> tuple[Any, ...]:
+    """A node that has a leader and a quorum is right, then one that runs the group, then any that knows something."""
+    has_leader = row.state in ("ok", "degraded")
+    return has_leader, bool(row.voters), row.term if has_leader else row.up or 0, -STATES.index(row.state)
+
+
+def _plain(row: GroupRow, problems: list[dict[str, Any]]) -> dict[str, Any]:
+    known = {"machine": row.machine or None, "term": row.term or None, "voters": list(row.voters)}
+    return {**row._asdict(), **known, "problems": problems}
+
+
+def _read(data: object) -> _Summary | None:
+    match data:
+        case {"counts": dict(counts), "rows": list(rows)} if all(type(each) is int for each in counts.values()):
+            valid = {row.name: row for row in map(read_row, rows[:MOST_ROWS]) if row is not None}
+            return _Summary(sum(counts.values()), sum(counts.get(state, 0) for state in UNAVAILABLE), valid)
+    return None

@@ -1,0 +1,54 @@
+"""Reads when the certificates in a PEM file expire, which the module `ssl` does not tell (RFC 5280 §4.1)."""
+
+from __future__ import annotations
+
+import base64
+import calendar
+import os
+import re
+from contextlib import suppress
+from typing import Final
+
+from raftplug._util.reporters import Certificate
+
+_PEM: Final = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]*)-----END")
+_FILE_BYTES: Final = 4 << 20
+_VERSION: Final = 0xA0
+_UTC_TIME: Final = 0x17
+
+
+def expiries(chain: str, authorities: str) -> tuple[Certificate, ...]:
+    """A chain expires with its first certificate that does; a file of CAs with its last, since it may keep old ones."""
+    found = (chain, min(_dates(chain), default=None)), (authorities, max(_dates(authorities), default=None))
+    return tuple(Certificate(file, expires) for file, expires in found if expires is not None)
+
+
+def _dates(path: str) -> list[int]:
+    dates = []
+    if os.path.isfile(path):  # A pipe can be read only once.
+        with suppress(OSError), open(path, "rb") as file:
+            for text in _PEM.findall(file.read(_FILE_BYTES)):
+                with suppress(ValueError, IndexError):
+                    dates.append(_not_after(base64.b64decode(text)))
+    return dates
+
+
+def _not_after(der: bytes) -> int:
+    signed = _elements(_elements(der)[0][1])[0][1]
+    fields = [content for tag, content in _elements(signed) if tag != _VERSION]  # Serial, algorithm, issuer, validity.
+    tag, text = _elements(fields[3])[1]
+    if tag == _UTC_TIME:
+        text = (b"20" if text < b"50" else b"19") + text
+    return calendar.timegm((int(text[:4]), *(int(text[at : at + 2]) for at in range(4, 14, 2))))
+
+
+def _elements(der: bytes) -> list[tuple[int, bytes]]:
+    """The tag and content of each element."""
+    found, at = [], 0
+    while at < len(der):
+        tag, size, at = der[at], der[at + 1], at + 2
+        if size > 127:
+            size, at = int.from_bytes(der[at : at + size - 128]), at + size - 128
+        found.append((tag, der[at : at + size]))
+        at += size
+    return found

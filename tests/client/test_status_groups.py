@@ -1,0 +1,108 @@
+"""The status shows every group of the cluster, within bounds, and without a leader."""
+
+import json
+import os
+
+import pytest
+from click.testing import CliRunner
+
+from raftplug import Client, Node, Settings, codec
+from raftplug.cli.status import command
+from raftplug.client.status import merge_status
+from raftplug.client.status_groups import unavailable
+from raftplug.node import overview
+from raftplug.wire.overview import GroupRow
+from support.deployment import Deployment, Ledger
+from support.waiting import wait_until
+
+
+def states(cluster):
+    return {each["name"]: each["state"] for each in cluster.client().status()["groups"]}
+
+
+def test_all_groups_are_shown_with_and_without_a_quorum(tmp_path):
+    with Deployment(tmp_path, {"a": Ledger, "b": Ledger, "c": Ledger}, cluster="prod") as cluster:
+        cluster.start().until(lambda: states(cluster) == dict.fromkeys("abc", "ok"))
+        cluster.sleep(1)
+        cluster.roll(groups={"a": Ledger, "b": Ledger})
+        cluster.restart("n1", groups={"a": Ledger, "b": Ledger, "new": Ledger})
+        cluster.until(lambda: states(cluster) == {"a": "ok", "b": "ok", "c": "not started", "new": "waiting"})
+        status = cluster.client().status()
+        assert (status["cluster"], status["group_count"], unavailable(status)) == ("prod", 4, ["c"])
+        assert [(each["node"], each["code"]) for each in status["groups"][1]["problems"]] == [("n1", "group_waiting")]
+        cluster.client().remove_group("c")
+        cluster.kill("n3")
+        cluster.until(lambda: states(cluster) == {"a": "degraded", "b": "degraded", "new": "waiting"})
+        cluster.kill("n2")
+        cluster.until(lambda: states(cluster) == {"a": "no quorum", "b": "no quorum", "new": "waiting"})
+
+
+def test_one_request_examines_few_groups_and_the_worst_of_all_comes_first(tmp_path, monkeypatch):
+    monkeypatch.setattr(overview, "_AT_ONCE", 4)
+    monkeypatch.setattr(overview, "MOST_ROWS", 5)
+    examined, real = [], overview.Overview._row
+    monkeypatch.setattr(overview.Overview, "_row", lambda self, group: examined.append(group) or real(self, group))
+    with Deployment(tmp_path, {"a": Ledger, **{f"g{number:02}": Ledger for number in range(20)}}, peers=["n1"]) as one:
+        one.start("n1").sleep(2)
+        one.nodes["n1"]._loop.drivers["g17"].compaction.failed = True
+        one.client().info()
+        assert len(examined) == 4
+        began, status = one.clock.monotonic(), one.client().status()
+        assert one.clock.monotonic() - began < 0.1
+        assert [each["name"] for each in status["groups"]] == ["g17", "a", "g00", "g01", "g02"]
+        assert (status["groups"][0]["state"], status["group_count"]) == ("degraded", 21)
+
+
+def summary(counts, *rows):
+    rows = [list(GroupRow(name, state, "kv", 1, None, 1, [1, 2, 3], 1, [])) for name, state in rows]
+    return {"voters": [1, 2, 3], "overview": {"counts": counts, "rows": rows}}
+
+
+def test_a_node_that_is_cut_off_makes_no_group_unavailable():
+    cut_off = summary({"no quorum": 10_000}, ("a", "no quorum"), ("b", "no quorum"))
+    others = summary({"degraded": 10_000}, ("a", "degraded"))
+    assert unavailable(merge_status("a", {1: cut_off, 2: others}, set())) == []
+    others = summary({"no leader": 1, "degraded": 9_999}, ("z", "no leader"))
+    assert unavailable(merge_status("a", {1: cut_off, 2: others}, set())) == ["z"]
+
+
+@pytest.mark.parametrize("bad", [7, {}, {"counts": {"ok": "1"}, "rows": []}, {"counts": {}, "rows": [1, ["a", "?"]]}])
+def test_an_invalid_summary_is_ignored(bad):
+    row = {"overview": bad, "disk": bad, "certificates": [bad], "addresses": bad, "transport": bad}
+    status = codec.decode(codec.encode(merge_status("g", {1: row}, set())))
+    assert status["groups"] == [] and status["nodes"][0]["certificates"] == []
+
+
+def run(url, *arguments):
+    done = CliRunner().invoke(command, ["--url", url, "--timeout", "20", *arguments], catch_exceptions=False)
+    return done.exit_code, done.output
+
+
+def test_the_exit_code_covers_the_named_group_or_all(tmp_path):
+    url = f"memory://{os.urandom(8).hex()}"
+
+    def node(*groups, bootstrap=False):
+        options = {"groups": {group: Ledger() for group in groups}, "settings": Settings(50, 10)}
+        return Node("n1", peers=["n1"], url=url, data_dir=tmp_path, bootstrap=bootstrap, **options)
+
+    with node("a", "b", bootstrap=True) as first:
+        wait_until(lambda: all(first.leaders().values()), "leaders")
+        code, text = run(url)  # No group is named default.
+        assert code == 0 and text.startswith("group a: leader n1") and "\nb      ok" in text
+        wait_until(lambda: first._loop.registry.groups.is_listed("b"), "the list")
+    with node("a") as second, Client(url, "a") as client:
+        client.add_group("new", timeout=60)
+        wait_until(lambda: len(second._loop.registry.groups.others()) == 2, "the list")
+        assert [run(url, *more)[0] for more in (["--group", "a"], ["--group", "a", "--all-groups"], [])] == [0, 1, 1]
+        code, text = run(url, "--group", "new")
+        assert code == 0 and text.startswith("group new: waiting to be founded")
+
+
+def test_groups_are_asked_one_by_one_if_the_nodes_send_no_summary(tmp_path, monkeypatch):
+    monkeypatch.setattr(overview.Overview, "summary", lambda self: {})
+    url, groups = f"memory://{os.urandom(8).hex()}", {"default": Ledger(), "b": Ledger()}
+    with Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups=groups, bootstrap=True) as node:
+        wait_until(lambda: all(node.leaders().values()), "leaders")
+        code, text = run(url, "--all-groups", "--json")
+    assert code == 0
+    assert [(each["name"], each["state"]) for each in json.loads(text)["groups"]] == [("b", "ok"), ("default", "ok")]
