@@ -921,7 +921,7 @@ def test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards(tmp_p
     if what == "restore":
         written(Path(f"{path}.backup"))
     code = f"import sys; sys.path[:0] = {sys.path!r}; path = {str(path)!r}; {PROGRAMS[what]}"
-    traced = "trace=mkdir,rename,renameat,renameat2,fsync,fdatasync,write,pwrite64"
+    traced = "trace=mkdir,mkdirat,rename,renameat,renameat2,fsync,fdatasync,write,pwrite64"
     strace = ["strace", "-f", "-qq", "-y", "-s", "0", "-o", str(tmp_path / "trace"), "-e", traced]
     subprocess.run([*strace, sys.executable, "-B", "-c", code], check=True)
     calls = (tmp_path / "trace").read_text().splitlines()
@@ -932,6 +932,7 @@ def test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards(tmp_p
     named = 0
     for number, call in enumerate(calls):
         call = re.sub(r'(rename)at2?\(\d+<([^>]+)>, "([^/"]+)", \d+<([^>]+)>, "([^/"]+)"', r'\1("\2/\3", "\4/\5"', call)
+        call = re.sub(r'mkdirat\(\d+<([^>]+)>, "', r'mkdir("\1/', call)
         made = re.search(r'(mkdir|rename)\("([^"]+)"(?:, "([^"]+)")?.*\) = 0', call)
         if made is None or str(tmp_path) not in made[2]:
             continue

@@ -17,6 +17,7 @@ import contextlib
 import hashlib
 import io
 import os
+import stat
 import time
 from collections.abc import Callable, Iterator
 from itertools import chain
@@ -27,7 +28,7 @@ from raftplug import codec, core
 from raftplug._util.foreign import short
 from raftplug._util.syncs import sync_all
 from raftplug.errors import InvalidArgument, MalformedMessage
-from raftplug.storage import snapshot_format
+from raftplug.storage import owner, snapshot_format
 from raftplug.storage.directory import create, os_errors, path_of, room, sync
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_format import Reader
@@ -216,6 +217,9 @@ class Writer(StreamWriter):
         """
         with self._errors():
             self._file.flush()
+            with contextlib.suppress(FileNotFoundError):
+                if stat.S_ISREG((replaced := os.lstat(self._path)).st_mode):
+                    owner.give(self._file.fileno(), replaced)
             sync_all(self._file.fileno())
             self._file.close()
             with open(self._new, "rb") as file:

@@ -24,7 +24,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, check_id, check_ids, listed
 from raftplug.protocol import HAS_EPOCHS, Protocol
 from raftplug.settings import Settings, settings_of
-from raftplug.storage import snapshot_format
+from raftplug.storage import owner, snapshot_format
 from raftplug.storage.directory import Directory, missing, os_errors, path_of, remove_empty, room, sync
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Piece, StoredSnapshot, Write
@@ -84,6 +84,7 @@ def restore(
         raise InvalidArgument(f"name every node of the new cluster once in peers=, {id!r} among them")
     directory = path_of(data_dir)
     with os_errors(directory, "read"):
+        owner.refuse_planted(directory)
         if os.path.lexists(directory):
             if not os.path.isdir(directory):
                 raise InvalidArgument(f"{directory} is not a directory: give a path that does not exist yet")
@@ -157,6 +158,8 @@ def _made(directory: str, size: int) -> Iterator[str]:
         try:
             above = os.path.dirname(made[0] if made else directory)
             with room(above, size, "what is in the backup"):
+                if os.path.lexists(directory):  # The new directory replaces it.
+                    owner.make_directory(new, os.lstat(directory))
                 yield new
             os.rename(new, directory)
             sync(os.path.dirname(directory))

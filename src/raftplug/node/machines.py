@@ -17,6 +17,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, listed
 from raftplug.plugins import Plugins
 from raftplug.state_machine import abilities
+from raftplug.storage import owner
 from raftplug.storage.directory import Directory, missing, os_errors, remove_empty, sync
 
 _logger = logging.getLogger("raftplug")
@@ -82,19 +83,21 @@ class Machines(dict[str, Any]):
             if self._directories:
                 root = str(self._root)
                 with os_errors(root, "written"):
+                    owner.refuse_planted(root, below=True)
                     new = missing(root)
                     # A new data directory is not locked until the storage begins.
                     lock.enter_context(closing(Directory(root, "lock"))).make()
                     undo.callback(remove_empty, new)
                     for path in self._directories.values():
                         if not path.is_dir():
-                            path.mkdir(0o700)
+                            owner.make_directory(str(path))
                             undo.callback(shutil.rmtree, path, ignore_errors=True)
                     sync(root)
             undo.callback(self.close)
             for group, make in self._factories.items():
                 directory = self._directories.get(group)
                 self[group] = make(node_id=node_id, directory=directory and directory.absolute())
+            self._keep_owner()
             yield
             undo.pop_all()
 
@@ -106,3 +109,8 @@ class Machines(dict[str, Any]):
                 machine_factory.close(machine)
             except BaseException as error:  # The other machines and the storage must still be closed.
                 _logger.error("group %s: closing the state machine failed: %s", group, described(error))
+        self._keep_owner()
+
+    def _keep_owner(self) -> None:
+        if self._directories:
+            owner.inherit_below(str(self._root))

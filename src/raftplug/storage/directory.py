@@ -20,12 +20,15 @@ from typing import Any, Final
 from raftplug._util.forks import follow
 from raftplug._util.syncs import sync_all
 from raftplug.errors import DirectoryInUse, DiskFull, InvalidArgument, StorageError, StorageFailed
+from raftplug.storage import owner
 
 _logger = logging.getLogger("raftplug")
 PID_NAME: Final = "pid"
 """The file with the pid of the process that holds the directory, for error messages; it is not a lock."""
 OUTCOMES_NAME: Final = "outcomes"
 """The file with the record of outcomes."""
+PLACE_NAME: Final = "place"
+"""The file that tells where the last node on the directory ran."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _OTHERS: Final = 0o077  # Permission bits of other users.
 _RESTORE: Final = "restore the original files and restart the node, or replace it by a new one with a new id"
@@ -112,14 +115,24 @@ def create(path: str, directory: int | None = None) -> int:
     """Create a file with mode 600, independent of the umask; return a descriptor open for writing.
 
     Args:
-        path: of the file; relative to `directory`, a descriptor, if that is given.
+        path: of the file; relative to `directory`, a descriptor, if that is given.  Then a file that
+            root creates gets the directory's owner.
 
     Raises:
         OSError: the file exists, or cannot be created.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
     os.fchmod(descriptor, 0o600)
+    if directory is not None:
+        owner.inherit(descriptor, directory)
     return descriptor
+
+
+def read_hint(path: str, size: int) -> bytes:
+    """Return the first bytes of a file; none if it is missing or unreadable, a symbolic link or a pipe."""
+    with contextlib.suppress(OSError), owner.opened(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK) as descriptor:
+        return os.read(descriptor, size)
+    return b""
 
 
 @contextlib.contextmanager
@@ -204,7 +217,9 @@ class Directory:
 
         Raises:
             DirectoryInUse: another process, or another object in this process, holds the lock.
+            StorageFailed: root must not follow a symbolic link in the path.
         """
+        owner.refuse_planted(self.path)
         if not exists(self.path):
             return False
         place = self._locked(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
@@ -234,6 +249,7 @@ class Directory:
         if self._lock_file < 0:
             flags = os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
             self._lock_file = self._locked(os.open(name, flags, 0o600, dir_fd=self._place), name)
+            owner.inherit(self._lock_file, self._place)
 
     def _locked(self, descriptor: int, pid_name: str = PID_NAME) -> int:
         """Lock the file or directory of a descriptor, and return the descriptor; close it if that fails."""
@@ -249,11 +265,8 @@ class Directory:
         return descriptor
 
     def _holder(self, pid_name: str) -> str:
-        with contextlib.suppress(OSError), open(os.path.join(self.path, pid_name), "rb") as file:
-            pid = file.read(20).decode("ascii", "replace").strip()
-            if pid.isdigit():
-                return f"the process with pid {pid}"
-        return "another process"
+        pid = read_hint(os.path.join(self.path, pid_name), 20).decode("ascii", "replace").strip()
+        return f"the process with pid {pid}" if pid.isdigit() else "another process"
 
     def tell_pid(self) -> None:
         """Write the pid of this process into the directory."""
@@ -306,11 +319,11 @@ class Directory:
         """
         if self._place >= 0:
             return
+        owner.refuse_planted(self.path)
         for path in missing(self.path):
             with contextlib.suppress(FileExistsError):
-                os.mkdir(path, 0o700)
+                owner.make_directory(path)
                 self._made.append(path)
-                os.chmod(path, 0o700)  # Independent of the umask.
                 sync(os.path.dirname(path))
         if not self.lock():
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
@@ -329,13 +342,15 @@ class Directory:
         """
         for name in self.parts():
             with contextlib.suppress(FileNotFoundError):
-                if stat.S_IMODE(os.stat(name, dir_fd=self._place).st_mode) & _OTHERS:
-                    os.chmod(name, 0o600, dir_fd=self._place)
+                found = os.lstat(name, dir_fd=self._place)
+                if stat.S_ISREG(found.st_mode) and found.st_mode & _OTHERS:
+                    with owner.opened(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, self._place) as descriptor:
+                        os.fchmod(descriptor, 0o600)
                     _logger.warning("%s: other users could read it; its mode is 600 now", os.path.join(self.path, name))
         mode = stat.S_IMODE(os.fstat(self._place).st_mode)
         if not mode & _OTHERS:
             return
-        if set(os.listdir(self._place)) - {"machines", OUTCOMES_NAME} == self.parts():
+        if set(os.listdir(self._place)) - {"machines", OUTCOMES_NAME, PLACE_NAME} == self.parts():
             with contextlib.suppress(PermissionError):
                 os.fchmod(self._place, 0o700)
                 _logger.warning("%s: other users could open it (mode %o); its mode is 700 now", self.path, mode)

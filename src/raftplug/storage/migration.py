@@ -22,6 +22,7 @@ from raftplug.storage.directory import Directory, room
 from raftplug.storage.files import Files
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
+from raftplug.storage.owner import refuse_planted
 from raftplug.storage.rows import REPLACE, Put
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ def open_format_2(directory: Directory) -> SQLiteRows | None:
     if _MARKER not in names and any(name.startswith(FILE_NAME) for name in names):
         text = f"{directory.path} holds both format 2 and format 3"
         raise Corrupt(f"{text}: if the node has run on format 3, move {DATABASE}* out of the directory")
+    for name in (DATABASE, *_OTHERS):  # SQLite opens its files by path.
+        refuse_planted(os.path.join(directory.path, name))
     if _LOCK in names:
         directory.hold_lock_file(_LOCK)
     from raftplug.storage.format2 import SQLiteRows  # Imported here: only a migration needs sqlite3.

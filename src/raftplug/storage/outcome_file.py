@@ -73,9 +73,6 @@ class DirectoryOutcomeFile(OutcomeFile):
             os.unlink(_NEW_NAME, dir_fd=place)
         descriptor = create(_NEW_NAME, place)
         try:
-            if os.geteuid() == 0:  # A command that root runs must leave the file readable for the node.
-                owner = os.stat(self._directory.file)
-                os.fchown(descriptor, owner.st_uid, owner.st_gid)
             with open(descriptor, "wb", closefd=False) as file:
                 file.write(data)
             if durably:

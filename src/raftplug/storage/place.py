@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import Final
 
-from raftplug.storage.directory import PID_NAME, create
+from raftplug.storage.directory import PID_NAME, PLACE_NAME, create, read_hint
 from raftplug.storage.outcome_file import boot_of_host
-
-PLACE_NAME: Final = "place"
+from raftplug.storage.owner import opened
 
 
 def _place(path: str) -> bytes:
@@ -23,8 +21,8 @@ def _place(path: str) -> bytes:
 
 def is_in_place(path: str) -> bool:
     """Return whether the last node on the directory ran here, since the host was booted."""
-    with contextlib.suppress(OSError), open(os.path.join(path, PLACE_NAME), "rb") as file:
-        return bool(boot_of_host()) and file.read(256) == _place(path)
+    with contextlib.suppress(OSError):
+        return bool(boot_of_host()) and read_hint(os.path.join(path, PLACE_NAME), 256) == _place(path)
     return False
 
 
@@ -38,9 +36,8 @@ def was_in_use(path: str) -> bool:
 def note_place(path: str) -> None:
     """Record that a node runs on the directory here."""
     if not is_in_place(path):
-        name = os.path.join(path, PLACE_NAME)
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError), opened(path) as directory:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(name)
-            with open(create(name), "wb") as file:
+                os.unlink(PLACE_NAME, dir_fd=directory)
+            with open(create(PLACE_NAME, directory), "wb") as file:
                 file.write(_place(path))

@@ -1,0 +1,130 @@
+"""Root's work in a directory of another user: new files get that user as owner, and that user's links are not trusted.
+
+Nothing here has an effect in a process of any other user.  An owner is changed only through a descriptor that was
+opened without following a link, so a race with the directory's owner cannot make root give away another file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import stat
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from raftplug.errors import StorageFailed
+
+_DATABASES: Final = ("raftplug.journal", "raftplug.sqlite3")  # Of formats 3 and 2.
+_MOST_LINKS: Final = 40
+_ENTRY: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+
+
+def inherit(descriptor: int, directory: int) -> None:
+    """Give a new file the owner of its directory; if that is root, as of a mount point, the owner of the database."""
+    if os.geteuid() == 0:
+        give(descriptor, _owner(directory))
+
+
+def _owner(directory: int) -> os.stat_result:
+    own = os.fstat(directory)
+    if own.st_uid == 0 and not own.st_mode & stat.S_ISVTX:  # Anybody may put a file into /tmp.
+        for name in _DATABASES:
+            with contextlib.suppress(FileNotFoundError):
+                return os.lstat(name, dir_fd=directory)
+    return own
+
+
+def give(descriptor: int, model: os.stat_result) -> None:
+    """Give a file or directory of root the owner of `model`, unless it has a hard link, which may be elsewhere."""
+    if os.geteuid() != 0 or model.st_uid == 0:
+        return
+    own = os.fstat(descriptor)
+    if own.st_uid == 0 and (own.st_nlink == 1 or stat.S_ISDIR(own.st_mode)):
+        try:
+            os.fchown(descriptor, model.st_uid, model.st_gid)
+        except OSError as error:  # A container without CAP_CHOWN, or a file system without owners.
+            _warn(model.st_uid, error.strerror)
+
+
+@cache
+def _warn(user: int, reason: str | None) -> None:
+    logging.getLogger("raftplug").warning("new files belong to root, and not to user %d: chown: %s", user, reason)
+
+
+def make_directory(path: str, model: os.stat_result | None = None) -> None:
+    """Create a directory with mode 700, independent of the umask.  Root gives it the owner of `model`, or inherits one.
+
+    Raises:
+        OSError: it exists, or cannot be created.
+    """
+    if os.geteuid() != 0:
+        os.mkdir(path, 0o700)
+        os.chmod(path, 0o700)
+        return
+    above, name = os.path.split(path)
+    with opened(above) as parent:
+        os.mkdir(name, 0o700, dir_fd=parent)
+        with opened(name, _ENTRY | os.O_DIRECTORY, parent) as made:
+            os.fchmod(made, 0o700)
+            give(made, model or _owner(parent))
+
+
+def inherit_below(path: str) -> None:
+    """`inherit` for a directory and all in it, which other code has written.  Links are not followed.  Never raises."""
+    if os.geteuid() != 0:
+        return
+    with contextlib.suppress(OSError), opened(os.path.dirname(path)) as parent:
+        model = _owner(parent)
+        for _, _, names, directory in os.fwalk(os.path.basename(path), dir_fd=parent) if model.st_uid else ():
+            give(directory, model)
+            for name in names:
+                with contextlib.suppress(OSError), opened(name, _ENTRY, directory) as file:
+                    give(file, model)
+
+
+def refuse_planted(path: str, *, below: bool = False) -> None:
+    """Refuse root an absolute path that leads, by a user's symbolic link, to something that is not that user's.
+
+    Args:
+        path: need not exist.
+        below: also check all links in the directory and its subdirectories.
+
+    Raises:
+        StorageFailed: there is such a link.
+    """
+    if os.geteuid() != 0:
+        return
+    for link, user in _links(path):
+        target = Path(os.path.realpath(path))
+        if user != 0 and user != next(filter(os.path.exists, (target, *target.parents))).stat().st_uid:
+            raise StorageFailed(
+                f"{link} is a symbolic link of user {user}, and leads to {target}, which is not that user's, so root "
+                "does not follow it: remove it, or accept it with `chown -h root`"
+            )
+    for directory, inner, names in os.walk(path) if below else ():
+        for name in filter(os.path.islink, (os.path.join(directory, each) for each in (*inner, *names))):
+            refuse_planted(name)
+
+
+def _links(path: str) -> Iterator[tuple[str, int]]:
+    """Each symbolic link that the system follows for a path, with its owner."""
+    left = Path(path)
+    for _ in range(_MOST_LINKS):
+        link = next(filter(os.path.islink, (*reversed(left.parents), left)), None)
+        if link is None:
+            return
+        yield str(link), link.lstat().st_uid
+        left = link.parent / link.readlink() / left.relative_to(link)
+
+
+@contextlib.contextmanager
+def opened(path: str, flags: int = os.O_RDONLY | os.O_DIRECTORY, directory: int | None = None) -> Iterator[int]:
+    """A descriptor for a block; by default of a directory.  `path` is relative to `directory`, if that is given."""
+    descriptor = os.open(path, flags, dir_fd=directory)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)

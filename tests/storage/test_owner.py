@@ -1,0 +1,142 @@
+"""What root does in the data directory of another user."""
+
+import os
+import shutil
+
+import pytest
+
+from raftplug import Client, Node, Snapshot, StateMachine
+from raftplug.errors import StorageFailed
+from raftplug.storage.disk import DirectoryStorage
+from raftplug.storage.migration import DATABASE
+from support.earlier_releases import unpack
+from support.processes import invoke, succeeded
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+USER = (10001, 10002)
+
+
+class Scribe(StateMachine):
+    def __init__(self, directory):
+        self.directory = directory
+        (directory / "first").touch()
+
+    def apply_transition(self, transition):
+        (self.directory / "later").mkdir(exist_ok=True)
+        (self.directory / "later" / "file").touch()
+
+    def create_snapshot(self, last_included_index, last_included_term):
+        return Snapshot(last_included_index, last_included_term, b"")
+
+    def set_snapshot(self, snapshot):
+        pass
+
+
+def node(data):
+    return Node("n1", peers=["n1"], url=f"memory://{id(data)}", data_dir=data, state_machine=Scribe, bootstrap=True)
+
+
+def give(path):
+    for each in (path, *path.rglob("*")):
+        os.lchown(each, *USER)
+    return path
+
+
+def foreign(path):
+    return [each.name for each in (path, *path.rglob("*")) if (each.lstat().st_uid, each.lstat().st_gid) != USER]
+
+
+@pytest.fixture
+def data(tmp_path):
+    """The directory of a stopped node, in the service's directory `state`.  Beside that is all.backup."""
+    data = tmp_path / "state" / "data"
+    with node(data) as running, Client(**running.client_options()) as client:
+        client.propose(1, timeout=60)
+        client.backup(tmp_path / "all.backup", timeout=60)
+    give(data.parent)
+    return data
+
+
+def test_a_node_of_root_leaves_all_files_to_the_owner(tmp_path):
+    data = give(tmp_path) / "new" / "data"
+    for _ in range(2):
+        with node(data) as running:
+            assert not foreign(tmp_path)
+            running.propose(1).result(60)
+        assert {"outcomes", "pid", "place", "file"} <= {each.name for each in data.rglob("*")}
+        assert not foreign(tmp_path)
+        (data / "place").unlink()
+
+
+@pytest.mark.parametrize("is_mount_point", [False, True])
+def test_offline_commands_keep_the_owner(data, is_mount_point):
+    if is_mount_point:
+        os.chown(data, 0, USER[1])
+    (data / "outcomes").unlink()
+    for words in ("members recover --id n1 --unsafe --data-dir", "verify", "log"):
+        succeeded(invoke(*words.split(), str(data)))
+    assert "fsync" in invoke("doctor", "--data-dir", str(data)).stdout
+    assert (data / "outcomes").exists() and foreign(data) == ["data"] * is_mount_point
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_restored_directory_has_the_owner_of_the_empty_one_or_of_its_parent(data, tmp_path, exists):
+    shutil.rmtree(data)
+    if exists:
+        data.mkdir()
+        give(data)
+        os.chown(data.parent, 0, 0)
+    succeeded(invoke("restore", str(tmp_path / "all.backup"), "--id=n1", "--peers=n1", f"--data-dir={data}"))
+    assert any(data.iterdir()) and not foreign(data)
+
+
+def test_a_migration_keeps_the_owner(tmp_path):
+    data = give(unpack("5ebeb5a", tmp_path) / "killed" / "1")
+    (data / "lock").unlink(missing_ok=True)
+    DirectoryStorage(data, None).close()
+    assert not (data / DATABASE).exists() and not foreign(data)
+
+
+def test_only_a_backup_that_overwrites_is_given_away(data):
+    shutil.rmtree(data)
+    (data.parent / "old").touch()
+    give(data.parent)
+    with node(data) as running, Client(**running.client_options()) as client:
+        for name in ("old", "new"):
+            client.backup(data.parent / name, overwrite=True, timeout=60)
+    assert (data.parent / "old").stat().st_size and foreign(data.parent) == ["new"]
+
+
+@pytest.mark.parametrize("name", ["", "machines", "machines/group-default", "machines/group-default/first"])
+def test_a_link_to_a_directory_of_root_is_refused(data, tmp_path, name):
+    (tmp_path / "private").mkdir()
+    (data / name).rename(tmp_path / "moved")
+    (data / name).symlink_to(tmp_path / "private")
+    give(data.parent)
+    (tmp_path / "alias").symlink_to(data)
+    for path in (data, tmp_path / "alias"):
+        with pytest.raises(StorageFailed, match="root does not follow it"):
+            node(path).start()
+    if not name:
+        done = invoke("restore", str(tmp_path / "all.backup"), "--id=n1", "--peers=n1", f"--data-dir={data}")
+        assert "root does not follow it" in done.stderr
+    assert not any((tmp_path / "private").iterdir())
+
+
+def test_links_in_the_directory_change_no_other_file(data, tmp_path):
+    other = tmp_path / "other"
+    other.write_text("root's")
+    other.chmod(0o644)
+    for name in ("pid", "place", "outcomes", "raftplug.journal.x"):
+        (data / name).unlink(missing_ok=True)
+        (data / name).symlink_to(other)
+    give(data)
+    (data / "machines" / "hard").hardlink_to(other)
+    node(data).start().stop()
+    assert (other.read_text(), other.stat().st_uid, other.stat().st_mode & 0o777) == ("root's", 0, 0o644)
+
+
+def test_a_link_to_the_users_own_directory_is_followed(data):
+    (data.parent / "link").symlink_to("data")
+    give(data.parent)
+    succeeded(invoke("verify", str(data.parent / "link")))
