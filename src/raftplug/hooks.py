@@ -33,7 +33,8 @@ def raftplug_state_machines() -> Mapping[str, Callable[..., Any]]:  # type: igno
     Returns:
         A factory for each name (a class, for example), called once for each replica.  It gets `node_id`, `group`,
         `directory` and `options` if it has such parameters without defaults; then the node also calls the machine's
-        `close`.  A name has 1 to 64 letters, digits, dots, underscores or dashes.
+        `close`.  A name has 1 to 64 letters, digits, dots, underscores or dashes.  An attribute `path_options` names
+        the options that are paths, and `check_options(options)` validates them for `raftplug config check`.
     """
 
 
@@ -44,7 +45,8 @@ def raftplug_clusters() -> Mapping[str, Callable[..., Any]]:  # type: ignore[emp
     Returns:
         A factory of a Cluster for each scheme, called as `factory(url, own_id=…, cluster=…, prefix=…, settings=…)`:
         the id of this node or client, 16 bytes that identify the cluster, the prefix of all names on the server, and
-        the `raftplug.settings.Settings`; accept `**options` too, for later versions.
+        the `raftplug.settings.Settings`; accept `**options` too, for later versions.  An attribute `path_options` names
+        the URL's options that are paths, and `check_url(url, prefix=…, has_key=…)` is for `raftplug config check`.
     """
 
 
@@ -58,6 +60,7 @@ def raftplug_services() -> Mapping[str, Callable[[Any, str, str], Awaitable[obje
         If it has an attribute `check`, `Node` first calls `check(url)`, which raises InvalidArgument for a bad URL.
         An attribute `machines` lists the names and classes of the state machines that it serves, to choose its group.
         An async `standby(node, group, url, reason)` answers health checks during `Node.standby`.
+        An attribute `path_options` names the URL's options that are paths.
     """
 
 

@@ -74,6 +74,23 @@ def _open_memory(url: str, **options: Any) -> Any:
     return open_memory(url, **options)
 
 
+def _check_redis(url: str, *, prefix: str, **options: Any) -> None:
+    from raftplug.transport.redis import validation
+
+    validation.check_url(url)
+    validation.check_prefix(prefix)
+
+
+def _check_memory(url: str, **options: Any) -> None:
+    from raftplug.transport.memory import hub_name
+
+    hub_name(url)
+
+
+vars(_open_redis).update(check_url=_check_redis)
+vars(_open_memory).update(check_url=_check_memory)
+
+
 @dataclass
 class _Plugin:
     """The record of one plugin, sound or broken."""
@@ -284,9 +301,11 @@ class Plugins:
             tells = trace != without_secrets(trace, url)
             if isinstance(error, RaftplugError) and not tells:
                 raise
-            refusal = InvalidArgument if isinstance(error, InvalidArgument) else TransportError
             text = f"plugin {plugin.name} cannot open {scheme}://…: {without_secrets(described(error), url)}"
-            raise refusal(text) from (None if tells else error)
+            refusal = InvalidArgument(text) if isinstance(error, InvalidArgument) else TransportError(text)
+            if isinstance(error, TransportError):
+                vars(refusal).update(may_pass=error.may_pass)
+            raise refusal from (None if tells else error)
         for method in ("send_message", "receive_messages"):
             if not callable(getattr(cluster, method, None)):
                 kind = type_name(cluster)
@@ -298,6 +317,15 @@ class Plugins:
                 cluster.close()
                 raise
         return cluster
+
+    def transport_factory(self, scheme: str) -> Callable[..., Any]:
+        """Return the factory of the transport of a URL scheme.
+
+        Raises:
+            InvalidArgument: not exactly one plugin provides that scheme; the message lists the known ones.
+        """
+        factory: Callable[..., Any] = self._one(_CLUSTERS, scheme, InvalidArgument)[1]
+        return factory
 
     def schemes(self) -> list[str]:
         """Return the URL schemes of the available transports."""

@@ -6,7 +6,7 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
 from inspect import Parameter, Signature, signature
@@ -40,11 +40,18 @@ OPTIONS: Final = {
     **dict.fromkeys(("data_dir", "key_file", "redis_file"), "path"),
     **dict.fromkeys(("bootstrap", "join", "auto_join", "verbose"), "flag"),
     **dict.fromkeys(("peers", "groups", "renamed"), "names"),
-    **dict.fromkeys(("redis", "serve"), "urls"),
+    **dict.fromkeys(("redis", "url", "serve"), "urls"),
     "machine_options": "words",
 }
 """The keys of the table [raftplug] that are options of commands, not settings, each with its kind of value."""
 _pipes: dict[str, str] = {}  # The text of files that can be read only once, such as /dev/stdin.
+Refuse = Callable[[InvalidArgument], None]
+"""Takes an error in the input.  If it returns, reading goes on without the invalid part."""
+
+
+def throw(error: InvalidArgument) -> None:
+    """The `Refuse` that stops at the first error."""
+    raise error from None
 
 
 class DefaultEntries(int):
@@ -164,30 +171,9 @@ class Settings:
         """
         if file is None:
             file = environ.get(CONFIG_VARIABLE) or None
-        values: dict[str, Any] = {}
-        origins: dict[str, str] = {}
+        in_file = () if file is None else _from_table(file, read_table(file))
         arguments = ((name, value, "an argument") for name, value in given.items())
-        for source in (() if file is None else _from_file(file), _from_variables(environ), arguments):
-            # Within one source the current name wins over its alias.
-            for written, value, origin in sorted(source, key=lambda each: each[0] not in _RENAMED):
-                name = _RENAMED.get(written, written)
-                if name not in _NAMES:
-                    hint = reading.suggestion(name, _NAMES)
-                    raise InvalidArgument(f"settings: unknown setting {short(name)} in {origin}; {hint}")
-                if name != written:
-                    deprecated(f"{written} (from {origin})", name)
-                values[name], origins[name] = value, origin
-        for name, origin in origins.items():
-            try:
-                values[name] = _value(name, values[name])
-            except InvalidArgument as error:
-                raise InvalidArgument(f"settings: {name} from {origin}: {error}") from None
-        try:
-            return cls(**values).validate()
-        except InvalidArgument as error:
-            named = [name for name in origins if re.search(rf"\b{name}\b", str(error))]
-            where = ", ".join(f"{name} = {short(values[name])} from {origins[name]}" for name in named)
-            raise InvalidArgument(f"{error} ({where})") from None
+        return _merged(cls, (in_file, _from_variables(environ, throw), arguments), throw)
 
     def validate(self) -> Settings:
         """Return self, or raise InvalidArgument that names the first invalid field."""
@@ -251,12 +237,50 @@ def settings_of(given: object) -> Settings:
     return given.validate()
 
 
-def _from_file(file: str | os.PathLike[str]) -> Iterator[tuple[str, Any, str]]:
+def load_valid(file: str, table: Mapping[str, Any], refuse: Refuse) -> Settings:
+    """As `Settings.load`, for the result of `read_table`; `refuse` gets every error."""
+    return _merged(Settings, (_from_table(file, table), _from_variables(os.environ, refuse)), refuse)
+
+
+def _merged(kind: type[Settings], sources: Iterable[Iterable[tuple[str, Any, str]]], refuse: Refuse) -> Settings:
+    """The settings in the sources, of which a later one takes precedence."""
+    values: dict[str, Any] = {}
+    origins: dict[str, str] = {}
+    for source in sources:
+        # Within one source the current name wins over its alias.
+        for written, value, origin in sorted(source, key=lambda each: each[0] not in _RENAMED):
+            name = _RENAMED.get(written, written)
+            if name not in _NAMES:
+                hint = reading.suggestion(name, _NAMES)
+                raise InvalidArgument(f"settings: unknown setting {short(name)} in {origin}; {hint}")
+            if name != written:
+                deprecated(f"{written} (from {origin})", name)
+            values[name], origins[name] = value, origin
+    for name, origin in origins.items():
+        try:
+            values[name] = _value(name, values[name])
+        except InvalidArgument as error:
+            refuse(InvalidArgument(f"settings: {name} from {origin}: {error}"))
+            del values[name]
+    while True:
+        try:
+            return kind(**values).validate()
+        except InvalidArgument as error:
+            named = [name for name in origins if re.search(rf"\b{name}\b", str(error))]
+            if not (left := [name for name in named if name in values]):
+                raise
+            if left == named:  # Else it only follows from the default that replaces an invalid value.
+                where = ", ".join(f"{name} = {short(values[name])} from {origins[name]}" for name in named)
+                refuse(InvalidArgument(f"{error} ({where})"))
+            del values[min(left, key=str(error).index)]
+
+
+def _from_table(file: str | os.PathLike[str], table: Mapping[str, Any]) -> Iterator[tuple[str, Any, str]]:
     """Name, value and origin of each setting in a file."""
-    return ((name, value, os.fspath(file)) for name, value in read_table(file).items() if name not in OPTIONS)
+    return ((name, value, os.fspath(file)) for name, value in table.items() if name not in OPTIONS)
 
 
-def read_table(file: str | os.PathLike[str], *, warn: bool = True) -> dict[str, Any]:
+def read_table(file: str | os.PathLike[str], *, warn: bool = True, refuse: Refuse = throw) -> dict[str, Any]:
     """The table [raftplug] of a TOML file, with known keys only.  `warn` logs the keys that may be misplaced."""
     import tomllib  # Imported here, because most commands need no file.
 
@@ -277,15 +301,16 @@ def read_table(file: str | os.PathLike[str], *, warn: bool = True) -> dict[str, 
         problem = f"settings: {where}: {'.'.join(path)} is outside the table [{_TABLE}]"
         is_bare_setting = len(path) == 1 and path[0] not in OPTIONS
         if table is None or is_bare_setting or get_close_matches(_TABLE, map(str.lower, path), 1, _NEAR):
-            raise InvalidArgument(f"{problem}; move it there")
-        if warn:  # It may be another program's key.
+            refuse(InvalidArgument(f"{problem}; move it there"))
+        elif warn:  # It may be another program's key.
             logging.getLogger("raftplug").warning("%s, and is ignored", problem)
     if not isinstance(table, dict):
         raise InvalidArgument(f"settings: {where} has no table [{_TABLE}]")
-    for name in table:
+    for name in list(table):
         if name not in (*_NAMES, *_RENAMED, *OPTIONS):
             hint = reading.suggestion(name, (*_NAMES, *OPTIONS))
-            raise InvalidArgument(f"settings: unknown setting {short(name)} in {where}; {hint}")
+            refuse(InvalidArgument(f"settings: unknown setting {short(name)} in {where}; {hint}"))
+            del table[name]
     return table
 
 
@@ -298,7 +323,7 @@ def _settings_in(table: dict[str, Any], *path: str) -> Iterator[tuple[str, ...]]
             yield (*path, name)
 
 
-def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Any, str]]:
+def _from_variables(environ: Mapping[str, str], refuse: Refuse) -> Iterator[tuple[str, Any, str]]:
     """Name, value and origin of each setting in the environment."""
     for variable, text in environ.items():
         if not variable.startswith(_VARIABLE):
@@ -312,7 +337,7 @@ def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Any, str]
                 _value(near, text)
             except InvalidArgument:
                 continue  # The value shows that it is about something else.
-            raise InvalidArgument(f"settings: unknown variable {variable}; did you mean {_VARIABLE}{near.upper()}?")
+            refuse(InvalidArgument(f"settings: unknown variable {variable}; did you mean {_VARIABLE}{near.upper()}?"))
 
 
 def _value(name: str, given: Any) -> Any:

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -45,6 +46,25 @@ def append(url, **options):
 
 def read(node):
     return len(node.read({"op": "get", "key": "k"}, timeout=PATIENCE_S))
+
+
+def test_a_node_can_start_once_its_own_name_resolves(monkeypatch, tmp_path):
+    [port], known, resolve = free_ports(1), {}, socket.getaddrinfo
+
+    def getaddrinfo(host, *more, **options):
+        if host not in known:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return resolve(known[host], *more, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    url = f"tcp://pod.invalid:{port}?listen=pod.invalid:{port}"
+    node = Node("n1", peers=["n1"], url=url, key=KEY, machine="kv", data_dir=tmp_path / "n1", bootstrap=True)
+    with pytest.raises(TransportError, match="cannot listen") as caught:
+        node.start()
+    assert caught.value.may_pass and not any(tmp_path.iterdir())
+    known["pod.invalid"] = "127.0.0.1"
+    with node:
+        assert append(url, key=KEY)
 
 
 def test_commands_work_and_the_key_rotates(url, start, tmp_path):

@@ -1,5 +1,6 @@
 """Transports on loopback, all turned by the test's thread."""
 
+import errno
 import json
 import os
 import random
@@ -322,6 +323,28 @@ def test_a_forked_child_keeps_no_socket_and_disturbs_none(net):
         os._exit(any(each.fileno() >= 0 for each in held))
     assert os.waitpid(child, 0)[1] == 0
     net.flow(a, b)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "may_pass"),
+    [("unknown,other", True), ("other", True), ("192.0.2.1", False), ("unknown,taken", False), ("looped,other", False)],
+)
+def test_a_node_waits_only_if_dns_can_still_give_it_an_address(monkeypatch, seeds, may_pass):
+    known = {"other": "192.0.2.1", "192.0.2.1": "192.0.2.1", "taken": "192.0.2.2", "looped": "127.0.1.1"}
+
+    def getaddrinfo(host, port, **_):
+        if host not in known:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (known[host], port))]
+
+    def create_server(place, **_):
+        raise OSError(errno.EADDRINUSE if place[0] == known["taken"] else errno.EADDRNOTAVAIL, "refused")
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(socket, "create_server", create_server)
+    with pytest.raises(TransportError) as caught:
+        open_tcp(f"tcp://{seeds}", own_id="a", cluster=CLUSTER, prefix="p", settings=Settings())
+    assert caught.value.may_pass == may_pass
 
 
 def test_a_taken_port_and_a_missing_key_are_errors(net):

@@ -1,7 +1,8 @@
 """The command line, `raftplug COMMAND`.  Each command is a module of its name, loaded when it is used.
 
 `options` holds the common options, and opens clients; `output` prints.  `demo` is a package, and a program of its own.
-`config` reads options from the file and the environment, `repeated` refuses repeated ones, `systemd` is sd_notify.
+`config` reads options from the file and the environment, `config_paths` anchors their paths, `config_check` is the
+command `config`, `repeated` refuses repeated options, `systemd` is sd_notify.
 The names in `__all__` are for the commands of plugins, and are imported lazily.
 
 This module turns every error into one line on stderr and an exit code: 2 for a wrong request, 1 for a failure, 130
@@ -64,7 +65,9 @@ _SHORT_HELP: Final = {
     "bench": "Measure throughput and latency.",
     "sim": "Run deterministic simulations with fault injection.",
     "doctor": "Check the Redis server, the disk and the installation.",
+    "config": "Check a configuration file.",
 }
+_MODULES: Final = {"config": "config_check"}  # Of the commands whose name another module has.
 
 
 def __getattr__(name: str) -> Any:
@@ -81,7 +84,7 @@ class _Commands(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name in built_in_commands():  # Built-in commands load no plugins.
-            command: click.Command = import_module(f"raftplug.cli.{cmd_name}").command
+            command: click.Command = import_module(f"raftplug.cli.{_MODULES.get(cmd_name, cmd_name)}").command
             return command
         return _given().get(cmd_name)
 

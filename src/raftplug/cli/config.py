@@ -14,73 +14,95 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from difflib import get_close_matches
 from typing import Any, Final
-from urllib.parse import quote, unquote_plus
+from urllib.parse import quote
 
 from raftplug import reading
 from raftplug._util.foreign import short
+from raftplug.cli.config_paths import Anchor, Kind
 from raftplug.errors import InvalidArgument
 from raftplug.ids import check_group, parse_id
-from raftplug.settings import CONFIG_VARIABLE, OPTIONS, read_table
+from raftplug.settings import CONFIG_VARIABLE, OPTIONS, Refuse, read_table, throw
 from raftplug.wire import cluster_key
 
 VARIABLES: Final = {name: f"RAFTPLUG_{name.upper()}" for name in OPTIONS}
 _SECRET_BYTES: Final = 64 << 10
 _REFERENCE: Final = re.compile(r"\$\$\{|\$\{([^{}]*)(\}?)")
 _BETWEEN_URLS: Final = re.compile(r"(?<![\s,])[\s,]+(?=[A-Za-z][A-Za-z0-9+.-]*://)")  # A URL may contain commas.
-_FILE_IN_URL: Final = re.compile(
-    r"([?&](?:tokens|certificate|key|clients|\w*ssl_(?:ca_certs|ca_path|certfile|keyfile))=)([^&]+)"
-)
+_TRANSPORT: Final = ("redis", "url", "redis_file")  # Alternatives.
 
 
 class Config:
     """The options in the environment and, with lower precedence, in a file.  An empty variable counts as unset.
 
+    Args:
+        refuse: gets the errors that leave the rest of the file readable.
+
     Raises:
         InvalidArgument: the file is invalid; from the methods, a value is.
     """
 
-    def __init__(self, file: str | None, environ: Mapping[str, str] = os.environ) -> None:
+    def __init__(self, file: str | None, environ: Mapping[str, str] = os.environ, refuse: Refuse = throw) -> None:
         self._file = file
         self._environ = environ
-        self._table = {} if file is None else read_table(file, warn=False)
+        self.table = {} if file is None else read_table(file, warn=refuse is not throw, refuse=refuse)
+        """The file's table [raftplug]."""
+        self._warnings: dict[str, None] = {}
+        self._anchor = Anchor(file or "", self._warnings.setdefault)
         self._variables = {name: text for name, each in VARIABLES.items() if (text := environ.get(each, "").strip())}
         self.id: object = None
         """The value of --id, which takes precedence in `${id}`."""
-        self._choose("redis", "redis_file")
+        self._choose_transport(refuse)
         if cluster_key.VARIABLE in environ:
-            self._table.pop("key_file", None)
+            self.table.pop("key_file", None)
             if "key_file" in self._variables:
-                raise InvalidArgument(f"set {cluster_key.VARIABLE} or {VARIABLES['key_file']}, not both")
+                refuse(InvalidArgument(f"set {cluster_key.VARIABLE} or {VARIABLES['key_file']}, not both"))
         if "groups" in self._variables:
-            self._table.pop("group", None)
+            self.table.pop("group", None)
 
     def has(self, name: str) -> bool:
         """Whether an option has a value, of its own or derived from another."""
-        names = {name, {"redis": "redis_file", "group": "groups", "groups": "group"}.get(name, name)}
+        names = _TRANSPORT if name == "redis" else ("group", "groups") if name in ("group", "groups") else (name,)
         return any(map(self._is_set, names))
 
     def get(self, name: str) -> Any:
         """The value of an option that it `has`, in the form of the command line; a list for a repeatable option."""
+        name = self._spelt(name)
         if self._is_set(name):
             with self._naming(name):
                 return self._read(name)
         if name == "redis":
-            text = reading.read_text(self.get("redis_file"), "redis_file", max_bytes=_SECRET_BYTES)
-            return _urls(re.sub(r"(?m)^[ \t]*#.*", "", text))
+            file = self.get("redis_file")
+            text = re.sub(r"(?m)^[ \t]*#.*", "", reading.read_text(file, "redis_file", max_bytes=_SECRET_BYTES))
+            anchor = Anchor(file, self._warnings.setdefault, always=False)
+            return [anchor.url(url, "transport") for url in _urls(text)]
         if name == "groups":
             return [self.get("group")]
         groups = [each.partition("=")[0] for each in self.get("groups")]
         return "default" if "default" in groups else groups[0]
 
-    def options_of(self, group: str) -> dict[str, Any]:
+    def options_of(self, group: str, machine: str) -> dict[str, Any]:
         """The options that the file gives to the state machine of a group, with their TOML types."""
-        groups = self._table.get("groups")
+        groups = self.table.get("groups")
         entry = groups.get(group) if isinstance(groups, dict) else None
         with self._naming(f"groups.{group}.options"):
-            return {} if entry is None else dict(self._expand_all(_group(group, entry)[1]))
+            options = {} if entry is None else self._expand_all(_group(group, entry)[1])
+            return {name: self._anchor.machine_option(machine, name, value) for name, value in options.items()}
+
+    def anchored_options(self, machine: str, options: Mapping[str, str]) -> dict[str, str]:
+        """One machine's part of `machine_options`; with absolute paths if that comes from the file."""
+        if "machine_options" in self._variables:
+            return dict(options)
+        with self._naming("machine_options"):
+            return {name: self._anchor.machine_option(machine, name, value) for name, value in options.items()}
+
+    def warnings(self) -> Iterator[str]:
+        """The warnings about the values that were read since the last call."""
+        yield from list(self._warnings)
+        self._warnings.clear()
 
     def origin(self, name: str) -> str:
         """The variable, or the file and key, that an option comes from."""
+        name = self._spelt(name)
         return VARIABLES[name] if name in self._variables else f"{self._file}: {name}"
 
     def misspelt(self) -> Iterator[str]:
@@ -93,15 +115,22 @@ class Config:
                     yield f"unknown variable {variable} is ignored; did you mean RAFTPLUG_{near.upper()}?"
 
     def _is_set(self, name: str) -> bool:
-        return name in self._variables or name in self._table
+        return name in self._variables or name in self.table
 
-    def _choose(self, *names: str) -> None:
-        """Of options that are alternatives, one in the environment overrides all in the file."""
-        if any(name in self._variables for name in names):
-            self._table = {name: value for name, value in self._table.items() if name not in names}
-        if all(map(self._is_set, names)):
-            with self._naming(names[0]):
-                raise InvalidArgument(f"set {' or '.join(names)}, not both")
+    def _spelt(self, name: str) -> str:
+        return "url" if name == "redis" and self._is_set("url") else name
+
+    def _choose_transport(self, refuse: Refuse) -> None:
+        """One of the alternatives in the environment overrides all in the file."""
+        given = [name for name in _TRANSPORT if name in self._variables]
+        if given:
+            self.table = {name: value for name, value in self.table.items() if name not in _TRANSPORT}
+        if "url" in given and len(given) > 1:  # Release 0.2.0 ignored the variable, so it may be an application's.
+            given.remove("url")
+            if self._variables.pop("url") != self._variables[given[0]]:
+                self._warnings[f"{VARIABLES['url']} is ignored, since {VARIABLES[given[0]]} is set"] = None
+        if len(names := list(filter(self._is_set, _TRANSPORT))) > 1:
+            refuse(InvalidArgument(f"{self.origin(names[1])}: set {names[0]} or {names[1]}, not both"))
 
     @contextmanager
     def _naming(self, name: str) -> Iterator[None]:
@@ -112,7 +141,7 @@ class Config:
 
     def _read(self, name: str) -> Any:
         kind, is_file = OPTIONS[name], name not in self._variables
-        value = self._table[name] if is_file else self._variables[name]
+        value = self.table[name] if is_file else self._variables[name]
         if name == "groups" and isinstance(value, dict):
             value = [f"{group}={_group(group, entry)[0]}".removesuffix("=") for group, entry in value.items()]
         is_list = isinstance(value, list) and kind in ("names", "urls", "words")
@@ -120,7 +149,8 @@ class Config:
         if is_file:
             texts = [self._expand(text, name) for text in texts]
         if kind == "urls":
-            return [self._anchored(url) if is_file else url for text in texts for url in _urls(text)]
+            plugin: Kind = "service" if name == "serve" else "transport"
+            return [self._anchor.url(url, plugin) if is_file else url for text in texts for url in _urls(text)]
         if kind == "words":
             try:
                 return texts if is_list else shlex.split(texts[0])
@@ -134,18 +164,8 @@ class Config:
         if not (texts and texts[0]):
             raise InvalidArgument("the value is empty")
         if kind == "path":
-            return self._path(texts[0]) if is_file else os.path.expanduser(texts[0])
+            return self._anchor.path(texts[0]) if is_file else os.path.expanduser(texts[0])
         return reading.boolean(texts[0]) if kind == "flag" else texts if kind == "names" else texts[0]
-
-    def _path(self, path: str) -> str:
-        if "\0" in path:
-            raise InvalidArgument("a path contains a NUL character")
-        # Links are not resolved: Kubernetes updates a mounted secret by replacing one.
-        return os.path.join(os.path.dirname(os.path.abspath(self._file or "")), os.path.expanduser(path))
-
-    def _anchored(self, url: str) -> str:
-        """The URL with the files that it names relative to the configuration file."""
-        return _FILE_IN_URL.sub(lambda found: found[1] + quote(os.fsencode(self._path(unquote_plus(found[2])))), url)
 
     def _expand_all(self, value: Any) -> Any:
         if isinstance(value, dict):
@@ -170,7 +190,7 @@ class Config:
 
     def _referred(self, reference: str, option: str) -> str:
         if reference.startswith("file:"):
-            path = self._path(reference.removeprefix("file:"))
+            path = self._anchor.path(reference.removeprefix("file:"))
             return reading.read_text(path, "secret file", max_bytes=_SECRET_BYTES).strip()
         if reference == "hostname":
             return socket.gethostname().partition(".")[0]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import platform
 import re
@@ -20,7 +19,8 @@ import click
 
 from raftplug._util.syncs import sync_data
 from raftplug.cli import options, output
-from raftplug.errors import InvalidArgument, RaftplugError, TransportError
+from raftplug.errors import InvalidArgument, RaftplugError, StorageError, TransportError
+from raftplug.storage.owner import refuse_planted
 from raftplug.transport.cluster import transport_url, trust, with_defaults
 from raftplug.urls import REDIS_SCHEMES, each_of, scheme_of
 from raftplug.wire.cluster_key import VARIABLE, cluster_keys
@@ -50,7 +50,7 @@ class _Check:
 
 
 @click.command("doctor")
-@options.url("URL of the Redis server to check. Environment: RAFTPLUG_REDIS.", envvar="RAFTPLUG_REDIS")
+@options.url("URL of the Redis server to check.")
 @click.option(
     "--data-dir",
     metavar="DIR",
@@ -189,8 +189,12 @@ def _disk(data_dir: Path | None) -> Iterator[_Check]:
         yield _Check("data directory", _FAIL, f"{place} is not a directory", "give another --data-dir")
         return
     try:
+        refuse_planted(str(place))
         times = sorted(_sync_times(place))
         free = shutil.disk_usage(place).free
+    except StorageError as error:
+        yield _Check("data directory", _FAIL, str(error), "run the check as the directory's owner")
+        return
     except OSError as error:
         yield _Check("data directory", _FAIL, f"{place}: {error.strerror}", "check permissions and free disk space")
         return
@@ -216,6 +220,7 @@ def _sync_times(place: Path) -> list[float]:
     times = []
     file = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     try:
+        path.unlink()  # At once, so that a killed process leaves nothing.
         for _ in range(_SYNCS):
             before = time.perf_counter()
             os.write(file, bytes(_SYNC_BYTES))
@@ -223,8 +228,6 @@ def _sync_times(place: Path) -> list[float]:
             times.append((time.perf_counter() - before) * 1000)
     finally:
         os.close(file)
-        with contextlib.suppress(OSError):
-            path.unlink()
     return times
 
 

@@ -21,10 +21,11 @@ from click.core import ParameterSource
 
 from raftplug._util import threads
 from raftplug._util.foreign import described, text_of
-from raftplug.cli import memory, options, output
+from raftplug.cli import file_limit, memory, options, output
 from raftplug.cli.systemd import Notifier
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, StorageFailed, TransportError
 from raftplug.ids import Id, check_group
+from raftplug.urls import REDIS_SCHEMES, scheme_of
 from raftplug.version import VERSION
 from raftplug.wire.cluster_key import cluster_keys, read_key_file
 
@@ -176,22 +177,25 @@ def command(
       raftplug node --id n1 --peers n1,n2,n3 --redis redis://localhost:6379 \\
           --group accounts=kv --group names=kv --data-dir n1 --bootstrap
     """
-    machines = _machines(groups, machine)
-    more["renamed"] = _renamed(more["renamed"])
+    machines = machines_of(groups, machine)
+    more["renamed"] = renames_of(more["renamed"])
     control = _Control(more.pop("key_file"))
     _log_to_stderr(id, verbose, log_format == "json")
     with _logged_end() if log_format == "json" else contextlib.nullcontext():
         config = options.configuration()
         config.id = id
-        for warning in config.misspelt():
-            _logger.warning("%s", warning)
         machine_options = options.machine_options(machine_option, next(iter(machines)))
-        for group in machines:
-            if in_file := config.options_of(group):
-                machine_options[group] = in_file | machine_options.get(group, {})
+        source = click.get_current_context().get_parameter_source
+        for group, name in machines.items():
+            given = machine_options.get(group, {})
+            if source("machine_option") is ParameterSource.DEFAULT_MAP:
+                given = config.anchored_options(name, given)
+            if chosen := config.options_of(group, name) | given:
+                machine_options[group] = chosen
+        for warning in (*config.misspelt(), *config.warnings()):
+            _logger.warning("%s", warning)
         # A later node shares the configuration of the first members.
-        is_shared = click.get_current_context().get_parameter_source("bootstrap") is ParameterSource.DEFAULT_MAP
-        if more["join"] and is_shared:
+        if more["join"] and source("bootstrap") is ParameterSource.DEFAULT_MAP:
             more["bootstrap"] = False
         _run_node(id, control, machines, key=control.read_key(), machine_options=machine_options, **more)
 
@@ -277,9 +281,11 @@ def _run_node(
     for problem in plugins.problems():
         _logger.warning("%s", problem)
     memory.tune()
+    file_limit.raise_soft_limit()
     node = Node(id, groups=machines, settings=settings, plugins=plugins, **more)
     with node.subscribe(*_EventLog.KINDS, callback=_EventLog(len(machines))):
-        if not _start(node, control):
+        schemes = map(scheme_of, [more["url"]] if isinstance(more["url"], str) else more["url"])
+        if not _start(node, control, "Redis" if REDIS_SCHEMES.keys() >= set(schemes) else "the transport"):
             _logger.info("stopped")
             return
         leader = node.leader
@@ -302,8 +308,8 @@ def _run_node(
         _logger.info("stopped")
 
 
-def _start(node: Node, control: _Control) -> bool:
-    """Start the node as soon as its Redis is usable; returns False if a signal came before."""
+def _start(node: Node, control: _Control, transport: str) -> bool:
+    """Start the node as soon as its transport is usable; returns False if a signal came before."""
     from raftplug.node.founding import ClusterNotFound
 
     pause, logged = _BACKOFF_S[0], "starting"
@@ -315,7 +321,7 @@ def _start(node: Node, control: _Control) -> bool:
                 if not error.may_pass:
                     raise
                 needs_peers = isinstance(error, ClusterNotFound)
-                text = f"waiting for {'the cluster' if needs_peers else 'Redis'}: {error}"
+                text = f"waiting for {'the cluster' if needs_peers else transport}: {error}"
                 if text != logged:
                     logged = text
                     _logger.warning("%s", text)
@@ -330,7 +336,7 @@ def _start(node: Node, control: _Control) -> bool:
             pause = min(2 * pause, _BACKOFF_S[1])
 
 
-def _machines(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
+def machines_of(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
     """The state machine of each group."""
     machines: dict[str, str] = {}
     for given in groups:
@@ -345,7 +351,7 @@ def _machines(groups: tuple[str, ...], machine: str | None) -> dict[str, str]:
     return machines
 
 
-def _renamed(given: tuple[str, ...]) -> dict[str, str]:
+def renames_of(given: tuple[str, ...]) -> dict[str, str]:
     """The new names by the old ones."""
     pairs = [each.split("=") for each in given]
     if not all(len(pair) == 2 and all(pair) for pair in pairs):

@@ -16,6 +16,7 @@ from click.core import ParameterSource
 
 from raftplug import reading
 from raftplug._util.foreign import short
+from raftplug.cli import output
 from raftplug.cli.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, check_cluster_name, check_group, check_id, parse_id
@@ -159,6 +160,11 @@ def configured(key: str, *names: str, **more: Any) -> Callable[[_Command], _Comm
     return decorate
 
 
+def configured_options(command: click.Command) -> list[tuple[str, click.Option]]:
+    """The `configured` options of a command, each with its key."""
+    return [(each.key, each) for each in command.params if isinstance(each, _Configured)]
+
+
 def configuration() -> Config:
     """The configuration of the running command, which has a `configured` option."""
     config: Config = click.get_current_context().meta[CONFIG_VARIABLE]
@@ -172,13 +178,16 @@ def _load_config(ctx: click.Context, parameter: click.Parameter, file: str | Non
         file = os.path.abspath(file)
         ctx.find_root().with_resource(_exported(CONFIG_VARIABLE, file))
     config = ctx.meta[CONFIG_VARIABLE] = Config(file)
-    own = {each.name or "": each.key for each in ctx.command.params if isinstance(each, _Configured)}
+    own = {each.name or "": key for key, each in configured_options(ctx.command)}
 
     def value(key: str) -> Any:
         # click processes the options of the command line before it asks for defaults.
         if "id" in own and isinstance(ctx.params.get("id"), str | int):
             config.id = ctx.params["id"]
-        return config.get(key)
+        found = config.get(key)
+        for warning in () if "log_format" in own.values() else config.warnings():  # A node logs them.
+            output.note(f"Warning: {warning}")
+        return found
 
     defaults = {name: functools.partial(value, key) for name, key in own.items() if config.has(key)}
     ctx.default_map = {**(ctx.default_map or {}), **defaults}
@@ -218,6 +227,7 @@ _config_file = click.option(
 
 def url(text: str, **more: Any) -> Callable[[_Command], _Command]:
     """The option --redis, or --url: one URL, a list of several, or None.  `text` is its help; `more` is for click."""
+    text += f" Environment: {VARIABLES['redis']} or {VARIABLES['url']}."
     return configured(
         "redis", "--redis", "--url", "url", metavar="URL", multiple=True, callback=_one_or_list, help=text, **more
     )

@@ -158,7 +158,12 @@ def open_memory(url: str, *, own_id: Id, cluster: bytes, **options: Any) -> Memo
     Raises:
         InvalidArgument: the URL has no name.
     """
+    return MemoryCluster(MemoryHub.named(hub_name(url)), own_id, cluster)
+
+
+def hub_name(url: str) -> str:
+    """Return the NAME of `memory://NAME`; raises InvalidArgument if it has none."""
     name = url.partition("://")[2].strip("/")
     if not name:
         raise InvalidArgument("memory:// needs a name shared by its nodes and clients, such as memory://test")
-    return MemoryCluster(MemoryHub.named(name), own_id, cluster)
+    return name

@@ -28,6 +28,15 @@ def _machine(directory: Path, node_id: Any, options: dict[str, Any]) -> Any:
     return Machine(directory, node_id, options)
 
 
+def _check_options(options: dict[str, Any]) -> None:
+    from raftplug_sqlite.machine import Machine
+
+    Machine.check_options(options)
+
+
+vars(_machine).update(check_options=_check_options)
+
+
 @hookimpl
 def raftplug_state_machines() -> dict[str, Any]:
     return {"sqlite": _machine}

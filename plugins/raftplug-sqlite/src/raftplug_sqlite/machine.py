@@ -91,9 +91,14 @@ class Machine:
 
     version = apsw.SQLITE_VERSION_NUMBER * 100 + 1  # So the log records the group's SQLite.
 
-    def __init__(self, directory: Path, node_id: Any, options: dict[str, Any]) -> None:
+    @staticmethod
+    def check_options(options: dict[str, Any]) -> None:
+        """Raise ValueError for an unknown option."""
         if unknown := options.keys() - {"accept_sqlite"}:
             raise ValueError(f"unknown option {min(unknown)!r}: the sqlite machine has only accept_sqlite")
+
+    def __init__(self, directory: Path, node_id: Any, options: dict[str, Any]) -> None:
+        self.check_options(options)
         self._accepted = {_sqlite_of(self.version), *str(options.get("accept_sqlite", "")).split(",")}
         self._directory = directory
         for file in directory.glob("state-*"):

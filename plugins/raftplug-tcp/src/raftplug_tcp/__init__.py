@@ -31,11 +31,25 @@ def open_tcp(url: str, **options: Any) -> Cluster:
 
     Raises:
         InvalidArgument: the URL or a file that it names is invalid.
-        TransportError: a node cannot listen.
+        TransportError: a node cannot listen; `may_pass` is set while its host name does not resolve to this machine.
     """
     from raftplug_tcp.transport import Tcp
 
     return Tcp(url, **options)
+
+
+def _check_url(url: str, *, has_key: bool, **more: Any) -> None:
+    from raftplug_tcp.addresses import Options, require_loopback
+    from raftplug_tcp.tls import Certificates
+
+    options = Options(url)
+    if options.files:
+        Certificates(options.files)
+    if not has_key:
+        require_loopback(*options.seeds, options.listen, options.advertise)
+
+
+vars(open_tcp).update(check_url=_check_url, path_options=("certificate", "key", "ca"))
 
 
 @hookimpl

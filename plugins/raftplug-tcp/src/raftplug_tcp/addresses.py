@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -61,6 +62,15 @@ def parse_address(text: str, what: str, port: int = PORT) -> Address:
     return Address(parts.host, port if parts.port is None else parts.port)
 
 
+def require_loopback(*addresses: Address | None) -> None:
+    """Raise InvalidArgument unless a process without a cluster key may use the addresses."""
+    if not all(each.is_loopback() for each in addresses if each):
+        raise InvalidArgument(
+            "tcp:// beyond this machine's loopback needs a cluster key, the same for every node and client, in "
+            'RAFTPLUG_CLUSTER_KEY or key=; make one with: python -c "import secrets; print(secrets.token_hex(32))"'
+        )
+
+
 def reason_of(error: Exception) -> str:
     """A short text for an error of a socket, of TLS, or of a peer."""
     for name in ("verify_message", "reason", "strerror"):
@@ -101,21 +111,32 @@ class Options:
 
 
 def listen(options: Options) -> tuple[socket.socket, Address]:
-    """Open a node's socket; return it with the address to advertise.  Raises TransportError."""
+    """Open a node's socket; return it with the address to advertise.
+
+    Raises:
+        TransportError: with `may_pass` if a host name may yet come to stand for this machine.
+    """
     candidates = [options.listen] if options.listen else list(options.seeds)
     if not options.listen and all(each.is_loopback() for each in candidates):
         candidates.append(Address(candidates[0].host, 0))
-    failures = []
+    failures, is_pending, is_found = [], False, False
     for address in candidates:
         try:
             listener, host = _bind(address, is_seed=not options.listen)
         except OSError as error:
             failures.append(f"{address} ({reason_of(error).partition(' (')[0]})")
+            # A new pod's name is unknown at first, or has the address of its predecessor.
+            if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
+                is_pending |= address.ip() is None
+            elif error.errno != errno.EAFNOSUPPORT:
+                is_found = True  # The address is this machine's, or invalid: DNS will not change that.
             continue
         host, port = options.advertise or (host, 0)
         return listener, Address(host, port or listener.getsockname()[1])
     hint = "" if options.listen else ": add ?listen=HOST:PORT with an address of this machine"
-    raise TransportError(f"cannot listen on {', '.join(failures)}{hint}")
+    failure = TransportError(f"cannot listen on {', '.join(failures)}{hint}")
+    failure.may_pass = is_pending and not is_found
+    raise failure
 
 
 def _bind(address: Address, is_seed: bool) -> tuple[socket.socket, str]:

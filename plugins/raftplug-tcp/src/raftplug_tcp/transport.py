@@ -22,7 +22,7 @@ from typing import Any, Final
 from raftplug import Settings
 from raftplug.errors import InvalidArgument, TransportError
 from raftplug.problems import Problem
-from raftplug_tcp.addresses import Address, Options, listen, reason_of
+from raftplug_tcp.addresses import Address, Options, listen, reason_of, require_loopback
 from raftplug_tcp.dialing import Dial, Dialing
 from raftplug_tcp.directory import SHOWN_S, Directory
 from raftplug_tcp.handshake import Handshake, Identity, Rejected
@@ -87,11 +87,8 @@ class Tcp(Sockets):
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
         """Prove new keys on the open connections, and close those that have proved none of them."""
         own = () if self._own.is_client else (self._options.listen, self._address)
-        if not secrets and not all(each.is_loopback() for each in (*self._options.seeds, *own) if each):
-            raise InvalidArgument(
-                "tcp:// beyond this machine's loopback needs a cluster key, the same for every node and client, in "
-                'RAFTPLUG_CLUSTER_KEY or key=; make one with: python -c "import secrets; print(secrets.token_hex(32))"'
-            )
+        if not secrets:
+            require_loopback(*self._options.seeds, *own)
         self._secrets = secrets
         for link in list(self._links.values()):
             if link.is_proven or (link.dial and link.handshake.transcript):

@@ -5,6 +5,7 @@ inbox.py       a process's own stream; directory.py is the stream of announcemen
 link.py        counts the replies in flight; answers.py bounds what clients leave unread
 connection.py  opens connections; wire.py is an open one, and survey.py notices that another server is named
 url.py         checks the URL; objects.py reads the settings of a redis-py client
+validation.py  checks the prefix and the TLS files, without a connection
 errors.py      explains errors; check.py examines a server
 commands.py    packs the command that sends a frame
 stream_ids.py  compares ids

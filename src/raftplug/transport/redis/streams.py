@@ -39,7 +39,6 @@ from raftplug import core
 from raftplug._util.forks import follow
 from raftplug.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES, TEND_S
 from raftplug.core import RedisFastPath, pack_command, take_sent
-from raftplug.errors import InvalidArgument
 from raftplug.ids import Id, is_client
 from raftplug.problems import Problem
 from raftplug.settings import Settings
@@ -61,6 +60,7 @@ from raftplug.transport.redis.link import (
     Target,
 )
 from raftplug.transport.redis.stream_ids import START, FarFuture, after, entries_of
+from raftplug.transport.redis.validation import check_prefix
 from raftplug.transport.redis.wire import Wire, pack_beginning, pack_last
 
 _SLOW_S: Final = 0.25  # A first connection that takes longer is reported as a problem.
@@ -76,7 +76,6 @@ _READ_ENTRIES: Final = 1000
 _TARGETS: Final = 10_000
 _HOPS: Final = 5  # A frame is sent again so often, at most, to find its key's server in a Redis Cluster.
 
-_PREFIX: Final = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 _ENTRY_ID: Final = re.compile(rb"\d{1,20}-\d{1,20}")
 _RECONNECT: Final = ("READONLY", "UNBLOCKED", "MASTERDOWN", "NOAUTH", "CLUSTERDOWN The cluster")
 _REDIRECTED: Final = ("MOVED ", "ASK ")
@@ -123,8 +122,7 @@ class RedisStreams(RedisFastPath, Cluster):
         signed: bool = True,
         **options: Any,
     ) -> None:
-        if not _PREFIX.fullmatch(prefix):
-            raise InvalidArgument(f"invalid prefix {prefix!r}: use 1 to 64 letters, digits, and . _ : -")
+        check_prefix(prefix)
         self._route = route(url)
         self._route.only_local = self._route.is_local and not signed
         self._prefix = prefix

@@ -1,0 +1,119 @@
+"""Makes the relative paths in a file's URLs and machine options relative to that file.
+
+A plugin names its paths in the attribute `path_options` of its factory or service.  Release 0.2.0 anchored only the
+options in `_ALWAYS`, so any other path that exists only where that release looked for it stays, with a warning.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Callable, Collection
+from typing import Any, Final, Literal
+from urllib.parse import quote, unquote, unquote_plus
+
+from raftplug import urls
+from raftplug.errors import InvalidArgument, RaftplugError
+
+LOCATION: Final = "://"
+"""In `path_options`: the part of the URL between the scheme and the query is a path."""
+_ALWAYS: Final = re.compile(r"tokens|certificate|key|clients|\w*ssl_(?:ca_certs|ca_path|certfile|keyfile)")
+_OF_REDIS: Final = ("path", "ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile")
+_NEVER: Final = ("group", "advertise")
+_LIKE_FILE: Final = re.compile(r"(?:file|path)=|=.*[./]")
+_PARTS: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*://(?:[^/?]*@)?)([^?]*)(.*)", re.DOTALL)
+_OPTION: Final = re.compile(r"(?<=[?&])([^?&=]+)=([^&]+)")
+Kind = Literal["transport", "service", "machine"]
+
+
+class Anchor:
+    """The directory of a file.
+
+    Args:
+        file: its path.  Links are not resolved: Kubernetes updates a mounted secret by replacing one.
+        warn: called with each warning.
+        always: False for a file in which release 0.2.0 anchored nothing.
+    """
+
+    def __init__(self, file: str, warn: Callable[[str], object], *, always: bool = True) -> None:
+        self._file, self._warn, self._always = file, warn, always
+
+    def path(self, path: str) -> str:
+        """The absolute form of a path in the file."""
+        if "\0" in path:
+            raise InvalidArgument("a path contains a NUL character")
+        return os.path.join(os.path.dirname(os.path.abspath(self._file)), os.path.expanduser(path))
+
+    def url(self, url: str, kind: Kind) -> str:
+        """The URL of a transport or service, with absolute paths."""
+        parts = _PARTS.fullmatch(url)
+        if parts is None:
+            return url
+        head, location, query = parts.groups()
+        scheme = urls.scheme_of(url)
+        declared = _OF_REDIS if scheme in urls.REDIS_SCHEMES else _declared(kind, scheme)
+
+        def anchored(found: re.Match[str]) -> str:
+            name, value = found[1], unquote_plus(found[2], errors="surrogateescape")
+            if _ALWAYS.fullmatch(name) and self._always:
+                return f"{name}={_quoted(self.path(value))}"
+            is_path = self._seems_path(name, found[2], value) if declared is None else name in declared
+            path = self._moved(value) if is_path else value
+            return found[0] if path == value else f"{name}={_quoted(path)}"
+
+        return head + self._location(location, scheme, declared or ()) + _OPTION.sub(anchored, query)
+
+    def machine_option(self, machine: str, name: str, value: Any) -> Any:
+        """The value of a machine's option; absolute if the machine declares it as a path, or a list of paths."""
+        if isinstance(value, list):
+            return [self.machine_option(machine, name, each) for each in value]
+        is_path = isinstance(value, str) and value and name in (_declared("machine", machine) or ())
+        return self._moved(value) if is_path else value
+
+    def _location(self, location: str, scheme: str, declared: Collection[str]) -> str:
+        path = unquote(location, errors="surrogateescape")
+        first, _, rest = path.partition("/")
+        is_path = first in (".", "..") or LOCATION in declared
+        if scheme.endswith("unix") and first != "localhost":  # In unix://HOST/PATH the host is ignored.
+            is_path |= not rest or os.path.isdir(self.path(first))
+        if not (first and is_path):
+            return location
+        moved = self._moved(path, before=f"/{rest}" if scheme == "unix" and rest else None)
+        return location if moved == path else _quoted(moved)
+
+    def _seems_path(self, name: str, written: str, value: str) -> bool:
+        """Whether an option of a plugin that declares nothing is evidently a path."""
+        if name in _NEVER or "\0" in value:
+            return False
+        is_file = bool(_LIKE_FILE.search(f"{name}={value}")) and os.path.isfile(self.path(value))
+        return is_file or written.startswith(("./", "../"))
+
+    def _moved(self, path: str, before: str | None = None) -> str:
+        """The absolute form of a path; the path itself if only `before`, its meaning in release 0.2.0, exists."""
+        new, before = self.path(path), before or path
+        if not os.path.exists(before) or os.path.realpath(before) == os.path.realpath(new):
+            return new
+        where = f"{self._file}: {path} is relative to this file"
+        if os.path.exists(new):
+            self._warn(f"{where}, so {new} is used, and not {os.path.abspath(before)}")
+            return new
+        self._warn(f"{where}, but {new} does not exist, so {os.path.abspath(before)} is used: write that path")
+        return path
+
+
+def _quoted(path: str) -> str:
+    return quote(os.fsencode(path))
+
+
+def _declared(kind: Kind, name: str) -> Collection[str] | None:
+    """The `path_options` of a plugin's transport, service or machine; None if it has none, or is not installed."""
+    from raftplug.plugins import default
+
+    plugins = default()
+    find = {"transport": plugins.transport_factory, "service": plugins.service, "machine": plugins.machine_factory}
+    with contextlib.suppress(RaftplugError):
+        names = getattr(find[kind](name), "path_options", None)
+        if isinstance(names, str | tuple | list | set | frozenset):
+            return (names,) if isinstance(names, str) else names
+    return None

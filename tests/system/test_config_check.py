@@ -1,0 +1,196 @@
+"""`raftplug config check`, and the paths in a configuration file."""
+
+import json
+import os
+import resource
+import socket
+from pathlib import Path
+
+import pytest
+
+from raftplug import Node, hookimpl, plugins
+from raftplug.cli import file_limit
+from raftplug.cli.config import Config
+from support.processes import invoke
+
+VALID = {"id": "n1", "peers": ["n1"], "bootstrap": True, "data_dir": "data", "machine": "kv", "url": "memory://c"}
+
+
+def never(*_, **__):
+    pytest.fail("a check must not start anything")
+
+
+class Plugin:
+    @hookimpl
+    def raftplug_clusters(self):
+        def declaring(url):
+            never()
+
+        declaring.path_options = ("://", "spool")
+        return {"declaring": declaring, "silent": never}
+
+    @hookimpl
+    def raftplug_state_machines(self):
+        def machine(options):
+            never()
+
+        machine.path_options = ("model",)
+        return {"own": machine}
+
+
+@pytest.fixture
+def write(tmp_path, monkeypatch):
+    """Writes etc/r.toml; the working directory is another one."""
+    monkeypatch.setattr(plugins, "_default", plugins.Plugins().load())
+    plugins.default().register(Plugin())
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "etc").mkdir()
+
+    def write(**values):
+        lines = [f"{name} = {json.dumps(value)}" for name, value in values.items() if value is not None]
+        (tmp_path / "etc" / "r.toml").write_text("\n".join(["[raftplug]", *lines]))
+        return str(tmp_path / "etc" / "r.toml")
+
+    return write
+
+
+@pytest.fixture
+def check(write, monkeypatch, tmp_path):
+    def check(*words, **values):
+        file = write(**VALID | values)
+        before = sorted(tmp_path.rglob("*"))
+        with monkeypatch.context() as patch:
+            for name in ("bind", "connect", "connect_ex"):
+                patch.setattr(socket.socket, name, never)
+            patch.setattr(socket, "getaddrinfo", never)
+            done = invoke("config", "check", file, "--json", *words)
+        report = json.loads(done.stdout)
+        assert done.returncode == (2 if report["errors"] else 0) and sorted(tmp_path.rglob("*")) == before
+        return report
+
+    return check
+
+
+@pytest.mark.parametrize(
+    ("values", "word"),
+    [
+        ({"boostrap": True}, "'bootstrap'"),
+        ({"heartbeat_ms": 400}, "half of"),
+        ({"heartbeat_ms": 400, "election_timeout_ms": "1x"}, "election_timeout_ms from"),
+        ({"max_transition_bytes": "9MB"}, "message size"),
+        ({"id": "a b"}, "id"),
+        ({"id": "n2"}, "missing in"),
+        ({"id": None, "peers": None}, "missing in"),
+        ({"peers": ["n1", "n1"]}, "duplicate"),
+        ({"cluster": "a b"}, "cluster"),
+        ({"renamed": ["old"]}, "OLD=NEW"),
+        ({"log_format": "xml"}, "xml"),
+        ({"data_dir": None}, "data_dir is missing"),
+        ({"data_dir": "r.toml/data"}, "Not a directory"),
+        ({"bootstrap": False}, "no node's data"),
+        ({"url": None}, "url (or redis) is missing"),
+        ({"redis": "memory://c"}, "not both"),
+        ({"url": "nats://host"}, "no plugin"),
+        ({"url": "redis://:hunter2@localhost?dbb=1"}, "'db'"),
+        ({"url": "redis://localhost", "prefix": "a b"}, "prefix"),
+        ({"url": "rediss://localhost?ssl_ca_certs=none.pem"}, "etc/none.pem"),
+        ({"url": "redis://redis.invalid"}, "cluster key"),
+        ({"url": "redis://redis.invalid", "key_file": "none.key"}, "etc/none.key"),
+        ({"url": "tcp://n1.invalid"}, "cluster key"),
+        ({"url": "tcp://localhost?certificate=none.pem&ca=ca.pem"}, "etc/none.pem"),
+        ({"machine": "kvv"}, "'kv'"),
+        ({"machine": None}, "no state machine"),
+        ({"groups": ["a", "a"]}, "twice"),
+        ({"machine_options": "a=1"}, "takes no options"),
+        ({"machine_options": "other:a=1"}, "unknown group"),
+        ({"machine": "sqlite", "machine_options": "a=1"}, "unknown option 'a'"),
+        ({"serve": "http://127.0.0.1:1?tokens=none"}, "etc/none"),
+        ({"serve": "http://0.0.0.0:1"}, "other machines"),
+        ({"serve": "http://127.0.0.1:1?group=other"}, "does not host"),
+        ({"serve": "beanstalkd://127.0.0.1:1"}, "needs a group"),
+    ],
+)
+def test_one_mistake_is_one_error(check, values, word):
+    for package, name in (("tcp", "tcp:"), ("sqlite", "sqlite"), ("http", "http:"), ("queue", "beanstalkd:")):
+        if name in str(values):
+            pytest.importorskip(f"raftplug_{package}")
+    [error] = check(**values)["errors"]
+    assert word in error and "hunter2" not in error
+
+
+def test_all_mistakes_are_reported_at_once(check):
+    settings = {"unknown": 1, "other": 2, "tick_ms": 0, "max_pending": 0, "lease_ms": "x", "keep_entries": "y"}
+    errors = check(**settings, groups=["a=x", "b=y"], url=["a://", "b://"], serve=["c://", "d://"], key_file="none")
+    assert len(errors["errors"]) == len(settings) + 7
+
+
+def test_a_running_nodes_file_is_valid(check, tmp_path):
+    with Node("n1", peers=["n1"], url="memory://c", machine="kv", data_dir=tmp_path / "etc" / "data", bootstrap=True):
+        assert check(bootstrap=None, data_dir="data")["ok"]
+
+
+def test_what_cannot_be_checked_is_a_warning(check):
+    values = {"id": None, "key_file": "${id}.key", "url": "silent://", "machine": "own", "machine_options": "a=1"}
+    report = check(**values)
+    assert report["ok"] and len(report["warnings"]) == 4 and "${id}.key" in str(report["warnings"])
+    assert "n1.key" in check("--id", "n1", **values)["errors"][0]
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("unix://./r.sock?db=1", "unix://ETC/./r.sock?db=1"),
+        ("unix://:secret@r.sock", "unix://:secret@ETC/r.sock"),
+        ("unix://sockets/r.sock", "unix://ETC/sockets/r.sock"),
+        ("unix://?path=r.sock", "unix://?path=ETC/r.sock"),
+        ("unix://localhost/run/r.sock", None),
+        ("unix:///run/r.sock", None),
+        ("redis://h?password=./own.pem&client_name=own.pem", None),
+        ("declaring://a/b?spool=new&name=own.pem", "declaring://ETC/a/b?spool=ETC/new&name=own.pem"),
+        ("silent://../a?b=./new&c=own.pem", "silent://ETC/../a?b=ETC/./new&c=ETC/own.pem"),
+        ("silent://sockets/a?b=sockets&c=other.pem&group=own.pem", None),
+    ],
+)
+def test_paths_in_a_url_are_relative_to_the_file(write, tmp_path, written, meant):
+    (tmp_path / "etc" / "sockets").mkdir()
+    (tmp_path / "etc" / "own.pem").touch()
+    config = Config(write(url=written), {})
+    assert config.get("redis") == [(meant or written).replace("ETC", f"{tmp_path}/etc")]
+    assert not list(config.warnings())
+    assert Config(None, {"RAFTPLUG_URL": written}).get("redis") == [written]
+
+
+def test_declared_machine_options_are_relative_to_the_file(write, tmp_path):
+    config = Config(write(**{"groups.g.options.model": ["m", "/m"], "groups.g.options.name": "m"}), {})
+    assert config.options_of("g", "own") == {"model": [f"{tmp_path}/etc/m", "/m"], "name": "m"}
+    assert config.anchored_options("own", {"model": "m"}) == {"model": f"{tmp_path}/etc/m"}
+    assert Config(write(), {"RAFTPLUG_MACHINE_OPTIONS": "a"}).anchored_options("own", {"model": "m"}) == {"model": "m"}
+
+
+@pytest.mark.parametrize("url", ["tcp://h?ca=", "rediss://h?ssl_ca_certs="])
+def test_a_path_in_the_working_directory_still_works_with_a_warning(write, tmp_path, url):
+    pytest.importorskip("raftplug_tcp")
+    Path("etc/urls").write_text(f"{url}ca.pem")
+    config = Config(write(url=f"{url}ca.pem") if url.startswith("tcp") else write(redis_file="urls"), {})
+    for path, used in (("ca.pem", "ca.pem"), ("etc/ca.pem", f"{tmp_path}/etc/ca.pem")):
+        Path(path).touch()
+        assert config.get("redis") == [url + used]
+        [warning] = config.warnings()
+        assert f"{os.path.abspath(used)} is used" in warning
+
+
+def test_url_is_another_name_of_redis(write):
+    assert Config(write(redis="a://"), {"RAFTPLUG_URL": "b:// c://"}).get("redis") == ["b://", "c://"]
+    assert Config(write(url="a://"), {"RAFTPLUG_REDIS": "b://"}).get("redis") == ["b://"]
+    both = Config(None, {"RAFTPLUG_REDIS": "a://", "RAFTPLUG_URL": "https://of-an-application"})
+    assert both.get("redis") == ["a://"] and "RAFTPLUG_URL is ignored" in next(both.warnings())
+
+
+def test_the_soft_limit_of_open_files_is_raised():
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(1024, before[0]), before[1]))
+        file_limit.raise_soft_limit()
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= min(10_240, before[1])
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
