@@ -17,6 +17,6 @@ COPY --from=build /opt/raftplug /opt/raftplug
 ENV PATH=/opt/raftplug/bin:$PATH
 USER 10001
 VOLUME /var/lib/raftplug
-EXPOSE 2379
+EXPOSE 2379 7400
 ENTRYPOINT ["raftplug"]
 CMD ["node"]

@@ -1,14 +1,18 @@
-# Three nodes and a Redis on one host. docs/deployment.md shows how to create the secrets.
+# A trial: three nodes and a Redis on one host, whose loss they do not survive. compose-tcp.yaml has a node per host.
+# docs/deployment.md shows how to create the secrets.
 x-node: &node
   build: {context: .., dockerfile: deploy/Dockerfile}
   restart: unless-stopped
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
+  working_dir: /var/lib/raftplug
+  mem_limit: 12g  # For two groups at the default quotas.
   stop_grace_period: 30s
   depends_on: [redis]
   secrets: [cluster.key, tokens]
   environment:
+    RAFTPLUG_CLUSTER: prod
     RAFTPLUG_PEERS: n1,n2,n3
     RAFTPLUG_GROUPS: default=kv,primitives=primitives
     RAFTPLUG_BOOTSTRAP: "true"

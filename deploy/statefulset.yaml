@@ -5,6 +5,7 @@ metadata: {name: raftplug}
 data:
   raftplug.toml: |
     [raftplug]
+    cluster = "prod"  # Give each environment another name.
     peers = ["raftplug-0", "raftplug-1", "raftplug-2"]  # Leave it unchanged when you scale.
     bootstrap = true
     auto_join = true
@@ -68,11 +69,16 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:  # A pod stays pending rather than share a host with another.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: raftplug}
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
-          nodeTaintsPolicy: Honor
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: raftplug}
       containers:
@@ -96,7 +102,8 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 500m, memory: 512Mi}  # No CPU limit: throttling causes elections.
+            requests: {cpu: 500m, memory: 12Gi}  # For two groups at the default quotas.
+            limits: {memory: 12Gi}  # No CPU limit: throttling causes elections.
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -115,4 +122,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 10Gi}
+          requests: {storage: 32Gi}  # For the same, and for a restore beside the old directory.

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 import shlex
 import shutil
@@ -10,6 +11,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import tomllib
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -18,7 +20,7 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from raftplug import Client
+from raftplug import Client, Settings, reading
 from raftplug.cli.systemd import Notifier
 from raftplug.errors import Unavailable
 from support.ports import REFUSED_URL, free_ports
@@ -109,8 +111,19 @@ def compose(read, number, etc, port):
     return image_command(read, service["command"]), service["environment"], probes
 
 
-def kubernetes(read, number, etc, port):
-    kinds = {each["kind"]: each for each in yaml.safe_load_all(read("statefulset.yaml"))}
+def compose_tcp(read, number, etc, port):
+    text = read("compose-tcp.yaml").replace("=${RAFTPLUG_ID:?}", "=127.0.0.1")
+    service = yaml.safe_load(text.replace("${RAFTPLUG_ID:?}", f"n{number + 1}"))["services"]["node"]
+    probes = re.findall(r"http://[^']+", service["healthcheck"]["test"][-1])
+    return image_command(read, service["command"]), service["environment"], probes
+
+
+def kubernetes_tcp(read, number, etc, port):
+    return kubernetes(read, number, etc, port, "statefulset-tcp.yaml")
+
+
+def kubernetes(read, number, etc, port, file="statefulset.yaml"):
+    kinds = {each["kind"]: each for each in yaml.safe_load_all(read(file))}
     for name, text in kinds["ConfigMap"]["data"].items():
         (etc / name).write_text(text.replace("${id}.raftplug-nodes.${POD_NAMESPACE}.svc", "127.0.0.1"))
     [container] = kinds["StatefulSet"]["spec"]["template"]["spec"]["containers"]
@@ -121,20 +134,30 @@ def kubernetes(read, number, etc, port):
     return image_command(read, container.get("args")), environment, urls
 
 
-def host(engine, root, number, port, redis):
+def host(engine, root, number, port, redis, tcp=()):
     """What an engine would run on one host, with the paths below `root` and the addresses on loopback."""
     root.mkdir()
     (root / "cluster.key").write_text(OLD)
     (root / "redis.url").write_text(redis)
     local = dict.fromkeys(("/etc/raftplug", "/run/secrets", "/var/lib/raftplug"), str(root))
     local |= {"0.0.0.0": "127.0.0.1", ":2379": f":{port}", "redis://redis:6379": redis}
+    if tcp:
+        seeds = "tcp://" + ",".join(f"127.0.0.1:{each}" for each in tcp)
+        local |= dict.fromkeys(("tcp://n1,n2,n3", "tcp://raftplug-nodes.${POD_NAMESPACE}.svc"), seeds)
+        local[":7400"] = f":{tcp[number]}"
 
     def read(name):
         return re.sub("|".join(map(re.escape, local)), lambda found: local[found[0]], (DEPLOY / name).read_text())
 
     (program, *words), environment, probes = engine(read, number, root, port)
     assert Path(program).name == "raftplug"
-    return SimpleNamespace(root=root, words=words, env=environment, probes=probes, trust=write_secrets(root, OLD))
+    trust = write_secrets(root, OLD)
+    return SimpleNamespace(root=root, words=words, env=environment, probes=probes, trust=trust, read=read)
+
+
+def three_hosts(engine, tmp_path, redis):
+    ports = free_ports(6)
+    return [host(engine, tmp_path / str(n), n, ports[n], redis, ports[3:]) for n in range(3)]
 
 
 def wait_ready(*hosts):
@@ -143,11 +166,12 @@ def wait_ready(*hosts):
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.parametrize("engine", [systemd, compose, kubernetes])
+@pytest.mark.parametrize("engine", [systemd, compose, compose_tcp, kubernetes])
 def test_one_command_line_founds_restarts_and_replaces_a_volume(engine, server, run, manager, tmp_path):  # noqa: F811
     pytest.importorskip("raftplug_http")
     pytest.importorskip("raftplug_primitives")
-    hosts = [host(engine, tmp_path / str(n), n, port, server.url) for n, port in enumerate(free_ports(3))]
+    pytest.importorskip("raftplug_tcp")
+    hosts = three_hosts(engine, tmp_path, server.url)
     first = hosts[0]
     node = run(*first.words, **first.env, NOTIFY_SOCKET=manager.address)
     manager.expect("READY=1")  # `systemctl start` returns before the other hosts are started.
@@ -166,6 +190,92 @@ def test_one_command_line_founds_restarts_and_replaces_a_volume(engine, server, 
     metrics = get(first.probes[0].rpartition("/")[0] + "/metrics", first.trust, OLD)
     used = set(re.findall(r"raftplug_\w+", (DEPLOY / "alerts.yaml").read_text()))
     assert used - set(re.findall(r"raftplug_\w+", metrics)) <= {"raftplug_problem"}  # Present only with a problem.
+
+
+# They run what the manual runs in containers. The test itself stops and starts the nodes.
+STAND_INS = r"""
+set -eo pipefail
+raftplug() { "$PYTHON" -m raftplug "$@"; }
+on() { (cd "$HOSTS/$1"; . ./variables; shift; "$@"); }
+docker() {
+    [ "$2" = run ] || return 0
+    local program=raftplug
+    shift 2
+    while [[ $1 = -* ]]; do [ "$1" != --entrypoint ] || { program=$2; shift; }; shift; done
+    on $((${1#n} - 1)) "$program" "${@:2}"
+}
+kubectl() {
+    case "$1 $2" in
+        "apply -f") sed -n 's/.*claimName: data-raftplug-\([0-9]\).*/\1/p' > "$HOSTS/mounted" ;;
+        "delete pod") rm "$HOSTS/mounted" ;;
+        "delete pvc") for claim in "${@:3}"; do rm -r "$HOSTS/${claim#data-raftplug-}/data"; done ;;
+        exec*) while [ "$1" != -- ]; do shift; done; on "$(cat "$HOSTS/mounted")" "${@:2}" ;;
+    esac
+}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.parametrize(("engine", "name"), [(compose, "Compose"), (kubernetes_tcp, "Kubernetes")])
+def test_the_steps_of_the_manual_restore_and_recover(engine, name, server, run, tmp_path):  # noqa: F811
+    for package in ("http", "primitives", "tcp"):
+        pytest.importorskip(f"raftplug_{package}")
+    hosts = three_hosts(engine, tmp_path, server.url)
+    (tmp_path / "deploy").symlink_to(DEPLOY)
+    for number, each in enumerate(hosts):
+        variables = each.env
+        if engine is kubernetes_tcp:
+            pod = yaml.safe_load(each.read("maintenance.yaml").replace("raftplug-0", f"raftplug-{number}"))
+            variables = {e["name"]: e.get("value", "test") for e in pod["spec"]["containers"][0]["env"]}
+        (each.root / "variables").write_text(shlex.join(["export", *map("=".join, variables.items())]))
+
+    def start():
+        nodes = [run(*each.words, **each.env) for each in hosts]
+        wait_ready(*hosts)
+        return nodes
+
+    def ask(*words):
+        return succeeded(invoke(*words, "--timeout", "60", **hosts[0].env)).stdout
+
+    nodes = start()
+    ask("kv", "put", "color", "blue")
+    ask("backup", str(tmp_path / "all.backup"))
+    manual = (DEPLOY.parent / "docs" / "deployment.md").read_text()
+    for task in ("Restore", "Recover"):
+        ask("kv", "put", "color", "red")
+        wait_until(lambda: len({row["last"] for row in json.loads(ask("status", "--json"))["nodes"]}) == 1, "no lag")
+        assert [node.end(signal.SIGTERM) for node in nodes] == [0, 0, 0]
+        steps = re.search(rf"(?s)### {task} on {name}\n.*?```sh\n(.*?)```", manual)[1]
+        environment = {**os.environ, "PYTHON": sys.executable, "HOSTS": str(tmp_path)}
+        done = subprocess.run(["bash", "-c", STAND_INS + steps], cwd=tmp_path, env=environment, capture_output=True)
+        assert done.returncode == 0, done.stderr
+        nodes = start()
+        assert ("blue" if task == "Restore" else "red") in ask("kv", "get", "color")
+        wait_until(lambda: len(json.loads(ask("members", "list", "--json"))["voters"]) == 3, "three voters")
+
+
+@pytest.mark.parametrize("engine", [systemd, kubernetes, kubernetes_tcp])
+def test_the_configuration_files_pass_the_check(engine, tmp_path):
+    for package in ("http", "primitives", "tcp"):
+        pytest.importorskip(f"raftplug_{package}")
+    own = host(engine, tmp_path / "host", 0, 1, REFUSED_URL)
+    assert not succeeded(invoke("config", "check", str(own.root / "raftplug.toml"), **own.env)).stderr
+
+
+def test_the_manifests_fit_the_quotas_and_differ_only_in_the_transport():
+    found = []
+    for name in ("statefulset.yaml", "statefulset-tcp.yaml"):
+        config, *others = yaml.safe_load_all(re.sub(r", \{name: raft, .*?\}", "", (DEPLOY / name).read_text()))
+        table = tomllib.loads(config["data"]["raftplug.toml"])["raftplug"]
+        del table["url" if "tcp" in name else "redis_file"]
+        found.append((table, others))
+    assert found[0] == found[1]
+    spec, quotas = others[-1]["spec"], Settings()
+    snapshots = len(table["groups"]) * (quotas.max_state_bytes + quotas.history_bytes + quotas.max_session_bytes)
+    [container], [claim] = spec["template"]["spec"]["containers"], spec["volumeClaimTemplates"]
+    assert reading.size(claim["spec"]["resources"]["requests"]["storage"]) > 6 * snapshots
+    assert reading.size(container["resources"]["requests"]["memory"]) > 2.5 * snapshots
 
 
 @pytest.mark.process
@@ -252,13 +362,16 @@ def test_systemd_accepts_the_unit(tmp_path):
 
 
 @pytest.mark.slow
-def test_compose_accepts_its_file():
+def test_compose_accepts_its_files(monkeypatch):
+    monkeypatch.setenv("RAFTPLUG_ID", "n2")
     assert tool("docker-compose", "-f", "compose.yaml", "config").count("RAFTPLUG_PEERS") >= 3
+    assert "advertise=n2" in tool("docker-compose", "-f", "compose-tcp.yaml", "config")
 
 
 @pytest.mark.slow
 def test_the_manifests_match_the_schema_of_kubernetes():
-    assert tool("kubernetes-validate", "--strict", "statefulset.yaml").count("passed") == 5
+    files = ("statefulset.yaml", "statefulset-tcp.yaml", "maintenance.yaml")
+    assert tool("kubernetes-validate", "--strict", *files).count("passed") == 11
 
 
 @pytest.mark.slow

@@ -1,0 +1,38 @@
+# One node on each of the hosts n1, n2 and n3, without a Redis. Set RAFTPLUG_ID to the host's name.
+# docs/deployment.md shows how to create the secrets.
+services:
+  node:
+    build: {context: .., dockerfile: deploy/Dockerfile}
+    command: [node]
+    restart: unless-stopped
+    read_only: true
+    tmpfs: [/tmp]
+    cap_drop: [ALL]
+    working_dir: /var/lib/raftplug
+    mem_limit: 12g  # For two groups at the default quotas.
+    stop_grace_period: 30s
+    network_mode: host  # A second node on the host would find the ports taken.
+    secrets: [cluster.key, tokens]
+    volumes: ["data:/var/lib/raftplug"]
+    environment:
+      RAFTPLUG_CLUSTER: prod
+      RAFTPLUG_ID: ${RAFTPLUG_ID:?}
+      RAFTPLUG_PEERS: n1,n2,n3
+      RAFTPLUG_GROUPS: default=kv,primitives=primitives
+      RAFTPLUG_BOOTSTRAP: "true"
+      RAFTPLUG_AUTO_JOIN: "true"
+      RAFTPLUG_DATA_DIR: /var/lib/raftplug/data
+      RAFTPLUG_URL: tcp://n1,n2,n3?listen=0.0.0.0:7400&advertise=${RAFTPLUG_ID:?}
+      RAFTPLUG_KEY_FILE: /run/secrets/cluster.key
+      RAFTPLUG_SERVE: http://127.0.0.1:2379?tokens=/run/secrets/tokens
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:2379/readyz')"]
+      interval: 10s
+      timeout: 5s
+      start_period: 30s
+
+volumes: {data: {}}
+
+secrets:
+  cluster.key: {file: secrets/cluster.key}
+  tokens: {file: secrets/tokens}

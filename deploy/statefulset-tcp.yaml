@@ -1,0 +1,126 @@
+# statefulset.yaml without a Redis. Needs the image of the Dockerfile and the Secret "raftplug": see docs/deployment.md.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: raftplug}
+data:
+  raftplug.toml: |
+    [raftplug]
+    cluster = "prod"  # Give each environment another name.
+    peers = ["raftplug-0", "raftplug-1", "raftplug-2"]  # Leave it unchanged when you scale.
+    bootstrap = true
+    auto_join = true
+    data_dir = "/var/lib/raftplug/data"
+    url = """tcp://raftplug-nodes.${POD_NAMESPACE}.svc?listen=0.0.0.0:7400\
+        &advertise=${id}.raftplug-nodes.${POD_NAMESPACE}.svc"""
+    key_file = "cluster.key"
+    log_format = "json"
+    serve = ["""https://0.0.0.0:2379?tokens=tokens&certificate=tls.crt&key=tls.key\
+        &advertise=https://${id}.raftplug-nodes.${POD_NAMESPACE}.svc:2379"""]
+
+    [raftplug.groups]
+    default = "kv"
+    primitives = "primitives"
+---
+# For HTTP clients: the ready nodes.
+apiVersion: v1
+kind: Service
+metadata: {name: raftplug}
+spec:
+  selector: {app: raftplug}
+  ports: [{name: https, port: 2379}]
+---
+# For the nodes, Python clients and Prometheus: every node, by name.
+apiVersion: v1
+kind: Service
+metadata: {name: raftplug-nodes}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app: raftplug}
+  ports: [{name: https, port: 2379}, {name: raft, port: 7400}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: raftplug}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: raftplug}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: raftplug}
+spec:
+  serviceName: raftplug-nodes
+  replicas: 3
+  podManagementPolicy: Parallel  # Required: a pod is ready only with a quorum.
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app: raftplug}
+  template:
+    metadata:
+      labels: {app: raftplug}
+    spec:
+      terminationGracePeriodSeconds: 30  # A stopping node takes up to 10 seconds for its snapshots.
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:  # A pod stays pending rather than share a host with another.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: raftplug}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: raftplug}
+      containers:
+        - name: raftplug
+          image: raftplug:0.3.0
+          env:
+            - {name: RAFTPLUG_CONFIG, value: /etc/raftplug/raftplug.toml}
+            - {name: RAFTPLUG_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+          ports: [{name: https, containerPort: 2379}, {name: raft, containerPort: 7400}]
+          startupProbe:
+            httpGet: {scheme: HTTPS, port: https, path: /healthz}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {scheme: HTTPS, port: https, path: /healthz}
+            timeoutSeconds: 5
+            failureThreshold: 12
+          readinessProbe:
+            httpGet: {scheme: HTTPS, port: https, path: /readyz}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          resources:
+            requests: {cpu: 500m, memory: 12Gi}  # For two groups at the default quotas.
+            limits: {memory: 12Gi}  # No CPU limit: throttling causes elections.
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/raftplug}
+            - {name: config, mountPath: /etc/raftplug, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - name: config
+          projected:
+            sources: [{configMap: {name: raftplug}}, {secret: {name: raftplug}}]
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 32Gi}  # For the same, and for a restore beside the old directory.
