@@ -281,7 +281,7 @@ class _Check:
                 if machines is None:
                     getattr(self._plugins.service(_scheme(url)), "check", str)(url)
                 else:
-                    Services(SimpleNamespace(id=self._id), [url], machines, self._plugins)
+                    Services(SimpleNamespace(id=self._id), [url], machines, self._plugins, set())
 
 
 def _scheme(url: str) -> str:
