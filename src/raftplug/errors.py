@@ -32,13 +32,19 @@ RaftplugError
 │   ├── WrongDirectory          the directory belongs to another node or cluster, or is new, or is not
 │   ├── DiskFull                no space: the write was rolled back
 │   ├── LocalFailure            raised by a state machine whose own storage failed: that replica stops
+│   │   └── OutOfSpace          … because its disk is full: that replica resumes once there is space
 │   └── StorageFailed           a write or a sync failed; never retried
 └── InvariantViolated           a bug of raftplug: the replica stops
 """
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from raftplug._compat import deprecated
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 __all__ = [
     "CallerError",
@@ -56,6 +62,7 @@ __all__ = [
     "MalformedBlock",
     "MalformedMessage",
     "NotLeader",
+    "OutOfSpace",
     "OutcomeUnknown",
     "Overloaded",
     "QueryFailed",
@@ -282,6 +289,22 @@ class LocalFailure(StorageError):
     Other replicas may have executed the transition, so this is never its result: the replica stops, and applies the
     transition again at its next start.
     """
+
+
+class OutOfSpace(LocalFailure):
+    """For a state machine to raise when its disk is full, and its queries still see only whole, committed changes.
+
+    The replica stops but answers stale reads.  Once `reset` succeeds, it rebuilds the state from snapshot and log.
+
+    Args:
+        message: the cause.
+        reset: called about once a second.  If there is space, it returns the machine to its initial, empty state and
+            returns True; otherwise it changes nothing and returns False.
+    """
+
+    def __init__(self, message: str = "", reset: Callable[[], bool] = bool) -> None:
+        super().__init__(message)
+        self.reset = reset
 
 
 class InvariantViolated(RaftplugError):

@@ -198,6 +198,18 @@ def raftplug_peer_state(node: int | str, peer: int | str, state: str) -> None:
 
 
 @hookspec
+def raftplug_group_failed(group: str, node: int | str, error: str, resumes: bool) -> None:
+    """Observe that a replica has stopped because its state machine failed, while its node goes on.
+
+    Args:
+        group: name of the group.
+        node: id of the node.
+        error: the cause.
+        resumes: whether the replica resumes by itself once its disk has space; otherwise the node needs a restart.
+    """
+
+
+@hookspec
 def raftplug_stopped(node: int | str, error: str) -> None:
     """Observe that a node stops by itself: its disk failed, another process took its files, it was removed.
 

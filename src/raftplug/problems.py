@@ -155,6 +155,11 @@ CODES: Final = {
         "The node applies nothing, because the next entry is marked to be skipped and the group has not decided yet.",
         "Run `raftplug skip` for the named members and start them, or remove those that are lost.",
     ),
+    "group_failed": _Code(
+        "The group's state machine failed on this node, so this replica has stopped. The node's other groups go on.",
+        "Remove the cause and restart the node. If every replica stops at one entry, correct the state machine or use "
+        "`raftplug skip`.",
+    ),
     "diverged": _Code(
         "A replica's state differs from that of the others.",
         "Make the state machine deterministic (`raftplug plugins check`), or undo an edit that changed its behavior; "

@@ -1,13 +1,19 @@
 """What HTTP clients see of a lost quorum and of a restore."""
 
 import json
+import os
+import re
 from urllib.request import urlopen
 
-from served import ask, served
+from etcd_oracle import free_ports
+from raftplug_kv import Machine
+from served import ask, served, wait_until_ready
 
-from raftplug import Client
+from raftplug import Client, Node
 from raftplug.client.restore import restore
+from raftplug.errors import LocalFailure
 from raftplug.kit.batching import Waits
+from support.deployment import Ledger
 
 WATCH = b'{"create_request": {"key": "YQ=="}}'
 
@@ -30,6 +36,26 @@ def test_watches_outlast_an_election_and_end_when_the_quorum_is_lost(tmp_path, m
             assert (error["grpc_code"], error["message"]) == (14, "etcdserver: no leader")
             assert json.loads(events.read().partition(b"event: error\ndata: ")[2])["code"] == 14
         assert [ask(f"{url}/v3/watch", WATCH)[0], ask(f"{url}/watch")[0]] == [503, 503]
+
+
+def test_the_page_and_the_metrics_outlast_a_failure_of_the_served_group(tmp_path, monkeypatch):
+    def fail(*_):
+        raise LocalFailure("its disk is gone")
+
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    options = {"peers": ["n1"], "bootstrap": True, "groups": {"kv": Machine(), "other": Ledger()}, "serve": [url]}
+    with Node("n1", url=f"memory://{os.urandom(8).hex()}", data_dir=tmp_path, **options) as node:
+        wait_until_ready(url)
+        with node.subscribe("group_failed") as events:
+            for method in ("apply_at", "apply_batch_at"):
+                monkeypatch.setattr(Machine, method, fail, raising=False)
+            assert ask(f"{url}/key", {"a": "1"})[0] in (503, 504) and events.get(60).group == "kv"
+        status, text = ask(f"{url}/readyz")
+        assert status == 503 and "group kv: group_failed" in text and "its disk is gone" in text and "restart" in text
+        assert [ask(f"{url}{path}")[0] for path in ("/", "/healthz", "/key/a")] == [200, 200, 503]
+        assert "group_failed" in json.dumps(ask(f"{url}/status")[1])
+        assert re.search(r'(?m)^raftplug_problem\{.*code="group_failed".*\} 1', ask(f"{url}/metrics")[1])
+        node.propose(1, group="other").result(60)
 
 
 def test_each_restore_gives_a_new_cluster_id_and_a_higher_term(tmp_path):

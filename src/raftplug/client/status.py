@@ -90,8 +90,9 @@ def merge_status(
     if any("peer_states" in row for row in rows.values()):  # Release 892cfac has no failure detector.
         for node in nodes:
             node["liveness"] = _state(rows, node["id"])
-    # A node that at least one other node hears counts as reachable.
-    reachable = sum(id in rows or is_heard(rows, id) for id in voters) if voters or not rows else None
+    # A node that at least one other node hears counts as reachable, unless its replica has stopped.
+    running = [id for id in voters if all(each.code != "group_failed" for each in problems_in(rows.get(id, {})))]
+    reachable = sum(id in rows or is_heard(rows, id) for id in running) if voters or not rows else None
     return {
         "group": group,
         "leader": leader_id,

@@ -228,6 +228,7 @@ class Parts:
                     wall_us=lambda: 1000 * wall_ms(),
                     call=functools.partial(loop.call, None),
                     outcomes=outcomes,
+                    survives=loop.survives,
                 ),
                 node=view,
                 core=loop.core,

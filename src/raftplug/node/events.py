@@ -45,6 +45,7 @@ KINDS: Final = (
     "repair",
     "peer",
     "peer_state",
+    "group_failed",
     "stopped",
 )
 LOST: Final = "lost"

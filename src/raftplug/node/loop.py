@@ -26,6 +26,7 @@ from raftplug.constants import (
 from raftplug.core import Future
 from raftplug.errors import (
     DiskFull,
+    MachineFailed,
     RaftplugError,
     Removed,
     StorageFailed,
@@ -260,6 +261,7 @@ class NodeLoop:
 
         Raises:
             StorageFailed, InvariantViolated: the node must stop.
+            BaseException: the state machine of its last working group has failed.
             Removed: it is a member of no group any more.
             WrongDirectory: the group knows this member by another data directory.
         """
@@ -351,9 +353,17 @@ class NodeLoop:
         self.stop_group(driver, f"{self.id} was removed from group {driver.group!r}")
 
     def stop_group(self, driver: Driver, text: str) -> None:
-        """Run a group no longer, for the reason `text`.  Raises Removed if it is the last one."""
+        """Run a group no longer, for the reason `text`.
+
+        Raises:
+            Removed: it is the last one.
+            MachineFailed: no other one works.
+        """
         if len(self.drivers) == 1:
             raise Removed(text)
+        failed = [each for each in self.drivers.values() if each is not driver and each.failure.is_final]
+        if failed and not self.survives(driver.group, True):
+            raise MachineFailed(f"{text}, and in group {failed[0].group!r} {failed[0].failure.problem}")
         _logger.warning("%s: it continues with its other groups", text)
         driver.close()
         self._turn.remove(driver)
@@ -361,6 +371,11 @@ class NodeLoop:
         self._campaigns.leaderless = sum(leader is None for leader in self._leaders.values())
         self._announcements.has_news = True
         self._turn.arm_timers(0)
+
+    def survives(self, group: str, is_final: bool) -> bool:
+        """Whether the node goes on after a group's failure: if that may pass, or another group is founded and works."""
+        working = (name for name, each in self.drivers.items() if name != group and not each.failure.is_final)
+        return not is_final or any(self.registry.groups.obstacle(name) is None for name in working)
 
     # ----------------------------------------------------------------- peers
 

@@ -57,6 +57,8 @@ class Shutdown:
             return True
         if not able.snapshots or able.on_disk or not driver.settings.snapshot_entries:
             return True
+        if execution.is_halted:
+            return False
         if not execution.is_frozen:
             if driver.replay.deadline() < NEVER:
                 self._loop.mark_ready(driver)
@@ -73,6 +75,8 @@ class Shutdown:
 
     def _obstacle(self, driver: Driver) -> str | None:
         took = self._loop.now - self._began
+        if driver.execution.is_halted:
+            return "the replica has stopped"
         if self._loop.is_disk_full():
             return "the disk is full"
         if driver.compaction.failed:

@@ -11,6 +11,7 @@ reads from its storage, `status` what it shows.
 * `upgrades` logs the protocol version, and the epoch after a restore.
 * `execution` gives the state machine one `job` after another; `pace` says whether it needs a thread of its own.
 * `applier` runs the state machine, `results` encodes what came of it.
+* `failure` stops a replica whose state machine has failed, and resumes it after a full disk.
 * `replay` compares `checksums` of outcomes after a restart; `skips` gets past an entry that stops every replica.
 * `transition_states` passes the state of each transition to the state machine and the hooks.
 * `snapshots` are those on this disk, `compaction` makes them and shortens the log, `install` fetches a leader's.

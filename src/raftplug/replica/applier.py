@@ -613,6 +613,13 @@ class Applier:
         self.on_disk = found
         self._look_at_deadlines()
 
+    def rewind(self, sessions: Any) -> None:
+        """The machine was emptied: forget all entries, and what a job that failed left.  `sessions` is a new table."""
+        self.sessions, self._context, self.deadline = sessions, ApplyContext(), (0, NEVER)
+        self.applied = self.loaded = self.on_disk = self._run_first = self._batched = 0
+        self._outcomes, self._run, self._batch = [], [], None
+        del self.digests[:]
+
     def is_ahead(self) -> bool:
         """Whether the machine has, on its disk, entries that were not taken again yet: its state is not that here."""
         return self.applied < self.on_disk

@@ -11,6 +11,7 @@ from raftplug.replica.directory_ids import DirectoryIds
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Context, Environment, NodeView
 from raftplug.replica.execution import Execution
+from raftplug.replica.failure import Failure
 from raftplug.replica.install import Installer
 from raftplug.replica.membership import Membership
 from raftplug.replica.replay import Replay
@@ -97,7 +98,7 @@ def make_driver(
     notices = core.Notices(1000 * settings.heartbeat_ms, driver.send_item)
     divergences = Divergences(context)
     states = core.TransitionStates(context, applier)
-    job = core.MachineJob(context, applier, states, replay.name_entry)
+    job = core.MachineJob(context, applier, states, replay.name_entry, lambda error: failure.stop(error))
     directory_ids = DirectoryIds(context, joined)
     leadership = core.Leadership(context, applier, directory_ids, divergences)
     membership = Membership(context)
@@ -125,6 +126,20 @@ def make_driver(
         compaction=compaction,
         waits=waits,
         refusal=driver.refusal,
+    )
+    failure: Failure = Failure(
+        context,
+        job=job,
+        execution=execution,
+        compaction=compaction,
+        installer=installer,
+        snapshots=snapshots,
+        replay=replay,
+        quiescence=quiescence,
+        proposals=proposals,
+        reads=reads,
+        waits=waits,
+        requester=requester,
     )
     requests = core.Requests(
         context,
@@ -165,9 +180,10 @@ def make_driver(
         requests=requests,
         replay=replay,
         skips=skips,
+        failure=failure,
         initial_write=recovered.initial_write,
         status_of=status,
         view_of=inspect,
     )
-    execution.start(recovered.snapshot, replay, skips)
+    execution.start(recovered.snapshot, replay, skips, failure)
     return driver

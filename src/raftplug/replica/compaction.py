@@ -184,7 +184,7 @@ class Compaction:
         """A step has ended.
 
         Raises:
-            BaseException: the replica must stop, since the state machine raised: see `results`.
+            BaseException: the node must stop, since the state machine raised: see `failure`.
         """
         if self._job.closed:
             return
@@ -193,8 +193,13 @@ class Compaction:
         if error is None or making is not self._store.making:  # An installed snapshot may have replaced its state.
             return
         if results.is_exhausted(error) or not isinstance(error, Exception):
-            raise results.stopping(self._group, self._applier.machine, error)
-        self._fail(error)
+            self._job.stop(results.stopping(self._group, self._applier.machine, error))
+        else:
+            self._fail(error)
+
+    def is_writing(self) -> bool:
+        """Whether the write that is under way completes a snapshot."""
+        return self._writing is not None
 
     def _may_make(self) -> bool:
         if self._writing is not None or self._steps.is_running or not self._installer.is_idle():

@@ -54,6 +54,7 @@ if not cython.compiled:
     from raftplug.replica.directory_ids import DirectoryIds
     from raftplug.replica.environment import Environment, NodeView, Send
     from raftplug.replica.execution import Execution
+    from raftplug.replica.failure import Failure
     from raftplug.replica.install import Installer
     from raftplug.replica.job import MachineJob
     from raftplug.replica.leadership import Leadership
@@ -139,6 +140,7 @@ class Driver:
     requests: Requests = cython.declare(Requests, visibility="readonly")
     replay: Replay = cython.declare(object, visibility="readonly")
     skips: Skips = cython.declare(object, visibility="readonly")
+    failure: Failure = cython.declare(object, visibility="readonly")
     _may_have_pieces: cython.bint
     _has_news: cython.bint
     _on_event: Callable[..., None]
@@ -213,6 +215,7 @@ class Driver:
         requests: Requests,
         replay: Replay,
         skips: Skips,
+        failure: Failure,
         initial_write: Write | None,
         status_of: Callable[[Any], dict[str, Any]],
         view_of: Callable[[Any], DriverView],
@@ -247,6 +250,7 @@ class Driver:
         self.requests = requests
         self.replay = replay
         self.skips = skips
+        self.failure = failure
         self.initial_write = initial_write
         self.abilities = applier.abilities
         self._status_of, self._view_of = status_of, view_of
@@ -261,6 +265,8 @@ class Driver:
             MalformedMessage: it is not one; nothing was changed.
             InvariantViolated: the replica must stop.
         """
+        if self.execution.is_halted and kind != REQUEST and self.raft.role != LEADER:
+            return  # To the other members it has crashed.
         if kind in (APPEND, APPEND_RESPONSE):
             self._on_message(source, nonce, kind, body, directory_id)
             return
@@ -306,7 +312,7 @@ class Driver:
     def propose_all(self, proposals: deque[tuple[Any, bytes, AnyFuture, int]]) -> None:
         """Take proposals to this driver out of a queue, one after the other: the driver and the arguments of each."""
         raft = self.raft
-        if self._closed or self.divergences.own is not None:
+        if self._closed or self.execution.is_halted or self.divergences.own is not None:
             while proposals:
                 proposals.popleft()[2].set_exception(self.refusal())
             return
@@ -338,7 +344,7 @@ class Driver:
             consistency: LINEARIZABLE, LEASE or STALE.
             size: bytes that `query` holds.
         """
-        if self._closed or self.diverged is not None or self.is_witness:
+        if self._closed or not self.execution.may_answer(consistency):
             future.set_exception(self.refusal())
         else:
             self.reads.read(query, future, deadline, consistency, size)
@@ -351,7 +357,7 @@ class Driver:
             future: gets the answer, decoded.
             deadline: the future gets the answer as it is then; microseconds of the clock.
         """
-        if self._closed or self.diverged is not None or self.is_witness:
+        if self._closed or not self.execution.may_answer(LINEARIZABLE):
             future.set_exception(self.refusal())
             return
         try:
@@ -370,7 +376,10 @@ class Driver:
         Returns: a write to make durable; call `written` before the next turn that may write.  None: nothing to write.
         """
         raft = self.raft
-        raft.tick(now)
+        if self.execution.is_halted:
+            self._tick_halted(now)
+        else:
+            raft.tick(now)
         self.turns += 1
         is_quiet = now < self.quiet_until
         if not is_quiet or (raft.role == LEADER and (raft.stable != raft.log.last_index or self.job.since is not None)):
@@ -450,6 +459,14 @@ class Driver:
             _logger.error("group %s: the %s of this node is stuck%s: it gives up leadership", self.group, stuck, at)
         return stuck is None
 
+    def _tick_halted(self, now: int) -> None:
+        """As `Raft.tick`, for a replica that has stopped: it starts no election."""
+        self.raft.set_time(now)
+        if self.raft.role != LEADER:
+            self.raft.draw_election_timer()
+        self.raft.tick(now)
+        self.failure.turn()
+
     def _tend(self, now: int) -> None:
         """Do what is due besides the rules' work."""
         self.quiet_until = 0
@@ -466,7 +483,7 @@ class Driver:
         self.skips.turn(now)
         if now >= self.replay.deadline():
             self.replay.resume()
-        if self.raft.transferee is not None:
+        if self.raft.transferee is not None and not self.execution.is_halted:
             self.leadership.await_successor()
         if self.requests.held:
             self.requests.turn()
@@ -514,6 +531,7 @@ class Driver:
             and not self.requests.held
             and self.raft.transferee is None
             and self.divergences.own is None
+            and not self.execution.is_halted
             and self.directory_ids.is_settled()
         )
 
@@ -582,6 +600,7 @@ class Driver:
                 self.snapshots.deadline(),
                 self.skips.deadline(),
                 self.replay.deadline(),
+                self.failure.deadline(),
             )
         reads_due: cython.longlong = self.reads.expires_at
         waits_due: cython.longlong = self.waits.expires_at
@@ -734,6 +753,8 @@ class Driver:
         """Why this replica answers nothing."""
         if self.is_witness:
             return no_state(self.id)
+        if self.execution.is_halted and not self._closed:
+            return self.failure.refusal()
         return _stopped() if self._closed else Diverged(f"{self.diverged}; {DIVERGED_REMEDY}")
 
     @cython.cfunc
@@ -784,8 +805,9 @@ class Driver:
             self.directory_ids.enter_term()
             self.leadership.transfers = 0
         self._role_term = role_term
-        if raft.leader != self.leader:
-            self.leader, self._has_news = raft.leader, True
+        leader = None if self.execution.is_halted and raft.role != LEADER else raft.leader  # It hears of no other.
+        if leader != self.leader:
+            self.leader, self._has_news = leader, True
             self.requester.set_leader(self.leader)
             self.versions.offer(self.leader)
             self.report("raftplug_leader_changed", leader=self.leader, term=raft.term)

@@ -43,6 +43,7 @@ class Environment:
         wall_us: the wall clock, µs since 1970.
         call: has the loop call a function in its next turn; any thread.  It may do nothing, which costs latency only.
         outcomes: the node's record of outcomes; None if the replica's storage does not outlast it.
+        survives: whether the process goes on although a group has failed; the second argument says whether for good.
     """
 
     clock: Callable[[], int]
@@ -58,6 +59,7 @@ class Environment:
     wall_us: Callable[[], int] = lambda: 0
     call: Callable[[Callable[[], None]], None] = lambda function: None
     outcomes: Outcomes | None = None
+    survives: Callable[[str, bool], bool] = lambda group, is_final: False
 
 
 class Groups(Protocol):

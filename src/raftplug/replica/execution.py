@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Any
 
-from raftplug.constants import CONFIGURATION, JOB_ENTRIES, NOOP, PUT_OFF_ENTRIES, PUT_OFF_US, TRANSITION
+from raftplug.constants import CONFIGURATION, JOB_ENTRIES, NOOP, PUT_OFF_ENTRIES, PUT_OFF_US, STALE, TRANSITION
 from raftplug.core import _cy as cython
-from raftplug.errors import Corrupt, MalformedMessage
+from raftplug.errors import Corrupt, MachineFailed, MalformedMessage
 from raftplug.ids import Name
 from raftplug.settings import Settings
 from raftplug.storage.interface import WITNESS
@@ -15,6 +15,7 @@ if not cython.compiled:
     from raftplug.replica.applier import Applier, Outcome
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.environment import Context
+    from raftplug.replica.failure import Failure
     from raftplug.replica.install import Installer, SnapshotInstall
     from raftplug.replica.job import MachineJob
     from raftplug.replica.membership import Membership
@@ -51,12 +52,16 @@ class Execution:
         put_off_at: since when entries that could be executed are left for a later turn, µs; 0 if none are.
         has_query: whether the state machine answers queries.
         is_frozen: whether no more entries are applied, because the node stops.
+        is_halted: whether the replica has stopped: see `failure`.
     """
 
     applied: int = cython.declare(cython.longlong, visibility="readonly")
     put_off_at: int = cython.declare(cython.longlong, visibility="readonly")
     has_query: bool = cython.declare(cython.bint, visibility="readonly")
     is_frozen: bool = cython.declare(cython.bint, visibility="readonly")
+    is_halted: bool = cython.declare(cython.bint, visibility="readonly")
+    _failure: Failure
+    _new_sessions: Any
     _replay: Replay
     _skips: Skips
     _scanned: cython.longlong  # The log up to there has no decision that `Skips` lacks.
@@ -107,7 +112,7 @@ class Execution:
     ) -> None:
         self.applied = 0
         self.put_off_at = 0
-        self.is_frozen = self._is_paused = self._only_records = False
+        self.is_frozen = self.is_halted = self._is_paused = self._only_records = False
         self._is_replaying = True
         self._scanned = 0
         self.has_query = applier.abilities.has_query
@@ -119,7 +124,7 @@ class Execution:
         self._on_event = context.on_event
         self._touch = context.touch
         self._decode_run, self._job_bytes = context.core.decode_run, context.settings.max_append_bytes
-        self._answer_all = context.core.answer
+        self._answer_all, self._new_sessions = context.core.answer, context.core.Sessions
         self._applier = applier
         self._job = job
         self._membership = membership
@@ -133,14 +138,14 @@ class Execution:
         self._waits = waits
         self._refusal = refusal
 
-    def start(self, reader: Reader | None, replay: Replay, skips: Skips) -> None:
+    def start(self, reader: Reader | None, replay: Replay, skips: Skips, failure: Failure) -> None:
         """Load the stored snapshot, if it is known already whether this member has a state machine.
 
         Raises:
             Corrupt: it is damaged.
             WrongDirectory: see `Membership.check_witness`.
         """
-        self._replay, self._skips = replay, skips
+        self._replay, self._skips, self._failure = replay, skips, failure
         membership = self._membership
         if reader is not None and reader.kind == WITNESS:
             membership.is_witness = True
@@ -169,10 +174,31 @@ class Execution:
         self._compaction.hurry()
         self._compaction.want(self.applied)
 
-    def resume(self) -> None:
-        """Go on if this replica holds at a marked entry, and the group has decided on it.  Raises as `Skips.scan`."""
-        if self._skips.held and self._job.since is None:
+    def halt(self) -> None:
+        """Give the state machine no more jobs, other than those that `Failure` allows."""
+        self.is_halted = True
+
+    def rewind(self) -> None:
+        """End a halt: the state machine is empty, and gets the snapshot and the log again."""
+        self._applier.rewind(self._new_sessions())
+        self._installer.load_again()
+        self._replay.rewind()
+        self._skips.rewind()
+        self.applied = 0
+        self.is_halted = self._only_records = False
+        self._is_replaying, self._is_paused = True, self.is_frozen
+
+    def _scan(self) -> bool:
+        """Take the decisions on marked entries; returns False if one of them stops this replica."""
+        try:
             self._skips.scan()
+        except MachineFailed as error:
+            self._job.stop(error)
+        return not self.is_halted
+
+    def resume(self) -> None:
+        """Go on if this replica holds at a marked entry, and the group has decided on it."""
+        if self._skips.held and self._job.since is None and not self.is_halted and self._scan():
             self._is_paused = self.is_frozen or self._skips.held != 0
 
     @cython.cfunc
@@ -180,8 +206,10 @@ class Execution:
         return self._raft.applicable() > self.applied and not self._is_paused
 
     @cython.ccall
-    def may_answer(self) -> bool:
-        """Whether there is a state here that may be shown."""
+    def may_answer(self, consistency: Any) -> bool:
+        """Whether there is a state here that may be shown to a read of that consistency."""
+        if self.is_halted and not (consistency == STALE and self._failure.is_readable):
+            return False
         return not self._membership.is_witness and self._divergences.own is None
 
     @cython.ccall
@@ -203,6 +231,8 @@ class Execution:
         loading = self._installer.loading
         if self._job.since is not None or (loading is not None and self._installer.is_overtaken()):
             return False
+        if self.is_halted:
+            return self._failure.is_retry_due() or (self._failure.is_readable and self._has_reads())
         if self._states.notes or self._has_reads():
             return True
         if self.applied >= self._compaction.due_from and self._is_snapshot_due():
@@ -292,16 +322,19 @@ class Execution:
         install = self._installer.loading
         if install is not None and self._installer.is_overtaken():
             return False
-        if install is not None and install.reader is not None and is_witness is False:
+        if self.is_halted:
+            if self._failure.is_retry_due():
+                self._failure.retry()
+            else:
+                self._begin_look(until)
+        elif install is not None and install.reader is not None and is_witness is False:
             reader = install.reader
             job.run(lambda: applier.load(reader), lambda _: self._end_load(install))
         elif self._states.notes:
             notes = self._states.take_notes()
             job.run(lambda: applier.tell_all(notes), lambda _: None)
         elif self._has_reads() and not self._is_turn_of_writes():
-            self._look_began = self._clock()
-            looks = self._reads.refresh_term(self.applied)
-            job.run(lambda: applier.look(looks, until), self._end_look)
+            self._begin_look(until)
         elif self.applied >= self._compaction.due_from and self._is_snapshot_due():
             self._compaction.begin(self.applied, bool(is_witness))
         elif self._has_entries() and is_witness is False:
@@ -309,6 +342,12 @@ class Execution:
         else:
             return False
         return True
+
+    @cython.cfunc
+    def _begin_look(self, until: cython.longlong) -> None:
+        self._look_began = self._clock()
+        looks = self._reads.refresh_term(self.applied)
+        self._job.run(lambda: self._applier.look(looks, until), self._end_look)
 
     @cython.cfunc
     def _begin_entries(self, until: cython.longlong) -> None:
@@ -340,8 +379,8 @@ class Execution:
         raft, skips = self._raft, self._skips
         if self._scanned < raft.commit:
             base: cython.longlong = raft.log.base_index
-            if 0 < raft.log._find(NOOP, max(self._scanned, base) + 1) <= raft.commit:
-                skips.scan()
+            if 0 < raft.log._find(NOOP, max(self._scanned, base) + 1) <= raft.commit and not self._scan():
+                return first
             self._scanned = raft.commit
         low, high = self._replay.careful
         if first <= high:
@@ -388,7 +427,7 @@ class Execution:
 
     def _end_look(self, found: list[tuple[Any, BaseException | None]]) -> None:
         self._writes_until = max(1, 2 * self._clock() - self._look_began)
-        self._reads.end_to_look(found, self._refusal if self._divergences.own is not None else None)
+        self._reads.end_to_look(found, None if self.may_answer(STALE) else self._refusal)
 
     def _end_load(self, install: SnapshotInstall) -> None:
         """The state machine has taken over a snapshot of the leader's."""

@@ -130,6 +130,16 @@ class Installer:
         """Keep the stored snapshot until it is known whether this member has a state machine."""
         self.loading = SnapshotInstall(reader.snapshot, Stage.LOADING, reader=reader)
 
+    def load_again(self) -> None:
+        """Have the emptied state machine load the current snapshot, if there is one."""
+        if (current := self._store.current) is not None:
+            self.load_later(Reader(current, self._store.reader(current)))
+
+    def cancel(self) -> None:
+        """Drop the coming snapshot, unless the rules have taken it."""
+        if self.coming is not None and self.coming.stage not in (Stage.ACCEPTED, Stage.WRITING):
+            self._abandon()
+
     def receive(self, offer: Message, source: Id) -> None:
         """Take a SNAPSHOT message of the present term, or a later one.
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from raftplug._util.threads import Executor
 from raftplug.core import _cy as cython
-from raftplug.errors import Unavailable
+from raftplug.errors import MachineFailed, Unavailable
 from raftplug.ids import Name
 
 if not cython.compiled:
@@ -30,17 +30,20 @@ class MachineJob:
         context: see `Context`.
         applier: the state machine.
         states: of transitions; the hooks are called with them after a job.
-        on_stop: is given the error that stops the replica, before it is raised.
+        name_entry: adds the entry at which a job stopped to its error.
+        stop: see `Failure.stop`.
 
     Attributes:
         pace: measures the jobs.
         since: when the present job began, µs; None while there is none.
         closed: whether the results of jobs are ignored.
+        stop: as given.
     """
 
     since: int | None = cython.declare(object, visibility="readonly")
     pace: Pace = cython.declare(Pace, visibility="readonly")
     closed: bool = cython.declare(cython.bint, visibility="readonly")
+    stop: Callable[[BaseException], None] = cython.declare(object, visibility="readonly")
     _group: Name
     _raft: Raft
     _results: Results
@@ -53,12 +56,17 @@ class MachineJob:
     _job: Callable[[], Any] | None
     _then: Callable[[Any], None] | None
     _result: Any
-    _on_stop: Callable[[BaseException], None]
+    _name_entry: Callable[[BaseException], None]
 
     def __init__(
-        self, context: Context, applier: Applier, states: TransitionStates, on_stop: Callable[[BaseException], None]
+        self,
+        context: Context,
+        applier: Applier,
+        states: TransitionStates,
+        name_entry: Callable[[BaseException], None],
+        stop: Callable[[BaseException], None],
     ) -> None:
-        self._on_stop = on_stop
+        self._name_entry, self.stop = name_entry, stop
         self.since = None
         self._group = context.group
         self._raft = context.raft
@@ -79,7 +87,7 @@ class MachineJob:
         """Have the executor call `job`, then call `then` with its result in the loop's thread.
 
         Raises:
-            BaseException: the replica must stop, if the executor runs the job within this call: see `results`.
+            BaseException: the node must stop, if the executor runs the job within this call: see `failure`.
         """
 
         self._job, self._then = job, then
@@ -103,9 +111,14 @@ class MachineJob:
             return
         if error is not None:
             error = self._results.stopping(self._group, self._applier.machine, error)
-            self._on_stop(error)
-            raise error
-        then(result)
+            self._name_entry(error)
+            self.stop(error)
+            return
+        try:
+            then(result)
+        except MachineFailed as changed:  # The outcomes differ from the recorded ones.
+            self.stop(changed)
+            return
         if self._applier.told:
             self._states.tell_observers()
         if self._own_thread is not None and self.pace.judge():

@@ -213,10 +213,10 @@ class Proposals:
             caller = self.pending.pop(index)[2]
             self._fail(caller, OutcomeUnknown("the leader stepped down before the answer"), UNKNOWN)
 
-    def close(self) -> None:
+    def close(self, reason: str = "this node stopped before the transition was applied") -> None:
         """End all of them as unknown: the other members may execute what was appended."""
         for caller in [each[2] for each in self.pending.values()] + [each[3] for each in self.truncated]:
-            self._fail(caller, OutcomeUnknown("this node stopped before the transition was applied"), UNKNOWN)
+            self._fail(caller, OutcomeUnknown(reason), UNKNOWN)
         self.pending.clear()
         self.truncated.clear()
 

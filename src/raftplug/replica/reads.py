@@ -381,9 +381,12 @@ class Reads:
 
     # -- ending ------------------------------------------------------------------------------------------------------
 
-    def refuse(self, refusal: Refusal) -> None:
-        """Answer those that wait to look at the state machine: it is wrong, or there is none."""
-        for read in (*self.ready, *self.waiting, *self.deferred):
+    def refuse(self, refusal: Refusal, keeps_ready: bool = False) -> None:
+        """Answer those that wait to look at the state machine: it is wrong, or there is none.
+
+        With `keeps_ready`, only those that wait for entries.
+        """
+        for read in (*self.waiting,) if keeps_ready else (*self.ready, *self.waiting, *self.deferred):
             read.answer(refusal())
         self._drop_answered()
 

@@ -109,6 +109,18 @@ class Replay:
                 self.record.is_complete = True
                 self.record.save()
 
+    def expose(self, index: int) -> None:
+        """Reads may see the effects of entries up to `index` that are not recorded, because their job failed."""
+        self._served = max(self._served, index)
+        self.record.is_complete = False
+        self.record.save()
+
+    def rewind(self) -> None:
+        """The state machine was emptied: replay as after a restart."""
+        self.until = self.record.last
+        self._served, self._served_term = max(self._served, self.until), self._raft.log.last_term
+        self.is_behind = True
+
     def needs_leader(self) -> bool:
         """Whether the entries that are known to be committed do not suffice to catch up."""
         return self.is_behind and max(self._raft.commit, self._committed) < self._served

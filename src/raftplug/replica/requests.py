@@ -9,6 +9,7 @@ from raftplug.arguments import check_consistency
 from raftplug.constants import (
     FAILED,
     LEADER,
+    LINEARIZABLE,
     MALFORMED,
     MOVED,
     OK,
@@ -244,22 +245,24 @@ class Requests:
             least = operation.least
             if self._membership.is_witness:
                 raise no_state(self._raft.id)
+            if self._execution.is_halted:
+                raise ChangeRefused("this replica has stopped: `raftplug status` says why")
             caller.reply(OK, self._compaction.ask(least, self._execution.applied))
         elif type(operation) is ShowStatus:
             caller.reply(OK, self._status())
 
     @cython.cfunc
     def _ask(self, caller: RemoteCaller, query: bytes, consistency: str) -> None:
-        if self._may_ask(caller, query):
+        if self._may_ask(caller, query, consistency):
             self._reads.answer_query(caller, query, consistency)
 
     def _wait(self, caller: RemoteCaller, query: bytes, hold_ms: Any, seen: Any) -> None:
-        if self._may_ask(caller, query):
+        if self._may_ask(caller, query, LINEARIZABLE):
             deadline = self._raft.now + 1000 * min(max(0, hold_ms), _LONGEST_HOLD_MS)
             self._waits.wait_remote(query, caller, deadline, seen)
 
     @cython.cfunc
-    def _may_ask(self, caller: RemoteCaller, query: bytes) -> cython.bint:
+    def _may_ask(self, caller: RemoteCaller, query: bytes, consistency: Any) -> cython.bint:
         """Whether the state machine can answer; else the caller has its reply.
 
         Raises:
@@ -270,6 +273,6 @@ class Requests:
         if not self._execution.has_query:
             caller.reply(FAILED, ["QueryFailed", "this state machine answers no queries"])
             return False
-        if not self._execution.may_answer():
+        if not self._execution.may_answer(consistency):
             raise NotLeader
         return True

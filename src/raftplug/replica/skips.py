@@ -167,6 +167,10 @@ class Skips:
         """A snapshot has replaced the state: look again where to hold."""
         self.held = 0
 
+    def rewind(self) -> None:
+        """The state machine was emptied: the skipped entries lie ahead again."""
+        self.held, self.next = 0, self._find_next()
+
     def deadline(self) -> int:
         """When `turn` is due: µs."""
         return self._due if self.held else NEVER

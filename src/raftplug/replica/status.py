@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from raftplug.replica.applier import Applier
     from raftplug.replica.compaction import Compaction
     from raftplug.replica.directory_ids import DirectoryIds
+    from raftplug.replica.failure import Failure
     from raftplug.replica.install import Installer
     from raftplug.replica.job import MachineJob
     from raftplug.replica.leadership import Leadership
@@ -53,6 +54,7 @@ class _Driver(Protocol):
     compaction: Compaction
     directory_ids: DirectoryIds
     divergences: Divergences
+    failure: Failure
     installer: Installer
     job: MachineJob
     leadership: Leadership
@@ -151,6 +153,8 @@ def _sizes(driver: _Driver) -> dict[str, int]:
 
 def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     raft = driver.raft
+    if driver.failure.problem is not None:
+        yield driver.failure.problem
     state, quota = sizes.get("state", 0), sizes["quota"]
     if quota and quota - state <= min(driver.settings.max_transition_bytes, quota // 10):
         yield Problem("quota_reached", f"the state uses {state:,} bytes of its quota of {quota:,}")
@@ -185,7 +189,7 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     if download is not None:
         pieces = f"{download.have} of {download.snapshot.count} pieces are here"
         yield Problem("snapshot_install", f"fetches the snapshot at {download.snapshot.index}: {pieces}")
-    elif loading is not None:
+    elif loading is not None and driver.failure.problem is None:
         yield Problem("snapshot_install", f"loads the snapshot at {loading.snapshot.index}")
 
 
@@ -220,19 +224,20 @@ def status(driver: _Driver) -> dict[str, Any]:
     notes = driver.versions.notes()
     if driver.on_thread:
         notes.append(f"a state machine call took {driver.job.pace.took_ms} ms; it runs in its own thread")
-    contact = None
-    if raft.role != LEADER and raft.leader is not None:
+    contact, has_failed = None, driver.failure.problem is not None
+    leader = None if has_failed and raft.role != LEADER else raft.leader
+    if raft.role != LEADER and leader is not None:
         contact = (driver.clock() - driver.quiescence.contact()) // 1000
     more, sizes = driver.more_status(driver.group), _sizes(driver)
     problems = [*_problems(driver, sizes), *coded("transport", more.get("problems", []))]
-    if not more.get("waiting"):
+    if not (more.get("waiting") or has_failed):
         problems += _connectivity(driver, more.get("peer_states", []))
     snapshot = driver.snapshots.current
     return {
         **more,
         "id": driver.id,
         "role": ROLE_NAMES[raft.role],
-        "leader": raft.leader,
+        "leader": leader,
         "term": raft.term,
         "last": raft.log.last_index,
         "commit": raft.commit,

@@ -205,8 +205,8 @@ MUTANTS = (
         "a change of the leader is not told",
         DRIVER,
         "Driver._notice_role",
-        "if raft.leader != self.leader:",
-        "if raft.leader is not None and raft.leader != self.leader:",
+        "if leader != self.leader:",
+        "if leader is not None and leader != self.leader:",
     ),
     Mutant(
         "a late answer tells by which directory a member is known",
@@ -444,8 +444,8 @@ MUTANTS = (
         "at a stop what is pending passes for not executed",
         "replica/proposals.py",
         "Proposals.close",
-        'OutcomeUnknown("this node stopped',
-        'Overloaded("this node stopped',
+        "OutcomeUnknown(reason)",
+        "Overloaded(reason)",
         tests=("tests/replica/test_answers.py::test_when_a_node_stops_everybody_who_waits_is_told_what_is_known",),
     ),
     Mutant(

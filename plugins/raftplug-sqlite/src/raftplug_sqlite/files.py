@@ -1,11 +1,13 @@
 """The machine's files, and SQLite's view of them and of the clock."""
 
+import errno
 import os
+import shutil
 import tempfile
 import uuid
 import weakref
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,10 @@ import apsw
 
 PIECE_BYTES = 60_000
 MAX_TEMPORARY_BYTES = 4 << 30
+ROOM_BYTES = 1 << 20
+"""The least free space with which a disk does not count as full."""
+_FULL = "the disk is full"
+_NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _UNIX_EPOCH_MS = 210_866_760_000_000
 _TEMPORARY = apsw.SQLITE_OPEN_TRANSIENT_DB | apsw.SQLITE_OPEN_TEMP_JOURNAL | apsw.SQLITE_OPEN_TEMP_DB
 
@@ -45,7 +51,7 @@ class _File(apsw.VFSFile):
         try:
             super().xWrite(data, offset)
         except apsw.FullError:
-            raise apsw.IOError("the disk is full") from None
+            raise apsw.IOError(_FULL) from None
 
 
 class Spool:
@@ -78,6 +84,34 @@ def new_path(directory: Path) -> Path:
 def remove(path: Path) -> None:
     for suffix in ("", "-wal", "-shm", "-journal"):
         Path(f"{path}{suffix}").unlink(missing_ok=True)
+
+
+def has_room(directory: Path, needed: int = ROOM_BYTES) -> bool:
+    """Whether so many bytes are free, and no quota or limit of file sizes keeps the largest file from growing."""
+    if shutil.disk_usage(directory).free < needed:
+        return False
+    end = 0
+    for path in directory.glob("state-*"):
+        with suppress(FileNotFoundError):
+            end = max(end, path.stat().st_size)
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.seek(end)
+            file.write(bytes(ROOM_BYTES))
+    except OSError as error:
+        if error.errno not in _NO_SPACE:
+            raise
+        return False
+    return True
+
+
+def is_lack_of_space(error: BaseException, directory: Path) -> bool:
+    """Whether a full disk explains an error.  SQLite reports some of these as other I/O errors."""
+    if isinstance(error, OSError):
+        return error.errno in _NO_SPACE
+    if isinstance(error, apsw.IOError | apsw.CantOpenError):
+        return str(error) == _FULL or not has_room(directory)
+    return isinstance(error, apsw.FullError)
 
 
 class Copy:

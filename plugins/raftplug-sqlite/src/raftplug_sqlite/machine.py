@@ -5,6 +5,7 @@ survives a failover.  A snapshot has the committed pages and the calls of the op
 """
 
 import errno
+import shutil
 from collections.abc import Iterable, Iterator
 from dataclasses import astuple
 from functools import partial
@@ -16,11 +17,11 @@ from zlib import crc32
 import apsw
 
 from raftplug import ApplyContext, Wait
-from raftplug.errors import LocalFailure
+from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.ops import Ops, int64, list_of, of_type, optional, whole
 from raftplug.kit.state import digest_of, read_stream, write_stream
 from raftplug_sqlite.engine import MAX_STEPS, Result, failure
-from raftplug_sqlite.files import Copy, Spool, new_path, remove
+from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
 from raftplug_sqlite.readers import Readers
 from raftplug_sqlite.turns import LEASE_US, MAX_TICKETS, Ticket, Turns
 from raftplug_sqlite.writer import Call, Writer, fault_of, written
@@ -100,7 +101,7 @@ class Machine:
     def __init__(self, directory: Path, node_id: Any, options: dict[str, Any]) -> None:
         self.check_options(options)
         self._accepted = {_sqlite_of(self.version), *str(options.get("accept_sqlite", "")).split(",")}
-        self._directory = directory
+        self._directory, self._node_id = directory, node_id
         for file in directory.glob("state-*"):
             file.unlink()
         self._writer = Writer(new_path(directory))
@@ -108,6 +109,7 @@ class Machine:
         self._turns = Turns()
         self._staged: Spool | None = None
         self._lost: Spool | None = None  # The journal of a transaction that a failed query has rolled back here.
+        self._is_halted = False  # The disk was full: only the committed pages are whole.
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
         (result,) = self._apply_all([(None, transition)], at)
@@ -142,8 +144,38 @@ class Machine:
                 else:
                     results += [*self._flush(calls), self._apply(op, fields, at, position)]
             return results + self._flush(calls)
+        except (apsw.Error, LocalFailure, OSError) as error:
+            self._require_space(error)
+            if isinstance(error, apsw.Error):
+                raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
+            raise
+
+    def _require_space(self, error: BaseException, has_changed: bool = True) -> None:
+        """Raises OutOfSpace if a full disk caused the error.  `has_changed`: whether the writer was at work."""
+        if not is_lack_of_space(error.__cause__ or error, self._directory):
+            return
+        if has_changed:
+            self._is_halted = True
+        # A copy that did not fit has freed its space again: wait for more than there is now.
+        needed = ROOM_BYTES + min(shutil.disk_usage(self._directory).free, self._writer.size)
+        text = f"the disk is full: SQLite cannot write in {self._directory}"
+        raise OutOfSpace(text, partial(self._reset, needed)) from error
+
+    def _reset(self, needed: int) -> bool:
+        """Become an empty database, if `needed` bytes are free."""
+        if not has_room(self._directory, needed):
+            return False
+        self._readers.close()  # Their connections would keep the space of the old file.
+        try:
+            self._switch(new_path(self._directory), 0)
         except apsw.Error as error:
-            raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
+            raise LocalFailure(f"SQLite failed in {self._directory}, although it has space: {error}") from error
+        for file in self._directory.glob("state-*"):
+            if not file.name.startswith(self._writer.path.name):
+                file.unlink(missing_ok=True)
+        self._readers = Readers(self._directory, self._node_id)
+        self._turns, self._staged, self._lost, self._is_halted = Turns(), None, None, False
+        return True
 
     def _call(self, fields: Result, at: ApplyContext, position: int | None) -> Call:
         settings = fields["atomic"], fields["foreign_keys"], fields["steps"], fields["last"]
@@ -236,6 +268,7 @@ class Machine:
             try:
                 self._end(self._turns.holder, at)
             except apsw.Error as error:
+                self._require_space(error)
                 raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
 
     def restored(self, at: ApplyContext) -> None:
@@ -255,6 +288,10 @@ class Machine:
         ticket = fields["ticket"]
         if op == "turn":
             return ticket == self._turns.holder or ticket not in self._turns.tickets or Wait(str(ticket))
+        if self._is_halted:
+            if ticket:
+                raise LocalFailure("the disk is full, so this replica has lost the open transaction")
+            return self._readers.query(lambda: self._writer.path, fields, dict)
         self._recover()
         writer = self._writer
         if ticket != self._turns.holder or writer.journal is None:
@@ -284,13 +321,21 @@ class Machine:
         def parts() -> Iterator[bytes]:
             try:
                 yield from copy.steps()
-            except apsw.Error as error:
+            except (apsw.Error, OSError) as error:
+                self._require_space(error, has_changed=False)
                 raise OSError(errno.EIO, f"cannot copy the database: {error}") from error
             yield from write_stream(1, chain(records, copy.spool.pieces()))
 
         return parts()
 
     def load_snapshot(self, index: int, term: int, pieces: Iterable[bytes]) -> None:
+        try:
+            self._load(pieces)
+        except (apsw.Error, LocalFailure, OSError) as error:
+            self._require_space(error)
+            raise
+
+    def _load(self, pieces: Iterable[bytes]) -> None:
         _, records = read_stream(pieces, "sqlite", newest=1)
         digest, since, tickets = next(records)
         journal, staged = Spool(self._directory), Spool(self._directory)

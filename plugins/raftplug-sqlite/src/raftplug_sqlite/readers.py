@@ -42,7 +42,9 @@ class Readers:
             with suppress(InvalidStateError):
                 try:
                     if not future.cancelled():
-                        future.set_result(work(lambda: self._closed or future.cancelled()))
+                        result = work(lambda: self._closed or future.cancelled())
+                        if not self._closed:  # Else it was interrupted, and the replica refuses the read.
+                            future.set_result(result)
                 except Exception as error:
                     future.set_exception(error)
 

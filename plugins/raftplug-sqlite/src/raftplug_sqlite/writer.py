@@ -166,9 +166,13 @@ class Writer:
 
 def written(directory: Path, pieces: Iterable[bytes]) -> Path:
     path = new_path(directory)
-    with path.open("wb") as file:
-        for piece in pieces:
-            file.write(piece)
+    try:
+        with path.open("wb") as file:
+            for piece in pieces:
+                file.write(piece)
+    except BaseException:
+        remove(path)
+        raise
     return path
 
 

@@ -1,0 +1,50 @@
+"""A replica whose state machine has failed."""
+
+from mutants.mutant import Mutant
+
+TESTS = "tests/node/test_group_failure.py::test_"
+LEADER = (TESTS + "a_failed_leader_hands_over_at_once_and_its_node_goes_on",)
+SILENT = (TESTS + "a_failed_replica_neither_votes_nor_campaigns",)
+
+MUTANTS = (
+    Mutant(
+        "failed leader does not hand over",
+        "replica/failure.py",
+        "Failure._halt",
+        "raft.transfer(None)",
+        "pass",
+        tests=LEADER,
+    ),
+    Mutant(
+        "failed replica campaigns",
+        "replica/driver.py",
+        "Driver._tick_halted",
+        "self.raft.draw_election_timer()",
+        "pass",
+        tests=SILENT,
+    ),
+    Mutant(
+        "failed replica takes messages",
+        "replica/driver.py",
+        "Driver._receive",
+        "self.execution.is_halted and",
+        "False and",
+        tests=SILENT,
+    ),
+    Mutant(
+        "half-changed state is served",
+        "replica/failure.py",
+        "Failure.stop",
+        "full is not None and not self._replay.is_behind",
+        "True",
+        tests=LEADER,
+    ),
+    Mutant(
+        "node outlives its last working group",
+        "node/loop.py",
+        "NodeLoop.survives",
+        " and not each.failure.is_final",
+        "",
+        tests=(TESTS + "a_node_stops_with_its_last_working_group",),
+    ),
+)
