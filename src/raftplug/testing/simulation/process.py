@@ -17,6 +17,7 @@ from raftplug.errors import Corrupt, DiskFull, Removed, StorageFailed, WrongDire
 from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import Superseded
+from raftplug.node.registry import Declared
 from raftplug.replica.driver import Driver
 from raftplug.storage.interface import Repair, Write
 from raftplug.storage.outcome_file import OutcomeFile
@@ -283,6 +284,7 @@ class NodeProcess(Component, Process):
             on_event=lambda name, **arguments: self.observer.observe(name, arguments),
             keys=self.world.keys.of(self.id),
             wall_ms=lambda: (self.wall_us + self.world.now) // MS,
+            declared=Declared(plugins={GROUP: "simulated"}),  # Its nodes run variants of one machine.
         )
         if self.disk.auto_join:
             node.joining.automate()
