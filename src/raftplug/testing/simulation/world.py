@@ -43,6 +43,7 @@ class Process(Protocol):
     link: Link | None
     incarnation: int  # Which start of the process this is.
     boots: int  # Starts on this disk.
+    saved_through: dict[str, int]  # By group: a snapshot up to this index may be that of a clean stop.
     paused_until: int
     pauses: tuple[str, int] | None  # Where its next turn is suspended, and for how long: see `Threads.pause_at`.
     runs: bool  # It is inside a turn, and not blocked.
