@@ -210,6 +210,38 @@ def test_a_sole_node_outlasts_a_full_disk_and_executes_each_transition_once(tmp_
         assert retried.result(60) == 2 and node.read(None) == [1, 2]
 
 
+def test_a_restart_shows_no_older_state_than_a_job_that_ran_out_of_space_has_left(d):
+    id = follower_of(d)
+    machine, d.cut = machine_of(d.nodes[id]), {id}
+    for number in (2, 3, 4):
+        d.client().propose(number, 20)
+    apply = machine.apply_transition
+
+    def until_full(transition):
+        machine.fault = "full" if transition == 4 else None
+        return apply(transition)
+
+    machine.apply_transition, d.cut = until_full, set()
+    d.until(lambda: "group_failed" in d.codes(id))
+    assert stale(d.nodes[id]) == [1, 2, 3] and d.nodes[id].status()["lag"] >= 3
+    d.kill(id)
+    d.cut = {id}
+    d.start(id)
+    with pytest.raises(Unavailable):
+        stale(d.nodes[id])
+    d.cut = set()
+    assert d.until(lambda: stale(d.nodes[id])) == [1, 2, 3, 4]
+
+
+def test_a_quiesced_group_replaces_a_leader_that_fails(d):
+    id = leader_of(d)
+    d.until(lambda: all(node.status()["quiesced"] for node in d.nodes.values()))
+    loop = d.nodes[id]._loop
+    loop.call(loop.drivers["a"], loop.drivers["a"].job.stop, LocalFailure("in a step of a snapshot"))
+    d.sleep(TIMEOUT_S / 2)
+    assert any(node.is_leader for other, node in d.nodes.items() if other != id)
+
+
 def test_a_reset_that_raises_is_a_final_failure(d):
     id = follower_of(d)
     machine = machine_of(d.nodes[id])

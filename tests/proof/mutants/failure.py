@@ -40,6 +40,14 @@ MUTANTS = (
         tests=LEADER,
     ),
     Mutant(
+        "restart forgets what a failed job has shown",
+        "replica/replay.py",
+        "Replay.expose",
+        "self.record.is_complete = False",
+        "pass",
+        tests=(TESTS + "a_restart_shows_no_older_state_than_a_job_that_ran_out_of_space_has_left",),
+    ),
+    Mutant(
         "node outlives its last working group",
         "node/loop.py",
         "NodeLoop.survives",
