@@ -159,10 +159,13 @@ def mutate(area: Area, jobs: int) -> None:
     with mutmut.CatchOutput():
         mutmut.copy_src_dir()
         mutmut.create_mutants(jobs)
-    if names := [name for name, (_, status) in outcomes(area).items() if status not in ("killed", "timeout")]:
+    record = Path("killed.json")  # mutmut forgets its own results when a test file is added.
+    killed = json.loads(record.read_text()) if record.exists() else {}
+    if names := [name for name in outcomes(area) if name not in killed]:
         with redirect_stdout(sys.stderr):
             mutmut.cli(["run", "--max-children", str(jobs), *names], standalone_mode=False)
-    found = outcomes(area)
+    found = outcomes(area) | killed
+    record.write_text(json.dumps({name: outcome for name, outcome in found.items() if outcome[1] == "killed"}))
     for name, (module, status) in found.items():
         if status != "killed":
             lines = mutmut.get_diff_for_mutant(name, path=Path("src", module)).splitlines()[2:]
@@ -178,7 +181,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("area", choices=AREAS)
     parser.add_argument("--coverage", action="store_true", help="measure the branches, and run no mutant")
-    parser.add_argument("--survivors", action="store_true", help="skip the mutants that the last run killed")
+    parser.add_argument("--survivors", action="store_true", help="skip what was killed; needs unchanged sources")
     parser.add_argument("--jobs", type=int, default=1, help="how many mutants run at a time")
     parser.add_argument("--work", type=Path, default=ROOT / "build", help="its subdirectory guards-AREA is overwritten")
     arguments = parser.parse_args()

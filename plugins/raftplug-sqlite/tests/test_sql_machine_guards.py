@@ -61,10 +61,10 @@ class Replica:
     def reload(self):
         self.machine.load_snapshot(1, 1, list(self.machine.stream_snapshot(1, 1)))
 
-    def load(self, sql):
+    def load(self, sql, damage=bytes):
         with contextlib.closing(apsw.Connection(":memory:")) as local:
             local.execute(sql).fetchall()
-            data = local.serialize("main")
+            data = damage(local.serialize("main"))
         ticket = self.begin()
         return self.apply("stage", ticket=ticket, data=data) or self.apply("replace", ticket=ticket)
 
@@ -157,6 +157,10 @@ def test_a_ticket_for_one_call_blocks_no_other_call_and_ends_with_its_own(db):
     ticket = db.begin(single=True)
     assert db.errors(insert(2)) == db.errors(insert(3), ticket=ticket) == [None]
     assert db.values() == [1, 2, 3] and db.machine.due() is None
+
+
+def test_a_transaction_without_statements_commits(db):
+    assert db.apply("commit", ticket=db.begin()) == {}
 
 
 def test_the_line_of_transactions_is_limited(db, limit):
@@ -339,6 +343,22 @@ def test_an_export_is_fetched_until_it_is_discarded(db):
 # -- what a statement may do -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(
+    ("sql", "is_new"),
+    [(insert(2), False), ("savepoint s", False), ("pragma temp.table_list", False), ("delete from sqlite_stat1", True)],
+)
+def test_the_connection_is_opened_anew_only_if_what_it_plans_from_may_have_changed(db, sql, is_new):
+    db("analyze")
+    before, ticket = db.machine._writer.engine, db.begin()
+    assert db.errors(sql, ticket=ticket) == [None] and db.apply("commit", ticket=ticket) == {}
+    assert (db.machine._writer.engine is not before) == is_new
+
+
+def test_a_write_to_the_statistics_can_be_explained(db):
+    db("analyze")
+    assert db.query("explain delete from sqlite_stat1")["rows"]
+
+
 def test_only_some_pragmas_are_read_and_fewer_are_set(db):
     assert db("pragma user_version=5", "pragma user_version")[-1]["rows"] == [[5]]
     assert db.query("pragma user_version")["rows"] == [[5]] and db.errors("pragma page_size") == [None]
@@ -381,6 +401,45 @@ def test_results_are_limited_to_the_byte_with_their_column_names(db, limit):
     assert db.errors("select 1 as abcd where 0") == ["Refused"]
 
 
+def test_the_rows_of_a_query_are_not_limited_as_those_of_a_write(db, limit):
+    limit("engine.MAX_RESULT_BYTES", 20)
+    assert db.query("select zeroblob(100) as a")["rows"] == [[bytes(100)]]
+
+
+def test_a_wide_result_does_not_raise_the_limit_of_a_value(db):
+    db(f"create table wide({', '.join(f'c{n}' for n in range(40))})", "insert into wide default values")
+    assert db.errors(f"select *, length(zeroblob({MAX_ROW_BYTES + 1})) from wide") == ["TooBigError"]
+
+
+def test_preparing_a_statement_has_its_own_limit_of_steps(db, limit):
+    db("create table s(a)", *(f"create index i{n} on s(a)" for n in range(40)))
+    sql = f"select 1 from {', '.join(f's s{n}' for n in range(30))} where " + " and ".join(
+        f"s{n}.a = 1" for n in range(30)
+    )
+    assert db.errors(sql, steps=1) == [None]
+    limit("engine._PREPARE_STEPS", 0)
+    assert db.errors(sql) == ["InterruptError"]
+
+
+def test_reading_the_schema_again_takes_no_steps_of_a_call(db):
+    ticket = db.begin()
+    db(*(f"create table t{n}(a)" for n in range(200)), ticket=ticket)
+    db("create table undone(a)", insert(1), ticket=ticket)
+    assert db.errors("select * from t", steps=1, ticket=ticket) == [None]
+
+
+def test_a_quota_can_be_lifted(db):
+    for db.at.max_state_bytes, error in ((20_000, "FullError"), (0, None)):
+        assert db.errors(insert("zeroblob(50000)")) == [error]
+
+
+def test_a_database_that_vacuums_itself_below_its_quota_cannot_grow_again(db):
+    db.load(f"pragma auto_vacuum=1; create table t(a); {insert('zeroblob(90000)')}")
+    db.at.max_state_bytes = 30_000
+    results = db.batch(execute("delete from t"), execute(insert("zeroblob(50000)")))
+    assert [each[0].get("error") for each in results] == [None, "FullError"]
+
+
 def test_a_transaction_ends_when_its_statements_are_too_large(db, limit):
     ticket = db.begin()
     db(insert(2), ticket=ticket)
@@ -402,6 +461,20 @@ def test_a_file_must_be_staged_and_in_utf_8(db):
     assert db.apply("replace", ticket=db.begin())["error"] == "NotADBError"
     assert "UTF-8" in db.load("pragma encoding='UTF-16le'; create table t(a)")["message"]
     assert db.values() == [1]
+
+
+@pytest.mark.parametrize(
+    ("damage", "text"),
+    [(lambda data: data.replace(b"first", b"other", 1), "index i"), (lambda data: data[:4096], "malformed")],
+)
+def test_the_damage_of_a_file_is_named(db, damage, text):
+    sql = "create table t(a); create index i on t(a); insert into t values('first')"
+    assert text in db.load(sql, damage)["message"] and db.values() == [1]
+
+
+def test_a_file_that_its_check_cannot_finish_is_refused(db, limit):
+    limit("writer.MAX_STEPS", 1)
+    assert "steps" in db.load(f"create table t(a); {COUNT.format(2000)} insert into t select n from r")["message"]
 
 
 def test_a_file_may_have_views_and_tables_without_a_rowid(db):
