@@ -376,6 +376,14 @@ def test_randomblob_takes_the_sizes_that_sqlite_takes(db):
     assert db(f"select {lengths}")[0]["rows"] == [[3, 2, 1, 1, 1, MAX_ROW_BYTES]]
 
 
+def test_equal_columns_of_a_subquery_have_the_same_names_on_every_replica(db):
+    sql = f"select * from (select {', '.join(['1 as a', '1 as A'] * 4)})"
+    assert db(sql)[0]["columns"] == ["a", "A:1", "a:2", "A:3", "a:4", "A:5", "a:6", "A:7"]
+    assert db.query('select 1 as "a:4", 1 as "a:1000"')["columns"] == ["a:4", "a:1000"]
+    chosen = ["b:1000", "b:4", "b:100", "b:text", "c:1000", "4", "1000"]
+    assert db("select " + ", ".join(f'1 as "{name}"' for name in chosen))[0]["columns"] == chosen
+
+
 def test_random_values_differ_between_entries_and_between_draws(db):
     assert len({value for _ in range(2) for value in db("select random(), random()")[0]["rows"][0]}) == 4
 
@@ -412,13 +420,12 @@ def test_a_wide_result_does_not_raise_the_limit_of_a_value(db):
 
 
 def test_preparing_a_statement_has_its_own_limit_of_steps(db, limit):
-    db("create table s(a)", *(f"create index i{n} on s(a)" for n in range(40)))
-    sql = f"select 1 from {', '.join(f's s{n}' for n in range(30))} where " + " and ".join(
-        f"s{n}.a = 1" for n in range(30)
-    )
+    db("create table s(a, b, c)", *(f"create index i{n} on s(a, b, c)" for n in range(40)))
+    conditions = " and ".join(f"s{n}.{column} = 1" for n in range(30) for column in "abc")
+    sql = f"select 1 from {', '.join(f's s{n}' for n in range(30))} where {conditions}"
     assert db.errors(sql, steps=1) == [None]
     limit("engine._PREPARE_STEPS", 0)
-    assert db.errors(sql) == ["InterruptError"]
+    assert db.errors(f"{sql} -- not cached") == ["InterruptError"]
 
 
 def test_reading_the_schema_again_takes_no_steps_of_a_call(db):

@@ -121,6 +121,20 @@ def _copies(description: Iterable[Sequence[Any]]) -> int:
     return computed + sum({table: count for (table, _), count in reversed(origins.most_common())}.values())
 
 
+def _renumbered(name: str, repeats: dict[str, int]) -> str:
+    """A column's name without chance: SQLite calls the equal columns of a subquery a:1 to a:4, and then a:RANDOM.
+
+    `repeats` has the last number of each name that has reached 4 in the earlier columns.
+    """
+    stem, _, number = name.rpartition(":")
+    if number == "4":
+        repeats[stem.lower()] = 4
+    elif stem.lower() in repeats and len(number) > 3 and number.isdecimal():
+        repeats[stem.lower()] += 1
+        return f"{stem}:{repeats[stem.lower()]}"
+    return name
+
+
 def _unsupported(what: str, *_: Any) -> Any:
     raise Refused(f"{what} is not supported in a replicated database")
 
@@ -248,7 +262,10 @@ class Engine:
             elif self._mode is _READ and not readonly:
                 raise NotReadOnly
             columns, types = [], []
+            repeats: dict[str, int] = {}
             for name, declared in cursor.get_description():
+                if ":" in name and self._mode is not _READ:
+                    name = _renumbered(name, repeats)
                 columns.append(name)
                 types.append(declared)
                 self.room -= len(self._pack((name, declared)))
