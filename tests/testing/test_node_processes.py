@@ -1,9 +1,17 @@
 """`NodeProcesses` starts, faults and ends its processes, and says why one did not start."""
 
+import os
+import select
+import signal
+import subprocess
+import sys
+
 import pytest
 from raftplug_kv import KV
 
-from raftplug.testing import NodeProcesses
+from raftplug.errors import InvalidArgument
+from raftplug.testing import NodeProcesses, processes
+from support.ports import REFUSED_URL
 
 pytestmark = [pytest.mark.server, pytest.mark.process]
 
@@ -13,11 +21,47 @@ def test_a_write_survives_a_killed_and_a_paused_node_and_nothing_is_left():
         kv = KV(cluster.client, timeout=60)
         cluster.kill(killed := cluster.leader())
         kv.put(b"a", b"1")
-        cluster.start(killed)
+        cluster.restart(killed)
+        assert cluster.log(killed).count(": node of ") == 2
         with cluster.paused(next(id for id in cluster.nodes if id != killed)):
             assert kv.get(b"a") == b"1"
     assert all(node.process.poll() is not None for node in cluster.nodes.values())
     assert not cluster.directory.exists()
+
+
+OWNER = """
+import os, pathlib, signal, sys
+from raftplug.testing import NodeProcesses
+with NodeProcesses("kv", (), url="memory://unused", directory=pathlib.Path(sys.argv[1])) as cluster:
+    for id in ("running", "paused"):
+        cluster.launch(id, "600", program=["sleep"], stdin=int(sys.argv[2]))
+    cluster.pause("paused")
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_running_and_paused_processes_end_with_their_killed_owner(tmp_path):
+    reader, writer = os.pipe()
+    done = subprocess.run([sys.executable, "-c", OWNER, tmp_path, str(writer)], pass_fds=[writer], timeout=60)
+    os.close(writer)
+    assert done.returncode == -signal.SIGKILL
+    assert select.select([reader], [], [], 60)[0], "the pipe ends with the last process that has it"
+    os.close(reader)
+
+
+def test_misuse_is_refused_with_a_remedy(tmp_path, monkeypatch):
+    monkeypatch.setattr(processes, "_DYING_S", 0)
+    with pytest.raises(InvalidArgument, match="name of an installed"):
+        NodeProcesses(KV)
+    with pytest.raises(InvalidArgument, match="`with`"):
+        NodeProcesses("kv").start("n1")
+    with NodeProcesses("kv", (), url=REFUSED_URL, directory=tmp_path) as cluster:
+        first = cluster.launch("n1", "600", program=["sleep"])
+        with pytest.raises(InvalidArgument, match="already running"):
+            cluster.start("n1")
+        with pytest.raises(KeyError, match="running nodes"):
+            cluster.kill("n1", "n9")
+        assert cluster.nodes == {"n1": first}
 
 
 def test_a_node_that_does_not_start_is_reported_with_its_log():

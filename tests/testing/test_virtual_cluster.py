@@ -16,8 +16,8 @@ from raftplug_queue import Jobs, NoJob
 
 import raftplug
 from raftplug import Client, Future, Node, logged
-from raftplug.errors import Unavailable
-from raftplug.testing import ThreeNodes, VirtualCluster
+from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.testing import ThreeNodes, VirtualCluster, clock
 from support.cores import other_core_is_slow
 from support.processes import story
 from support.world import Counter
@@ -228,6 +228,67 @@ def test_a_further_node_joins_takes_over_and_tells_its_observer(tmp_path):
             node.subscribe("leader_changed", callback=lambda event: seen.append(event.details["leader"]))
             assert cluster.client.transfer_leadership("n4") == "n4" == seen[-1]
         assert cluster.nodes["n1"].leader not in ("n4", None), "it has handed the leadership over"
+
+
+def test_the_end_of_the_block_raises_an_error_that_nobody_retrieved():
+    def test():
+        with VirtualCluster(Counter) as cluster:
+            assert type(cluster.spawn(int, "x").exception()) is ValueError
+            cluster.spawn(divmod, 1, 0)
+            cluster.sleep(0)
+
+    with pytest.raises(ZeroDivisionError):
+        test()
+
+
+def test_a_spawned_loop_ends_with_the_cluster():
+    def work():
+        while True:
+            cluster.sleep(HOUR)
+
+    with VirtualCluster(Counter) as cluster:
+        working = cluster.spawn(work)
+        cluster.sleep(1)
+    assert "not open" in str(working.exception(60))
+
+
+def test_a_thread_that_blocks_outside_the_clock_is_reported_with_its_stack(monkeypatch):
+    reported, messages = threading.Event(), []
+    monkeypatch.setattr(clock, "_STALL_S", 0.1)
+    monkeypatch.setattr(clock._logger, "warning", lambda text, *rest: (messages.append(text % rest), reported.set()))
+    with VirtualCluster(Counter):
+        assert reported.wait(60)
+    assert "MainThread" in messages[0] and "reported.wait(60)" in messages[0]
+
+
+def test_misuse_is_refused_with_a_remedy():
+    async def enter():
+        with VirtualCluster(Counter):
+            pass
+
+    with pytest.raises(InvalidArgument, match=r"cluster\.run"):
+        asyncio.run(enter())
+    with pytest.raises(InvalidArgument, match="pass Counter itself"):
+        VirtualCluster(Counter())
+    cluster = VirtualCluster(Counter)
+    with pytest.raises(AttributeError, match="`with`"):
+        cluster.client.status()
+    with cluster:
+        for call, argument, text in [
+            (cluster.spawn, enter, "cluster.run"),
+            (cluster.wait_until, enter, "cluster.run"),
+            (cluster.sleep, 2e9, "at most"),
+            (cluster.kill, "n9", "running nodes"),
+            (cluster.restart, "n9", "the nodes are"),
+            (VirtualCluster.__enter__, cluster, "already open"),
+        ]:
+            with pytest.raises((InvalidArgument, KeyError), match=text):
+                call(argument)
+    with pytest.raises(InvalidArgument, match="not open"):
+        cluster.restart("n1")
+    with cluster:
+        cluster.kill(killed := cluster.leader())
+        assert cluster.leader() != killed and cluster.client.propose({"add": 1}) == 1
 
 
 def test_a_cluster_in_real_time_is_unaffected():

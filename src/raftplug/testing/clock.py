@@ -12,9 +12,12 @@ deadline logs the present time once, in place of all the ticks that it has misse
 from __future__ import annotations
 
 import heapq
+import logging
 import math
+import sys
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -23,10 +26,17 @@ from typing import Any, Final
 from raftplug._util.threads import Clock, here
 from raftplug.constants import NEVER
 
+_logger = logging.getLogger("raftplug")
 _SWITCH_US: Final = 10  # What a switch of threads takes, so that time also passes for threads that are always ready.
 _LEAD_US: Final = 10_000  # A leap ends so early that the nodes announce themselves and log the time before it counts.
 _POLL_US: Final = 5_000
 _SIGNAL_S: Final = 0.25  # The longest delay of a signal that arrives just before the main thread blocks.
+_STALL_S: Final = 5.0  # A thread that stays at one instruction for so long, in real time, is reported.
+_STALLED: Final = (
+    "the virtual clock stands still: thread %s has been blocked for %g s outside of it. If it waits for the cluster, "
+    "it hangs: use cluster.run for asyncio.run, cluster.spawn for threads and cluster.wait_until for events, and hold "
+    "no lock across a call that another thread needs.\n%s"
+)
 _REAL_THREADS: Final = ("raftplug-client-", "raftplug-store-")  # Each client and node in real time has one.
 
 
@@ -57,6 +67,8 @@ class VirtualClock(Clock):
         self._loops: list[Callable[[], int]] = []
         self._expected: list[int] = []  # A heap of the times at which clients' sleeps end.
         self._outer: list[Clock] = []  # Of each open `with` block, the clock that its thread had before.
+        self._place: object = None  # The time, and where the running threads were, when a waiter last looked.
+        self._report_at = math.inf
         self.now_us = lambda: self._now_us
         self.monotonic = self.boottime = lambda: self._now_us / 1e6
         self.wall_ms = lambda: (self._epoch_us + self._now_us) // 1000
@@ -111,14 +123,31 @@ class VirtualClock(Clock):
             self._stirred_us = self._now_us
         try:
             self._leave()
-            while not waiter.resumed.acquire(timeout=_SIGNAL_S):
-                pass
+            self._block(waiter)
         except BaseException:  # A signal handler raised: this thread runs beside another one until either waits.
             with self._mutex:
                 if waiter in self._waiters:
                     self._resume(waiter)
             raise
         return bool(is_ready())
+
+    def _block(self, waiter: _Waiter) -> None:
+        while not waiter.resumed.acquire(timeout=_SIGNAL_S):
+            self._report_stall()
+
+    def _report_stall(self) -> None:
+        """Warn once of a thread that blocks on something else.  It is no error, since a debugger does that, too."""
+        with self._mutex:
+            frames = sys._current_frames()
+            running = {each.name: frames[each.ident] for each in self._running if each.ident in frames}
+            place = self._now_us, [(id(frame), frame.f_lasti) for frame in running.values()]
+            if place != self._place:
+                self._place, self._report_at = place, time.monotonic() + _STALL_S
+            if time.monotonic() < self._report_at:
+                return
+            self._report_at = math.inf
+        for name, frame in running.items():
+            _logger.warning(_STALLED, name, _STALL_S, "".join(traceback.format_stack(frame, 8)))
 
     def _enqueue(
         self, is_ready: Callable[[], object], until_us: float, is_routine: bool, thread: threading.Thread | None
@@ -186,7 +215,7 @@ class _Thread(threading.Thread):
     def run(self) -> None:
         here.clock = self._clock
         self._clock._dispatch()
-        self._first.resumed.acquire()
+        self._clock._block(self._first)
         try:
             self._job()
         finally:

@@ -7,10 +7,11 @@ import os
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftplug.client.client import Client
 from raftplug.constants import NEVER
+from raftplug.errors import InvalidArgument
 from raftplug.ids import Id
 from raftplug.machine_factory import for_node
 from raftplug.node.loop import NodeLoop
@@ -76,6 +77,8 @@ class ThreeNodes:
         url: str | None = None,
         prefix: str = "raftplug",
     ) -> None:
+        if not isinstance(machine, str) and not callable(machine):
+            raise InvalidArgument(f"machine must be a class, a factory or a name: pass {type(machine).__name__} itself")
         name = f"three-{os.urandom(8).hex()}"
         self.url = f"memory://{name}" if url is None else url
         self.prefix = prefix
@@ -88,8 +91,16 @@ class ThreeNodes:
         self._hub.drop = lambda source, target, message: source in self._killed or target in self._killed
         self._ending = contextlib.ExitStack()
         self._directory = Path()
+        self._is_open = False
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            advice = ": use it in a `with` block" if name == "client" else ""
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{advice}")
 
     def __enter__(self) -> ThreeNodes:
+        self._killed.clear()
         with contextlib.ExitStack() as ending:
             self._directory = Path(ending.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-")))
             ending.callback(self._stop)
@@ -97,13 +108,19 @@ class ThreeNodes:
                 self._start(id)
             self.client = ending.enter_context(Client(self.url, prefix=self.prefix, settings=self._settings))
             self._ending = ending.pop_all()
+        self._is_open = True
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ending.close()
+        try:
+            self._ending.close()
+        finally:
+            self._is_open = False
 
     def kill(self, id: Id) -> None:
         """Stop a node as a crash would, without a leadership transfer or a snapshot.  Its data directory remains."""
+        if id not in self.nodes:
+            raise KeyError(f"node {id!r} is not running; the running nodes are {list(self.nodes)}")
         node = self.nodes.pop(id)
         self._killed.add(id)
         cast("_Node", node).is_killed = True
@@ -111,10 +128,17 @@ class ThreeNodes:
 
     def restart(self, id: Id) -> None:
         """Start a node again on its data directory, with a new state machine; kill it first if it runs."""
+        self._require_open()
+        if id not in _IDS:
+            raise InvalidArgument(f"there is no node {id!r}; the nodes are {list(_IDS)}")
         if id in self.nodes:
             self.kill(id)
         self._killed.discard(id)
         self._start(id)
+
+    def _require_open(self) -> None:
+        if not self._is_open:
+            raise InvalidArgument("the cluster is not open: use it in a `with` block")
 
     def _start(self, id: Id) -> None:
         machine = {"state_machine": for_node(self._machine), "machine_options": {"default": self._options}}

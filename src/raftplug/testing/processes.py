@@ -16,9 +16,12 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from raftplug.client.client import Client
+from raftplug.errors import InvalidArgument
 from raftplug.transport.embedded_server import EmbeddedServer
 
 _PATIENCE_S: Final = 60.0
+_DYING_S: Final = 5.0  # For a process that was signalled just before its restart.
+_GUARD: Final = 'trap "" HUP INT TERM; read -r _; kill -KILL 0'  # Kills its process group once its pipe is closed.
 _TIME_AND_LEVEL: Final = re.compile(r"^\S+Z (DEBUG|INFO|WARNING|ERROR) ", re.MULTILINE)
 
 
@@ -28,7 +31,7 @@ class Process:
     Args:
         directory: where the files are created; several processes may share it.
         arguments: the command and its options.
-        stdin: as for `subprocess.Popen`.
+        stdin, process_group: as for `subprocess.Popen`.
         program: the words that stand for `raftplug`, such as `["strace", "/old/bin/python", "-m", "raftplug"]`; by
             default this interpreter's raftplug.
         environment: variables to add to the environment.
@@ -43,6 +46,7 @@ class Process:
         *arguments: str,
         stdin: Any = subprocess.DEVNULL,
         program: Sequence[str] | None = None,
+        process_group: int | None = None,
         **environment: str,
     ) -> None:
         directory.mkdir(exist_ok=True, parents=True)
@@ -51,7 +55,9 @@ class Process:
         command = [*(program or (sys.executable, "-m", "raftplug")), *arguments]
         env = {**os.environ, "PYTHONWARNINGS": "default", **environment}
         with self._out.open("wb") as out, self._err.open("wb") as err:
-            self.process = subprocess.Popen(command, stdin=stdin, stdout=out, stderr=err, env=env)
+            self.process = subprocess.Popen(
+                command, stdin=stdin, stdout=out, stderr=err, env=env, process_group=process_group
+            )
 
     def stdout(self) -> str:
         """Return what the process has written to its standard output so far."""
@@ -98,7 +104,8 @@ class NodeProcesses(contextlib.ExitStack):
             KV(cluster.client).put(b"a", b"1")
             cluster.start(leader)
 
-    It is a `contextlib.ExitStack`, so further resources can be closed with it.
+    It is a `contextlib.ExitStack`, so further resources can be closed with it.  The nodes also end if this process
+    is killed.
 
     Args:
         machine: the name of an installed state machine.
@@ -131,12 +138,15 @@ class NodeProcesses(contextlib.ExitStack):
         node_url: Callable[[str], str] | None = None,
     ) -> None:
         super().__init__()
+        if not isinstance(machine, str):
+            raise InvalidArgument(f"machine must be the name of an installed state machine, not {machine!r}")
         self.nodes: dict[str, Process] = {}
         self.url, self.directory = url or "", directory or Path()
         self._machine, self._ids, self._group, self._prefix, self._options = machine, ids, group, prefix, options
         self._is_temporary = directory is None
         self._node_url = node_url or (lambda id: self.url)
         self._started: dict[str, list[Process]] = {}
+        self._guard: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
         try:
@@ -158,6 +168,7 @@ class NodeProcesses(contextlib.ExitStack):
     @cached_property
     def client(self) -> Client:
         """A client of the group, in this process."""
+        self._require_places()
         return self.enter_context(Client(self.url, self._group, prefix=self._prefix))
 
     def start(self, id: str, *options: str, program: Sequence[str] | None = None, **environment: str) -> Process:
@@ -181,10 +192,26 @@ class NodeProcesses(contextlib.ExitStack):
             arguments: all arguments of `raftplug`, beginning with the command.
             keywords: `stdin`, `program` and environment variables, as for `Process`.
         """
-        process = self.nodes[id] = Process(self.directory / f"{id}.log", *arguments, **keywords)
+        self._require_places()
+        if id in self.nodes:
+            try:
+                self.nodes[id].process.wait(_DYING_S)
+            except subprocess.TimeoutExpired:
+                raise InvalidArgument(f"{id} is already running: kill it first, or use restart") from None
+        process = Process(self.directory / f"{id}.log", *arguments, process_group=self._group_id(), **keywords)
+        self.nodes[id] = process
         self.callback(process.end)
         self._started.setdefault(id, []).append(process)
         return process
+
+    def restart(self, id: str) -> None:
+        """Start a node again on its data directory, and wait until it runs; kill it first if it runs."""
+        if id not in self._started:
+            raise KeyError(f"no node {id!r} was started; the nodes are {list(self._started)}")
+        if id in self.nodes:
+            self.nodes.pop(id).end()
+        self.start(id)
+        self.wait_for(id)
 
     def log(self, id: str) -> str:
         """Return a node's log of all its starts, also after it was killed."""
@@ -193,12 +220,12 @@ class NodeProcesses(contextlib.ExitStack):
     def wait_for(self, *ids: str) -> None:
         """Wait until these nodes have started.  Raises AssertionError, with its log, for one that does not."""
         for id in ids:
-            self.nodes[id].wait_for_line(rf"^{re.escape(id)}: node of ")
+            self._node(id).wait_for_line(rf"^{re.escape(id)}: node of ")
 
     def kill(self, *ids: str) -> None:
         """Kill nodes with SIGKILL.  Their data directories remain.  Raises AssertionError for one that had ended."""
-        for id in ids:
-            self.nodes[id].process.kill()
+        for each in [self._node(id) for id in ids]:
+            each.process.kill()
         for id, process in [(id, self.nodes.pop(id)) for id in ids]:
             if (code := process.end()) != -signal.SIGKILL:
                 raise AssertionError(f"{id} had ended with {code}:\n{process.stderr()}")
@@ -206,14 +233,14 @@ class NodeProcesses(contextlib.ExitStack):
     def pause(self, *ids: str) -> None:
         """Suspend nodes with SIGSTOP, and wait until they are stopped."""
         for id in ids:
-            self.nodes[id].process.send_signal(signal.SIGSTOP)
+            self._node(id).process.send_signal(signal.SIGSTOP)
         for id in ids:
             os.waitpid(self.nodes[id].process.pid, os.WUNTRACED)
 
     def resume(self, *ids: str) -> None:
         """Continue suspended nodes with SIGCONT."""
         for id in ids:
-            self.nodes[id].process.send_signal(signal.SIGCONT)
+            self._node(id).process.send_signal(signal.SIGCONT)
 
     @contextlib.contextmanager
     def paused(self, *ids: str) -> Iterator[None]:
@@ -232,3 +259,20 @@ class NodeProcesses(contextlib.ExitStack):
                 raise AssertionError("no leader was elected within a minute")
             time.sleep(0.02)
         return leader
+
+    def _node(self, id: str) -> Process:
+        if id not in self.nodes:
+            raise KeyError(f"node {id!r} is not running; the running nodes are {list(self.nodes)}")
+        return self.nodes[id]
+
+    def _require_places(self) -> None:
+        if not self.url or (self._is_temporary and self.directory == Path()):
+            raise InvalidArgument("the cluster is not open: use it in a `with` block")
+
+    def _group_id(self) -> int:
+        """The process group of the nodes.  A shell in it kills the group when this process ends, however it does."""
+        if self._guard is None or self._guard.returncode is not None:
+            guard = subprocess.Popen(["/bin/sh", "-c", _GUARD], stdin=subprocess.PIPE, process_group=0)
+            self._guard = self.enter_context(guard)
+            self.callback(os.killpg, guard.pid, signal.SIGKILL)  # A forked child may keep the pipe open.
+        return self._guard.pid

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import inspect
 import selectors
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from raftplug._util.threads import here
-from raftplug.arguments import finite
+from raftplug.arguments import LONGEST_S, seconds
 from raftplug.core import Future
+from raftplug.errors import InvalidArgument
+from raftplug.ids import Id
 from raftplug.settings import Settings, settings_of
 from raftplug.testing.clock import VirtualClock
 from raftplug.testing.nodes import ThreeNodes
@@ -48,24 +51,65 @@ class VirtualCluster(ThreeNodes):
         options: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(machine, settings, options=options)
+        self._clock = VirtualClock()
+        self._failed: list[_Spawned] = []
 
     def __enter__(self) -> VirtualCluster:
+        if self._is_open:
+            raise InvalidArgument("the cluster is already open")
+        if not isinstance(asyncio._get_running_loop(), _EventLoop | None):
+            raise InvalidArgument(
+                "a running event loop cannot follow the virtual clock: write a plain test, and use cluster.run(main())"
+            )
         clock = self._clock = self._hub.clock = here.clock if isinstance(here.clock, VirtualClock) else VirtualClock()
         clock.settle_us = max(clock.settle_us, 3000 * settings_of(self._settings).election_timeout_ms)
         with contextlib.ExitStack() as ending:
             ending.enter_context(clock)
+            self._is_open = True  # A state machine may sleep while it is created.
+            ending.callback(setattr, self, "_is_open", False)
             super().__enter__()
             ending.push(self._ending)
             self._ending = ending.pop_all()
         return self
+
+    def __exit__(self, *raised: object) -> None:
+        failed, self._failed = self._failed, []  # Not those that fail because the cluster closes.
+        super().__exit__(*raised)
+        for future in failed:
+            if not future.is_retrieved and not any(raised):
+                future.result()
+
+    async def __aenter__(self) -> VirtualCluster:
+        raise InvalidArgument("use `with` in a plain test, and cluster.run(main()) for coroutines")
+
+    async def __aexit__(self, *_: object) -> None:
+        """Python looks this up before it calls `__aenter__`."""
+
+    def leader(self) -> Id:
+        """Run the cluster until the running nodes agree that one of them leads, and return its id."""
+
+        def agreed() -> set[Id | None]:
+            leaders = {node.leader for node in self.nodes.values()}
+            return leaders if len(leaders) == 1 and leaders <= self.nodes.keys() else set()
+
+        return cast(Id, self.wait_until(agreed).pop())
 
     def now(self) -> float:
         """Return the virtual monotonic time, in seconds."""
         return self._clock.monotonic()
 
     def sleep(self, delay: float | timedelta) -> None:
-        """Run the cluster for `delay` virtual seconds.  Callbacks and state machines may call it, too."""
-        self._clock.sleep(finite(delay.total_seconds() if isinstance(delay, timedelta) else delay, "delay"))
+        """Run the cluster for `delay` virtual seconds.  Callbacks and state machines may call it, too.
+
+        Raises:
+            InvalidArgument: the delay is invalid, or the cluster is closed; that ends a spawned thread's loop.
+        """
+        limit = seconds(delay.total_seconds() if isinstance(delay, timedelta) else delay, "delay")
+        if limit is None:
+            raise InvalidArgument(f"delay must be at most {LONGEST_S:,.0f} seconds, not {delay!r}")
+        self._require_open()
+        self._clock.wait(lambda: not self._is_open, limit)
+        self._require_open()
 
     def wait_until(self, condition: Callable[[], _T], timeout: float = 60.0) -> _T:
         """Run the cluster until `condition` returns a true value, and return that value.
@@ -77,6 +121,7 @@ class VirtualCluster(ThreeNodes):
         Raises:
             TimeoutError: the condition was still false at the timeout.
         """
+        _require_plain(condition)
         began = self.now()
         while not (result := condition()):
             waited = self.now() - began
@@ -86,13 +131,19 @@ class VirtualCluster(ThreeNodes):
         return result
 
     def spawn(self, function: Callable[..., _T], *args: Any, **kwargs: Any) -> Future[_T]:
-        """Call a function in a new thread that runs on the virtual clock, and return a future of its result."""
-        future: Future[_T] = Future()
+        """Call a function in a new thread that runs on the virtual clock, and return a future of its result.
+
+        If it raises and nobody asks the future for its outcome, the end of the `with` block raises that error.
+        """
+        self._require_open()
+        _require_plain(function)
+        future = _Spawned()
 
         def call() -> None:
             try:
                 result = function(*args, **kwargs)
             except BaseException as error:
+                self._failed.append(future)
                 future.set_exception(error)
             else:
                 future.set_result(result)
@@ -104,6 +155,34 @@ class VirtualCluster(ThreeNodes):
         """As `asyncio.run`, on the virtual clock, which also drives `asyncio.sleep`, timeouts and `to_thread`."""
         with asyncio.Runner(loop_factory=lambda: _EventLoop(self)) as runner:
             return runner.run(main)
+
+
+def _require_plain(function: Callable[..., object]) -> None:
+    if inspect.iscoroutinefunction(function):
+        raise InvalidArgument("expected a plain function, not an async one: use cluster.run for coroutines")
+
+
+class _Spawned(Future):  # type: ignore[misc, type-arg, unused-ignore]
+    """A future that knows whether its outcome has reached anyone."""
+
+    is_retrieved = False
+
+    def result(self, timeout: Any = None) -> Any:
+        self.exception(timeout)
+        return super().result()
+
+    def exception(self, timeout: Any = None) -> BaseException | None:
+        error: BaseException | None = super().exception(timeout)
+        self.is_retrieved = True
+        return error
+
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        self.is_retrieved = True
+        super().add_done_callback(fn)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self.is_retrieved = True
+        return (yield from super().__await__())
 
 
 class _Selector(selectors.DefaultSelector):  # type: ignore[misc, valid-type, unused-ignore]
