@@ -17,7 +17,7 @@ from raftplug_kv.store import Store
 from raftplug_kv.values import same
 
 from raftplug import ApplyContext, Snapshot
-from raftplug.testing.kits import Check
+from raftplug.testing.kits import FAILED, Check, run
 from raftplug.testing.kits.machine import checks
 
 scalars = st.none() | st.booleans() | st.integers(-3, 3) | st.floats() | st.text(max_size=3) | st.binary(max_size=3)
@@ -77,9 +77,16 @@ def outcome(function: Any, *arguments: Any) -> Any:
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("check", checks(Machine, transitions) + checks("kv"), ids=str)
+@pytest.mark.parametrize("check", checks("kv"), ids=str)
 def test_it_keeps_the_contract_of_a_state_machine(check: Check) -> None:
     check()
+
+
+@pytest.mark.sim
+def test_it_keeps_the_contract_with_the_transitions_of_a_strategy() -> None:
+    """The checks are not parameters, since each worker would draw the examples while it collects."""
+    outcomes = list(run(checks(Machine, transitions)))
+    assert outcomes and [outcome for outcome in outcomes if outcome.result == FAILED] == []
 
 
 @given(st.lists(transitions, max_size=30), st.integers(0, 30))
