@@ -260,7 +260,7 @@ def test_a_node_takes_more_than_may_be_pending(tmp_path: Any) -> None:
         assert asyncio.run(node.propose_many_async([1, 1], timeout=60)) == [2_002, 2_003]
         large, good = node.propose_many([bytes(2_000), 0], return_exceptions=True)
         assert isinstance(large, TooLarge) and type(good) is int
-        with pytest.raises(InvalidArgument, match="no group"):
+        with pytest.raises(InvalidArgument, match="does not host group 'other'"):
             node.propose_many([1], group="other")
         with pytest.raises(Overloaded):
             [node.propose(1) for _ in range(20_000)][-1].result(60)

@@ -255,7 +255,7 @@ def test_no_default_pretends_to_make_a_snapshot_or_to_answer() -> None:
         lambda: machine.apply_batch([1]),
         machine.digest,
     ):
-        with pytest.raises(NotImplementedError, match=r"Smallest .*: write") as caught:
+        with pytest.raises(NotImplementedError, match=r"Smallest .*(: write|implement) ") as caught:
             call()
         assert isinstance(caught.value, InvalidArgument)
 
