@@ -61,7 +61,6 @@ def pytest_collection():
     finally:
         gc.collect()
         gc.freeze()
-        gc.set_threshold(20_000)
         gc.enable()
 
 

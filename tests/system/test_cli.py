@@ -182,10 +182,12 @@ def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer
     finally:
         node.end()
     lines = node.stderr().splitlines()
+    log = json.loads(succeeded(invoke("log", str(tmp_path / "n1"), "--group", "g", "--json")).stdout)["entries"]
+    index = next(each["index"] for each in log if each["kind"] == "transition")  # A client may repeat its requests.
     assert [line for line in lines if "no such device" in line] == [
         "Error: the node stopped: OSError: [Errno 19] no such device (group g: Broken raised it here, and perhaps not "
         "on the other replicas, so this one stops: start this node again once the cause is gone) (it stopped at "
-        "entry 4 of group g; if it stops every replica, `raftplug skip` gets past it)"
+        f"entry {index} of group g; if it stops every replica, `raftplug skip` gets past it)"
     ], lines
     assert "Traceback" not in node.stderr()
 

@@ -3,6 +3,7 @@
 import gc
 import io
 import sqlite3
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -105,8 +106,12 @@ def endless_leases(monkeypatch):
 
 
 def test_a_connection_that_becomes_garbage_rolls_back(three, db, endless_leases):
-    connect(next(iter(three.nodes.values()))).execute("insert into t values(2)")
-    gc.collect()
+    connection = connect(next(iter(three.nodes.values())))
+    connection.execute("insert into t values(2)")
+    database = weakref.ref(connection._session.database)
+    del connection
+    # One collection may not do: another thread may be collecting, or may still refer to it.
+    wait_until(lambda: database() is None, "it is collected", gc.collect)
     assert db.execute("select a from t").fetchall() == [(1,)]
 
 
