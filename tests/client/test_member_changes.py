@@ -63,6 +63,7 @@ def test_the_old_member_leaves_only_when_the_new_one_votes_in_its_role(action, w
     script = Script(before, before, joining, joining, joint, both, both, after)
     assert script.replace("c", "d") == after
     assert script.changes() == [(action, "d"), ("remove", "c")] and len(script.asked) == 8
+    assert min(script.timeouts) > 9, "each request may take all the time that is left"
 
 
 def test_a_new_member_that_never_catches_up_removes_nobody():

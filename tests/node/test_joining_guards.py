@@ -128,7 +128,7 @@ def test_a_node_that_is_no_founder_any_more_drops_nothing_and_loses_its_filter(c
 def test_a_filter_ends_without_touching_a_removed_group_or_a_later_receiver(core):
     node = Newcomer(core)
     del node.drivers["h"]
-    node.id, node.driver.receive = CLUSTER, print
+    node.driver.log.last_index, node.driver.receive = 1, print
     node.tick()
     assert node.driver.receive is print
 

@@ -237,6 +237,12 @@ def test_waiting_changes_are_limited(leader, monkeypatch):
         leader.ask("remove", "c")
 
 
+def test_a_change_before_the_cluster_has_an_id_names_none(leader):
+    leader.context.node.cluster_identity.id = None
+    leader.ask("remove", "c")
+    assert leader.begun[0].cluster_id == b""
+
+
 def test_without_a_cluster_identity_a_change_keeps_the_recorded_id(leader):
     leader.context.node.cluster_identity = None
     leader.membership = Membership(leader.context)

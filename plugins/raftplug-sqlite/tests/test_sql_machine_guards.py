@@ -7,7 +7,7 @@ from pathlib import Path
 
 import apsw
 import pytest
-from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, Engine
+from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, STRIDE, Engine
 from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.turns import LEASE_US
 from sql_oracle import COUNT, execute
@@ -235,6 +235,27 @@ def test_short_calls_share_one_commit(db, monkeypatch):
     assert controls.count("COMMIT") == 1
 
 
+@pytest.mark.parametrize(
+    ("sql", "steps", "is_shared"),
+    [
+        ("select 1", 2000, True),
+        ("select 1", 1999, False),
+        ("pragma user_version", 10**6, False),
+        ("create table x(a)", 10**6, False),
+        (COUNT.format(1000) + "select count(*) from r", 10**6, False),
+    ],
+)
+def test_only_short_statements_about_rows_with_steps_to_spare_share_a_commit(
+    db, monkeypatch, limit, sql, steps, is_shared
+):
+    limit("writer._SHARED_STEPS", 5000)
+    controls, control = [], Engine.control
+    monkeypatch.setattr(Engine, "control", lambda self, sql: controls.append(sql) or control(self, sql))
+    results = db.batch(execute(insert(2)), execute(sql, steps=steps), execute())
+    assert "error" not in results[1][0] and results[2] == []
+    assert (controls.count("COMMIT") == 1) == is_shared
+
+
 @pytest.mark.parametrize("cached", [False, True])
 def test_the_limit_of_steps_does_not_depend_on_cached_statements(db, cached):
     sql = COUNT.format(400) + "select count(*) from r"
@@ -242,7 +263,8 @@ def test_the_limit_of_steps_does_not_depend_on_cached_statements(db, cached):
         db(sql)
     steps = [each for each in range(500, 12_000, 500) if db.errors(sql, steps=each) == [None]]
     ticket = db.begin()
-    assert steps[0] > 500 and db.errors(sql, steps=steps[0], ticket=ticket) == [None]
+    assert steps[0] % STRIDE == 0, "a statement may spend its last step"
+    assert db.errors(sql, steps=steps[0], ticket=ticket) == [None]
     assert db.errors(sql, steps=steps[0] - 500, ticket=ticket) == ["InterruptError"]
 
 
@@ -282,6 +304,7 @@ def test_a_savepoint_needs_a_transaction_and_a_call_that_is_not_guarded(db):
     assert db.errors("savepoint s") == ["Refused"]
     ticket = db.begin()
     assert db.errors("select 1", "savepoint s", ticket=ticket) == [None, "Refused"]
+    assert db.errors("release call", ticket=ticket) == ["SQLError"]
     assert db.errors("savepoint s", ticket=ticket) == [None]
     assert db.errors(insert(2), "rollback to s", atomic=False, ticket=ticket) == [None, None]
     assert db.values(ticket=ticket) == [1]
@@ -333,6 +356,19 @@ def test_a_transaction_that_a_query_rolled_back_on_one_replica_is_rebuilt(db, mo
     assert db.apply("commit", ticket=ticket) == {} and db.values() == [1, 2, 3]
 
 
+def test_a_snapshot_has_the_whole_transaction_although_rebuilding_it_failed(db, monkeypatch):
+    ticket = db.begin()
+    db(insert(2), ticket=ticket)
+    db(insert(3), ticket=ticket)
+    with monkeypatch.context() as patch:
+        patch.setattr(Engine, "run", lambda *_: 1 / 0)
+        for _ in ("the query", "the rebuilding"):
+            with pytest.raises(ZeroDivisionError):
+                db.query("select 1", ticket=ticket)
+    db.reload()
+    assert db.values(ticket=ticket) == [1, 2, 3]
+
+
 def test_an_export_is_fetched_until_it_is_discarded(db):
     _, cursor, offset = db.ask("export")["cursor"]
     assert db.ask("fetch", cursor=cursor, offset=offset)["data"].startswith(b"SQLite format 3")
@@ -382,6 +418,11 @@ def test_equal_columns_of_a_subquery_have_the_same_names_on_every_replica(db):
     assert db.query('select 1 as "a:4", 1 as "a:1000"')["columns"] == ["a:4", "a:1000"]
     chosen = ["b:1000", "b:4", "b:100", "b:text", "c:1000", "4", "1000"]
     assert db("select " + ", ".join(f'1 as "{name}"' for name in chosen))[0]["columns"] == chosen
+
+
+def test_every_random_number_has_an_absolute_value(db, monkeypatch):
+    monkeypatch.setattr(Engine, "_random", lambda *_: (-(2**63)).to_bytes(8, signed=True))
+    assert db("select abs(random())")[0]["rows"] == [[2**63 - 1]]
 
 
 def test_random_values_differ_between_entries_and_between_draws(db):
