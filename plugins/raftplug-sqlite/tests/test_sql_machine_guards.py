@@ -7,7 +7,7 @@ from pathlib import Path
 
 import apsw
 import pytest
-from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, Engine
+from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, STRIDE, Engine
 from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.turns import LEASE_US
 from sql_oracle import COUNT, execute
@@ -61,10 +61,10 @@ class Replica:
     def reload(self):
         self.machine.load_snapshot(1, 1, list(self.machine.stream_snapshot(1, 1)))
 
-    def load(self, sql):
+    def load(self, sql, damage=bytes):
         with contextlib.closing(apsw.Connection(":memory:")) as local:
             local.execute(sql).fetchall()
-            data = local.serialize("main")
+            data = damage(local.serialize("main"))
         ticket = self.begin()
         return self.apply("stage", ticket=ticket, data=data) or self.apply("replace", ticket=ticket)
 
@@ -159,6 +159,10 @@ def test_a_ticket_for_one_call_blocks_no_other_call_and_ends_with_its_own(db):
     assert db.values() == [1, 2, 3] and db.machine.due() is None
 
 
+def test_a_transaction_without_statements_commits(db):
+    assert db.apply("commit", ticket=db.begin()) == {}
+
+
 def test_the_line_of_transactions_is_limited(db, limit):
     limit("machine.MAX_TICKETS", 2)
     assert [db.apply("begin").get("error") for _ in range(3)] == [None, None, "Busy"]
@@ -231,6 +235,27 @@ def test_short_calls_share_one_commit(db, monkeypatch):
     assert controls.count("COMMIT") == 1
 
 
+@pytest.mark.parametrize(
+    ("sql", "steps", "is_shared"),
+    [
+        ("select 1", 2000, True),
+        ("select 1", 1999, False),
+        ("pragma user_version", 10**6, False),
+        ("create table x(a)", 10**6, False),
+        (COUNT.format(1000) + "select count(*) from r", 10**6, False),
+    ],
+)
+def test_only_short_statements_about_rows_with_steps_to_spare_share_a_commit(
+    db, monkeypatch, limit, sql, steps, is_shared
+):
+    limit("writer._SHARED_STEPS", 5000)
+    controls, control = [], Engine.control
+    monkeypatch.setattr(Engine, "control", lambda self, sql: controls.append(sql) or control(self, sql))
+    results = db.batch(execute(insert(2)), execute(sql, steps=steps), execute())
+    assert "error" not in results[1][0] and results[2] == []
+    assert (controls.count("COMMIT") == 1) == is_shared
+
+
 @pytest.mark.parametrize("cached", [False, True])
 def test_the_limit_of_steps_does_not_depend_on_cached_statements(db, cached):
     sql = COUNT.format(400) + "select count(*) from r"
@@ -238,7 +263,8 @@ def test_the_limit_of_steps_does_not_depend_on_cached_statements(db, cached):
         db(sql)
     steps = [each for each in range(500, 12_000, 500) if db.errors(sql, steps=each) == [None]]
     ticket = db.begin()
-    assert steps[0] > 500 and db.errors(sql, steps=steps[0], ticket=ticket) == [None]
+    assert steps[0] % STRIDE == 0, "a statement may spend its last step"
+    assert db.errors(sql, steps=steps[0], ticket=ticket) == [None]
     assert db.errors(sql, steps=steps[0] - 500, ticket=ticket) == ["InterruptError"]
 
 
@@ -278,6 +304,7 @@ def test_a_savepoint_needs_a_transaction_and_a_call_that_is_not_guarded(db):
     assert db.errors("savepoint s") == ["Refused"]
     ticket = db.begin()
     assert db.errors("select 1", "savepoint s", ticket=ticket) == [None, "Refused"]
+    assert db.errors("release call", ticket=ticket) == ["SQLError"]
     assert db.errors("savepoint s", ticket=ticket) == [None]
     assert db.errors(insert(2), "rollback to s", atomic=False, ticket=ticket) == [None, None]
     assert db.values(ticket=ticket) == [1]
@@ -329,6 +356,19 @@ def test_a_transaction_that_a_query_rolled_back_on_one_replica_is_rebuilt(db, mo
     assert db.apply("commit", ticket=ticket) == {} and db.values() == [1, 2, 3]
 
 
+def test_a_snapshot_has_the_whole_transaction_although_rebuilding_it_failed(db, monkeypatch):
+    ticket = db.begin()
+    db(insert(2), ticket=ticket)
+    db(insert(3), ticket=ticket)
+    with monkeypatch.context() as patch:
+        patch.setattr(Engine, "run", lambda *_: 1 / 0)
+        for _ in ("the query", "the rebuilding"):
+            with pytest.raises(ZeroDivisionError):
+                db.query("select 1", ticket=ticket)
+    db.reload()
+    assert db.values(ticket=ticket) == [1, 2, 3]
+
+
 def test_an_export_is_fetched_until_it_is_discarded(db):
     _, cursor, offset = db.ask("export")["cursor"]
     assert db.ask("fetch", cursor=cursor, offset=offset)["data"].startswith(b"SQLite format 3")
@@ -337,6 +377,22 @@ def test_an_export_is_fetched_until_it_is_discarded(db):
 
 
 # -- what a statement may do -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_new"),
+    [(insert(2), False), ("savepoint s", False), ("pragma temp.table_list", False), ("delete from sqlite_stat1", True)],
+)
+def test_the_connection_is_opened_anew_only_if_what_it_plans_from_may_have_changed(db, sql, is_new):
+    db("analyze")
+    before, ticket = db.machine._writer.engine, db.begin()
+    assert db.errors(sql, ticket=ticket) == [None] and db.apply("commit", ticket=ticket) == {}
+    assert (db.machine._writer.engine is not before) == is_new
+
+
+def test_a_write_to_the_statistics_can_be_explained(db):
+    db("analyze")
+    assert db.query("explain delete from sqlite_stat1")["rows"]
 
 
 def test_only_some_pragmas_are_read_and_fewer_are_set(db):
@@ -354,6 +410,19 @@ def test_randomblob_takes_the_sizes_that_sqlite_takes(db):
     sizes = ["'3'", "2.5", "null", "0", "-1", MAX_ROW_BYTES]
     lengths = ", ".join(f"length(randomblob({size}))" for size in sizes)
     assert db(f"select {lengths}")[0]["rows"] == [[3, 2, 1, 1, 1, MAX_ROW_BYTES]]
+
+
+def test_equal_columns_of_a_subquery_have_the_same_names_on_every_replica(db):
+    sql = f"select * from (select {', '.join(['1 as a', '1 as A'] * 4)})"
+    assert db(sql)[0]["columns"] == ["a", "A:1", "a:2", "A:3", "a:4", "A:5", "a:6", "A:7"]
+    assert db.query('select 1 as "a:4", 1 as "a:1000"')["columns"] == ["a:4", "a:1000"]
+    chosen = ["b:1000", "b:4", "b:100", "b:text", "c:1000", "4", "1000"]
+    assert db("select " + ", ".join(f'1 as "{name}"' for name in chosen))[0]["columns"] == chosen
+
+
+def test_every_random_number_has_an_absolute_value(db, monkeypatch):
+    monkeypatch.setattr(Engine, "_random", lambda *_: (-(2**63)).to_bytes(8, signed=True))
+    assert db("select abs(random())")[0]["rows"] == [[2**63 - 1]]
 
 
 def test_random_values_differ_between_entries_and_between_draws(db):
@@ -381,6 +450,44 @@ def test_results_are_limited_to_the_byte_with_their_column_names(db, limit):
     assert db.errors("select 1 as abcd where 0") == ["Refused"]
 
 
+def test_the_rows_of_a_query_are_not_limited_as_those_of_a_write(db, limit):
+    limit("engine.MAX_RESULT_BYTES", 20)
+    assert db.query("select zeroblob(100) as a")["rows"] == [[bytes(100)]]
+
+
+def test_a_wide_result_does_not_raise_the_limit_of_a_value(db):
+    db(f"create table wide({', '.join(f'c{n}' for n in range(40))})", "insert into wide default values")
+    assert db.errors(f"select *, length(zeroblob({MAX_ROW_BYTES + 1})) from wide") == ["TooBigError"]
+
+
+def test_preparing_a_statement_has_its_own_limit_of_steps(db, limit):
+    db("create table s(a, b, c)", *(f"create index i{n} on s(a, b, c)" for n in range(40)))
+    conditions = " and ".join(f"s{n}.{column} = 1" for n in range(30) for column in "abc")
+    sql = f"select 1 from {', '.join(f's s{n}' for n in range(30))} where {conditions}"
+    assert db.errors(sql, steps=1) == [None]
+    limit("engine._PREPARE_STEPS", 0)
+    assert db.errors(f"{sql} -- not cached") == ["InterruptError"]
+
+
+def test_reading_the_schema_again_takes_no_steps_of_a_call(db):
+    ticket = db.begin()
+    db(*(f"create table t{n}(a)" for n in range(200)), ticket=ticket)
+    db("create table undone(a)", insert(1), ticket=ticket)
+    assert db.errors("select * from t", steps=1, ticket=ticket) == [None]
+
+
+def test_a_quota_can_be_lifted(db):
+    for db.at.max_state_bytes, error in ((20_000, "FullError"), (0, None)):
+        assert db.errors(insert("zeroblob(50000)")) == [error]
+
+
+def test_a_database_that_vacuums_itself_below_its_quota_cannot_grow_again(db):
+    db.load(f"pragma auto_vacuum=1; create table t(a); {insert('zeroblob(90000)')}")
+    db.at.max_state_bytes = 30_000
+    results = db.batch(execute("delete from t"), execute(insert("zeroblob(50000)")))
+    assert [each[0].get("error") for each in results] == [None, "FullError"]
+
+
 def test_a_transaction_ends_when_its_statements_are_too_large(db, limit):
     ticket = db.begin()
     db(insert(2), ticket=ticket)
@@ -402,6 +509,20 @@ def test_a_file_must_be_staged_and_in_utf_8(db):
     assert db.apply("replace", ticket=db.begin())["error"] == "NotADBError"
     assert "UTF-8" in db.load("pragma encoding='UTF-16le'; create table t(a)")["message"]
     assert db.values() == [1]
+
+
+@pytest.mark.parametrize(
+    ("damage", "text"),
+    [(lambda data: data.replace(b"first", b"other", 1), "index i"), (lambda data: data[:4096], "malformed")],
+)
+def test_the_damage_of_a_file_is_named(db, damage, text):
+    sql = "create table t(a); create index i on t(a); insert into t values('first')"
+    assert text in db.load(sql, damage)["message"] and db.values() == [1]
+
+
+def test_a_file_that_its_check_cannot_finish_is_refused(db, limit):
+    limit("writer.MAX_STEPS", 1)
+    assert "steps" in db.load(f"create table t(a); {COUNT.format(2000)} insert into t select n from r")["message"]
 
 
 def test_a_file_may_have_views_and_tables_without_a_rowid(db):
