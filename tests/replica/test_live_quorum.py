@@ -87,3 +87,12 @@ def test_the_last_live_voter_that_may_lead_stays(three):
     three.sleep(2)
     with pytest.raises(InvalidArgument, match="no working quorum: n2"):
         three.client().change_members("remove", "n1")
+
+
+@pytest.mark.parametrize("action", ["demote", "learn"])
+def test_a_learner_that_is_demoted_before_it_has_caught_up_never_votes(three, action):
+    three.client().change_members("add", "n4")
+    assert three.client().change_members(action, "n4")["joining"] == []
+    three.start("n4").until(lambda: three.nodes["n4"].read(None) == [1])
+    three.sleep(2)
+    assert three.client().members()["learners"] == ["n4"]

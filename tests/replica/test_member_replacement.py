@@ -6,6 +6,7 @@ import pytest
 
 from raftplug.constants import MOVED, OK, UNKNOWN
 from raftplug.errors import InvalidArgument, Overloaded, WrongDirectory
+from raftplug.replica.environment import NodeView
 from raftplug.replica.membership import Membership, plan
 from raftplug.replica.replacement import ADMITTED, TAKEN, WAITING
 from raftplug.settings import Settings
@@ -26,7 +27,7 @@ class Leader:
         self.progress = {id: SimpleNamespace(contact=self.now) for id in "bcl"}
         self.alone, self.heard, self.begun, self.replies = 0, dict(DIRECTORIES), [], []
         identity = SimpleNamespace(id=b"c" * 16)
-        node = SimpleNamespace(cluster_identity=identity, alone_us=lambda _: self.alone, directory_of=self.heard.get)
+        node = NodeView(cluster_identity=identity, alone_us=lambda _: self.alone, directory_of=self.heard.get)
         settings = Settings(election_timeout_ms=TIMEOUT // 1000, heartbeat_ms=10)
         self.context = SimpleNamespace(group="g", raft=self, node=node, settings=settings)
         self.membership = Membership(self.context)

@@ -744,7 +744,7 @@ class Node(forks.OfOneProcess):
         """When a group has work next, µs."""
         if self._loop is None or self._loop.calls.closed:
             return NEVER
-        return min((driver.deadline() for driver in self._loop.drivers.values()), default=NEVER)
+        return min((driver.idle_until() for driver in self._loop.drivers.values()), default=NEVER)
 
     def _end(self, loop: NodeLoop, storage: Storage, store: Worker, error: BaseException | None) -> None:
         """The loop has ended: by `stop`, or by an error."""

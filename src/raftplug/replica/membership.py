@@ -53,6 +53,8 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
         elif (action == "learn" and member not in learners) or (action == "demote" and member in voters):
             voters = [each for each in voters if each != member]
             learners.append(member)
+        elif action in ("learn", "demote"):  # A learner that waits for its promotion stays a learner.
+            joining = [each for each in joining if each != member]
         elif action == "promote" and member not in voters:
             if member not in learners:
                 raise InvalidArgument(f"{member!r} is not a learner: add it first")
@@ -60,7 +62,7 @@ def plan(configuration: Configuration, action: str, members: Sequence[Any]) -> C
         elif leaves:
             departed[str(member)] = REMOVED if action == "remove" else role_of(now, member)
             voters, learners, joining = ([e for e in each if e != member] for each in (voters, learners, joining))
-        elif action not in ("add", "witness", "learn", "demote", "promote"):
+        elif action not in ("add", "witness", "promote"):
             raise InvalidArgument(f"members cannot {action!r}")
     target = type(now)(voters, (), learners, joining, now.directory_ids, witnesses, now.cluster_id, departed)
     if not any(target.may_lead(voter) for voter in voters):

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftplug.client.client import Client
-from raftplug.constants import NEVER
 from raftplug.errors import InvalidArgument
 from raftplug.ids import Id
 from raftplug.machine_factory import for_node
@@ -33,11 +32,6 @@ class _Node(Node):
     def _save(self, loop: NodeLoop, thread: LoopThread) -> None:
         if not self.is_killed:
             super()._save(loop, thread)
-
-    def _idle_until(self) -> int:
-        if self._loop is None or self._loop.calls.closed:
-            return NEVER
-        return min((driver.idle_until() for driver in self._loop.drivers.values()), default=NEVER)
 
 
 class ThreeNodes:
