@@ -1,5 +1,6 @@
 """What root does in the data directory of another user."""
 
+import json
 import os
 import shutil
 
@@ -22,6 +23,8 @@ class Scribe(StateMachine):
         (directory / "first").touch()
 
     def apply_transition(self, transition):
+        if transition == "poison":
+            raise RecursionError
         (self.directory / "later").mkdir(exist_ok=True)
         (self.directory / "later" / "file").touch()
 
@@ -77,6 +80,16 @@ def test_offline_commands_keep_the_owner(data, is_mount_point):
         succeeded(invoke(*words.split(), str(data)))
     assert "fsync" in invoke("doctor", "--data-dir", str(data)).stdout
     assert (data / "outcomes").exists() and foreign(data) == ["data"] * is_mount_point
+
+
+def test_skip_keeps_the_owner(data):
+    with node(data) as running:
+        running.propose("poison")
+        assert running.join(60)
+    last = json.loads(invoke("log", str(data), "--json").stdout)["last"]
+    before = (data / "outcomes").read_bytes()
+    succeeded(invoke("skip", str(data), "--entry", str(last)))
+    assert (data / "outcomes").read_bytes() != before and not foreign(data)
 
 
 @pytest.mark.parametrize("exists", [False, True])
