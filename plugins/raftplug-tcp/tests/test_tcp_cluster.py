@@ -67,6 +67,18 @@ def test_a_node_can_start_once_its_own_name_resolves(monkeypatch, tmp_path):
         assert append(url, key=KEY)
 
 
+@pytest.mark.slow
+def test_a_node_that_revises_its_guess_keeps_its_port(url, start):
+    first, second, _ = (f"{url}?listen={seed}" for seed in url.removeprefix("tcp://").split(","))
+    founder = start("n1", first, peers=["n1"])
+    length = append(url)
+    founder.stop()
+    waiting = start("n2", second)
+    start("n1", first, peers=["n1"])
+    wait_until(lambda: waiting.failure or waiting.leader, "the node joins")
+    assert waiting.failure is None and read(waiting) == length
+
+
 def test_commands_work_and_the_key_rotates(url, start, tmp_path):
     nodes = [start(id, url) for id in IDS]
     assert append(url) == 1

@@ -351,6 +351,7 @@ class Node(forks.OfOneProcess):
         if storage.identity.names_digest == names:
             return before
         before.close()
+        before.cluster.close()  # First: a transport that listens needs its port again.
         cluster = self._open_cluster(self.id, storage.identity.names_digest)
         try:
             loop = self._make_loop(storage, cluster, store, thread)
@@ -359,7 +360,6 @@ class Node(forks.OfOneProcess):
             raise
         loop.follow(before)
         self._loop, self._cluster = loop, cluster
-        before.cluster.close()
         return loop
 
     def stop(self) -> None:
