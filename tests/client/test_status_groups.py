@@ -66,6 +66,17 @@ def test_a_node_that_is_cut_off_makes_no_group_unavailable():
     assert unavailable(merge_status("a", {1: cut_off, 2: others}, set())) == ["z"]
 
 
+def test_a_failed_replica_is_not_up_and_keeps_its_remedy():
+    failed = summary({"failed": 1}, ("a", "failed"))
+    failed["overview"]["rows"][0][-1] = [["group_failed", "no space", "Free some."]]
+    working = summary({"ok": 1}, ("a", "ok"))
+    working["overview"]["rows"][0][-2] = 3
+    (group,) = merge_status("a", {1: failed, 2: working}, set())["groups"]
+    assert (group["state"], group["up"], group["problems"][0]["remedy"]) == ("degraded", 2, "Free some.")
+    (group,) = merge_status("a", {1: failed, 2: summary({"no leader": 1}, ("a", "no leader"))}, set())["groups"]
+    assert group["state"] == "failed"
+
+
 @pytest.mark.parametrize("bad", [7, {}, {"counts": {"ok": "1"}, "rows": []}, {"counts": {}, "rows": [1, ["a", "?"]]}])
 def test_an_invalid_summary_is_ignored(bad):
     row = {"overview": bad, "disk": bad, "certificates": [bad], "addresses": bad, "transport": bad}

@@ -67,6 +67,20 @@ def test_a_failed_leader_hands_over_at_once_and_its_node_goes_on(d):
     assert all(sorted(d.client().read(None, consistency="stale")) in ([1], [1, 2], [1, 2, 3]) for _ in range(6))
 
 
+def test_the_status_of_another_group_shows_the_failure(d):
+    def row():
+        found = next(each for each in d.client("b").status()["groups"] if each["name"] == "a")
+        return found["state"], found["up"]
+
+    fail(d, follower_of(d))
+    assert row() == ("degraded", 2)
+    for node in d.nodes.values():
+        machine_of(node).fault = "broken"
+    d.client().propose_async(3, 5)
+    d.sleep(5)
+    assert row() == ("failed", sum("group_failed" not in d.codes(id) for id in IDS))
+
+
 def test_a_failed_replica_saves_nothing_and_a_restart_mends_it(d):
     id = follower_of(d)
     fail(d, id)

@@ -175,7 +175,7 @@ def test_every_code_has_exactly_one_alert():
     selectors = re.findall(r"raftplug_problem\{(.*?)\}", re.sub(r"unless .*", "", text), re.DOTALL)
     matchers = [re.findall(r'code(=~|!~|=)"(.*?)"', each) for each in selectors]
     named = {code for each in matchers for _, codes in each for code in codes.split("|")}
-    assert named <= {*CODES, "group_failed"}
+    assert named <= CODES.keys()
     for code in (*CODES, *named, "of_a_plugin"):
         count = sum(all((code in codes.split("|")) != (op == "!~") for op, codes in each) for each in matchers)
         count += code in ("voter_dead", "voter_unreachable") and "raftplug_reachable_voters < raftplug_voters" in text

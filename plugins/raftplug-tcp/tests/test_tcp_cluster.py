@@ -148,4 +148,8 @@ def test_the_bench_measures_each_core_over_it(url):
 def test_only_public_names_are_imported():
     nodes = [node for path in PACKAGE.glob("src/*/*.py") for node in ast.walk(ast.parse(path.read_text()))]
     modules = {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
-    assert {each for each in modules if each.startswith("raftplug.")} == {"raftplug.errors", "raftplug.kit.listener"}
+    assert {each for each in modules if each.startswith("raftplug.")} == {
+        "raftplug.errors",
+        "raftplug.kit.listener",
+        "raftplug.problems",
+    }

@@ -138,7 +138,7 @@ def _show_groups(status: dict[str, Any]) -> None:
     if groups:
         output.table(_OF_GROUPS, [_group(each) for each in groups])
     if groups and (more := (status.get("group_count") or 0) - len(groups)) > 0:
-        click.echo(f"and {more:,} more groups, none of them in a worse state")
+        click.echo(f"and {more:,} more groups")
     explained = {each.code for node in status["nodes"] for each in problems_in(node)}
     for group in groups:
         for each in group["problems"]:

@@ -36,13 +36,16 @@ def merge_groups(answers: Mapping[Id, dict[str, Any]]) -> dict[str, Any]:
         problems = [
             {"node": id, "code": each.code, "text": str(each), "remedy": each.remedy}
             for id, view in views.items()
-            for each in fitted([Problem(code, text) for code, text in view.problems], answers[id])
+            for each in fitted([Problem(*each) for each in view.problems], answers[id])
         ]
         if best.state in UNAVAILABLE:
             if any(summaries[id].vouches_for(name) for id in best.voters or summaries if id in summaries):
                 continue  # Only the nodes that listed it are cut off.
         elif best.state == "ok" and (problems or any(views[id].state != "ok" for id in best.voters if id in views)):
             best = best._replace(state="degraded")
+        if best.up is not None:  # A node with a failed replica is still heard.
+            running = [id for id in best.voters if id not in views or views[id].state != "failed"]
+            best = best._replace(up=min(best.up, len(running)))
         merged.append((best, problems))
     merged.sort(key=lambda each: rank(each[0]))
     count = max([len(merged), *(summary.total for summary in summaries.values())]) if summaries else None

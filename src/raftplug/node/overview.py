@@ -80,7 +80,10 @@ class Overview:
         voters = list(raft.configuration.voters)
         up = {id for id in voters if id == driver.id or not self._misses(id)}
         leader = raft.leader if raft.leader is not None and not self._misses(raft.leader) else None
-        if any(each.code == "group_waiting" for each in problems):
+        codes = {each.code for each in problems}
+        if "group_failed" in codes:
+            state, leader = "failed", None
+        elif "group_waiting" in codes:
             state = "waiting"
         elif not voters:
             state = "unknown"
@@ -91,5 +94,5 @@ class Overview:
         else:
             state = "degraded" if problems or len(up) < len(voters) else "ok"
         version = driver.applier.abilities.shown_version(driver.applier.sessions.tick.version)
-        texts = [[each.code, each[:_CHARACTERS]] for each in problems[:MOST_PROBLEMS]]
+        texts = [[each.code, each[:_CHARACTERS], each.remedy] for each in problems[:MOST_PROBLEMS]]
         return GroupRow(group, state, self._machines[group], version, leader, raft.term, voters, len(up), texts)

@@ -19,7 +19,7 @@ class GroupRow(NamedTuple):
 
     Attributes:
         up: the number of voters that the node hears, itself included.
-        problems: the code and text of those that concern only this group.
+        problems: the code, text and remedy of those that concern only this group.
     """
 
     name: str
@@ -45,6 +45,6 @@ def read_row(data: Any) -> GroupRow | None:
             has_numbers = isinstance(version, int | None) and isinstance(up, int | None)
             has_ids = isinstance(leader, int | str | None) and all(isinstance(id, int | str) for id in voters)
             if has_numbers and has_ids and state in STATES:
-                pairs = [each for each in texts if isinstance(each, list) and [*map(type, each)] == [str, str]]
-                return GroupRow._make([*data[:8], pairs[:MOST_PROBLEMS]])
+                valid = [each for each in texts if isinstance(each, list) and [*map(type, each)] == [str] * 3]
+                return GroupRow._make([*data[:8], valid[:MOST_PROBLEMS]])
     return None

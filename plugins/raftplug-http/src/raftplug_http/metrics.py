@@ -115,7 +115,7 @@ class _Scrape(Collector):
             **{name: measured[name] for name in ("sessions", "waiting", "snapshot_index")},
             **{f"{name}_total": measured[name] for name in ("leader_changes", "proposals_failed")},
             "is_leader": row["role"] == "leader",
-            "has_leader": "no_leader" not in codes and not row["waiting"],
+            "has_leader": codes.isdisjoint(("no_leader", "group_waiting", "group_failed")),
             "problems": len(row["problems"]),
             "voters": len(row["voters"]),
             "reachable_voters": len(reachable.intersection(row["voters"])),
