@@ -16,6 +16,7 @@ services:
     volumes: ["data:/var/lib/raftplug"]
     environment:
       RAFTPLUG_CLUSTER: prod
+      RAFTPLUG_MAX_BACKUP_AGE_MS: 26h
       RAFTPLUG_ID: ${RAFTPLUG_ID:?}
       RAFTPLUG_PEERS: n1,n2,n3
       RAFTPLUG_GROUPS: default=kv,primitives=primitives

@@ -6,6 +6,7 @@ data:
   raftplug.toml: |
     [raftplug]
     cluster = "prod"  # Give each environment another name.
+    max_backup_age_ms = "26h"  # Expects a daily `raftplug backup`.
     peers = ["raftplug-0", "raftplug-1", "raftplug-2"]  # Leave it unchanged when you scale.
     bootstrap = true
     auto_join = true

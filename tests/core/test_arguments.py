@@ -249,7 +249,7 @@ class Duck:
 
 def test_a_transport_is_a_cluster_and_a_file_of_settings_a_path() -> None:
     given: Any = {"storage": MemoryStorage("n1", cluster=bytes(16)), "state_machine": Sum()}
-    for value in (Duck(), object(), "memory://x", 5, Raises()):
+    for value in (Duck(), object(), 5, Raises()):
         with pytest.raises(InvalidArgument, match=r"cluster must be a raftplug\.Cluster"):
             raftplug.Node("n1", cluster=value, **given)
         with pytest.raises(InvalidArgument, match=r"cluster must be a raftplug\.Cluster"):

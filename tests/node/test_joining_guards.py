@@ -44,10 +44,10 @@ class Newcomer:
 
     def __init__(self, core, automatic=False, joined=False, id=None):
         self.drivers = {group: Driver(core, group, joined) for group in "gh"}
-        self.driver, self.identity = self.drivers["g"], SimpleNamespace(node="a", directory_id=DIRECTORY)
+        self.driver, self.identity = self.drivers["g"], SimpleNamespace(node="a", directory_id=DIRECTORY, nonce=1)
         self.id, self.names, self.is_full, self.now = id, NAMES, False, 1
         self.heard, self.founders, self.records, self.greeted, self.forgotten = ["b", "c"], [], [], [], 0
-        given = {"storage": self, "cluster": self, "identity": self, "drivers": self.drivers, "keys": ()}
+        given = {"storage": self, "cluster": self, "identity": self, "drivers": self.drivers, "keys": (), "name": ""}
         self.joining = Joining(**given, timeout_us=TIMEOUT, mark_ready=lambda _: None, greet=self.greeted.append)
         if automatic:
             self.joining.automate()

@@ -49,14 +49,21 @@ def test_calls_that_the_loop_does_not_come_to_are_bounded(start: Callable[..., N
     node = start(settings=Settings(max_pending=10))
     assert node.propose(1, timeout=PATIENCE_S).result(PATIENCE_S) == 1
     held, release = threading.Event(), threading.Event()
-    inside(node).loop.call(None, lambda: (held.set(), release.wait(PATIENCE_S)))
+    loop = inside(node).loop
+
+    def hold() -> None:
+        loop._executors.commit(lambda: None, lambda _: held.set())  # Earlier jobs of the disk have queued their calls.
+        release.wait(PATIENCE_S)
+
+    loop.call(None, hold)
     assert held.wait(PATIENCE_S)
-    futures = [node.propose(1, timeout=PATIENCE_S) for _ in range(10)]
+    room = 10 - len(loop.calls)
+    futures = [node.propose(1, timeout=PATIENCE_S) for _ in range(room)]
     for ask in (lambda: node.propose(1), lambda: node.read_async(lambda machine: machine.value)):
         with pytest.raises(Overloaded):
             ask()
     release.set()
-    assert [future.result(PATIENCE_S) for future in futures] == list(range(2, 12))
+    assert [future.result(PATIENCE_S) for future in futures] == list(range(2, 2 + room))
 
 
 def test_a_stop_ends_everything_that_somebody_waits_for(start: Callable[..., Node]) -> None:

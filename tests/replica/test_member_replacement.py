@@ -29,7 +29,8 @@ class Leader:
         identity = SimpleNamespace(id=b"c" * 16)
         node = NodeView(cluster_identity=identity, alone_us=lambda _: self.alone, directory_of=self.heard.get)
         settings = Settings(election_timeout_ms=TIMEOUT // 1000, heartbeat_ms=10)
-        self.context = SimpleNamespace(group="g", raft=self, node=node, settings=settings)
+        environment = SimpleNamespace(clock=lambda: self.now, wall_us=lambda: 0)
+        self.context = SimpleNamespace(group="g", raft=self, node=node, settings=settings, environment=environment)
         self.membership = Membership(self.context)
 
     def configure(self, **changes):
@@ -245,7 +246,7 @@ def test_a_change_before_the_cluster_has_an_id_names_none(leader):
 
 
 def test_without_a_cluster_identity_a_change_keeps_the_recorded_id(leader):
-    leader.context.node.cluster_identity = None
+    leader.context.node = NodeView()
     leader.membership = Membership(leader.context)
     leader.configure(cluster_id=b"k" * 16)
     leader.ask("remove", "c")

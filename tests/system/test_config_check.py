@@ -125,7 +125,9 @@ def test_all_mistakes_are_reported_at_once(check):
 
 
 def test_a_running_nodes_file_is_valid(check, tmp_path):
-    with Node("n1", peers=["n1"], url="memory://c", machine="kv", data_dir=tmp_path / "etc" / "data", bootstrap=True):
+    data_dir = tmp_path / "etc" / "data"
+    with Node("n1", peers=["n1"], url="memory://c", machine="kv", data_dir=data_dir, bootstrap=True) as node:
+        node.status()  # Its first turn makes the last of its files.
         assert check(bootstrap=None, data_dir="data")["ok"]
 
 

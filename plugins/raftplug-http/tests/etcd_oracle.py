@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import http.client
+import itertools
 import json
 import random
 import re
@@ -134,7 +135,8 @@ class Draw:
         }
 
     def compact(self) -> dict[str, Any]:
-        return {"revision": str(self.revision - self.random.randrange(-1, 20))}
+        # Otherwise etcd compacts in the background, beside the next requests.
+        return {"revision": str(self.revision - self.random.randrange(-1, 20)), "physical": True}
 
     def lease_grant(self) -> dict[str, Any]:
         return {"ID": self.random.choice([11, 12, 13]), "TTL": self.random.choice([10_000, "20000", 9_000_000_001])}
@@ -264,7 +266,8 @@ def compare(url: str, seed: int, count: int, ours: Any = None) -> Counter[str]:
         if number % WATCHED == WATCHED - 1:
             first, events = ours.events()
             counts["events"] += len(events)
-            assert events == theirs.events(first, len(events)), f"the events before request {number} of seed {seed}"
+            for found, expected in itertools.zip_longest(events, theirs.events(first, len(events))):
+                assert found == expected, f"an event before request {number} of seed {seed}\n{found}\n{expected}"
     return counts
 
 

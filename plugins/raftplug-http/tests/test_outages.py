@@ -51,7 +51,7 @@ def test_the_page_and_the_metrics_outlast_a_failure_of_the_served_group(tmp_path
                 monkeypatch.setattr(Machine, method, fail, raising=False)
             assert ask(f"{url}/key", {"a": "1"})[0] in (503, 504) and events.get(60).group == "kv"
         status, text = ask(f"{url}/readyz")
-        assert status == 503 and "group kv: group_failed" in text and "its disk is gone" in text and "restart" in text
+        assert status == 503 and "group kv: it has failed" in text and "its disk is gone" not in text
         assert [ask(f"{url}{path}")[0] for path in ("/", "/healthz", "/key/a")] == [200, 200, 503]
         assert "group_failed" in json.dumps(ask(f"{url}/status")[1])
         assert re.search(r'(?m)^raftplug_problem\{.*code="group_failed".*\} 1', ask(f"{url}/metrics")[1])

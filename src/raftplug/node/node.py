@@ -352,12 +352,9 @@ class Node(forks.OfOneProcess):
             return before
         before.close()
         before.cluster.close()  # First: a transport that listens needs its port again.
-        cluster = self._open_cluster(self.id, storage.identity.names_digest)
-        try:
-            loop = self._make_loop(storage, cluster, store, thread)
-        except BaseException:
-            cluster.close()
-            raise
+        before.cluster = Cluster()  # What `_end` closes, should the rest fail.
+        before.cluster = cluster = self._open_cluster(self.id, storage.identity.names_digest)
+        loop = self._make_loop(storage, cluster, store, thread)
         loop.follow(before)
         self._loop, self._cluster = loop, cluster
         return loop
