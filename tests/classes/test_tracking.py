@@ -130,6 +130,7 @@ def outcome(subject, code):
 
 @settings(max_examples=12)
 @given(st.integers(0, 1 << 32))
+@pytest.mark.slow
 def test_random_statements_equal_an_untracked_copy_in_result_rollback_and_snapshot(seed):
     compare_random_statements(seed)
 

@@ -190,6 +190,7 @@ def test_streams_are_written_and_restored_in_bounded_memory(tmp_path):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_the_commands_pipe_all_groups_of_a_node_into_a_new_one(server, tmp_path):
     def run(*words, data=b"", code=0):
         done = subprocess.run([sys.executable, "-m", "raftplug", *words], input=data, capture_output=True, timeout=100)

@@ -70,6 +70,7 @@ def use_client(kind, url, data_dir):
     "kind", ["url", "object", *(pytest.param(each, marks=pytest.mark.slow) for each in ("pool", "tcp"))]
 )
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_client_works_in_children_and_grandchildren(core, valkey_server, tmp_path, kind):
     story(core, use_client, kind, valkey_server.url, tmp_path / "n1")
 
@@ -84,6 +85,7 @@ def connect_without_imports(url):
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_the_threads_of_a_client_import_nothing(core, valkey_server):
     story(core, connect_without_imports, valkey_server.url)
 
@@ -97,6 +99,7 @@ def use_what_cannot_be_reopened(url):
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_named_session_and_a_transport_inside_the_process_are_refused_in_a_child(core, valkey_server):
     story(core, use_what_cannot_be_reopened, valkey_server.url)
 

@@ -25,6 +25,7 @@ with raftplug.Client(sys.argv[1]) as client:
 @pytest.mark.server
 @pytest.mark.process
 @other_core_is_slow
+@pytest.mark.slow
 def test_greenlets_share_a_client(core):
     with EmbeddedServer() as server, ThreeNodes(Sum, url=server.url) as three:
         command, environment = [sys.executable, "-c", PROGRAM, three.url], {**os.environ, "RAFTPLUG_CORE": core.name}

@@ -375,6 +375,7 @@ def test_nothing_needs_cython_at_run_time(core: SimpleNamespace) -> None:
     assert result.stdout.startswith(core.name), result.stderr
 
 
+@pytest.mark.slow
 def test_a_compiled_process_never_loads_the_python_core(both_cores: tuple[Any, Any]) -> None:
     everything = """
 import importlib, pkgutil, raftplug
@@ -451,6 +452,7 @@ def test_the_source_hash_covers_every_included_file(tmp_path: Path) -> None:
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_optimised_bytecode_changes_no_refusal(core: SimpleNamespace) -> None:
     code = """
 from raftplug import core, errors

@@ -146,6 +146,7 @@ def wait_in_callbacks(url: str, data_dir: str) -> None:
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_callback_and_an_observer_may_wait_for_anything(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -187,6 +188,7 @@ def wait_for_callbacks(url: str, data_dir: str) -> None:
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_callback_may_wait_for_another_one(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -237,6 +239,7 @@ def stop_in_callbacks(url: str, base: str) -> None:
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_node_is_stopped_at_once_by_a_callback_an_observer_and_its_state_machine(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -379,6 +382,7 @@ def wait_in_a_machine(url: str, base: str, slow: bool) -> None:
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_state_machine_that_waits_is_refused_at_once_and_its_node_goes_on(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:
@@ -433,6 +437,7 @@ def use_asyncio(url: str, data_dir: str) -> None:
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_nodes_and_clients_are_opened_and_closed_by_async_with_and_futures_can_be_wrapped(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

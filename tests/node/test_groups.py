@@ -443,6 +443,7 @@ def test_groups_that_cannot_be_are_refused_at_once(tmp_path: Path, options: dict
         (("--group", "a=nothing"), ("nothing",)),
     ],
 )
+@pytest.mark.slow
 def test_the_command_refuses_groups_that_cannot_be(tmp_path: Path, options: tuple[str, ...], words: Any) -> None:
     more = ("--id", "n1", "--peers", "n1", "--redis", REFUSED_URL, "--data-dir", str(tmp_path / "n1"))
     done = processes.raftplug("node", *more, *options, "--bootstrap")
@@ -508,6 +509,7 @@ def test_two_groups_have_leaders_of_their_own_and_both_outlive_a_kill(two: TwoGr
         assert (a.read({"op": "get", "key": "more"}), b.read({"op": "get", "key": "more"})) == (2, 1)
 
 
+@pytest.mark.slow
 def test_the_directory_must_carry_each_group_that_is_given(two: TwoGroups) -> None:
     two.start("n1", bootstrap=True)
     two.kill("n1")

@@ -176,6 +176,7 @@ def test_whoever_gave_each_of_two_values_that_do_not_fit_is_named(file: Path) ->
         assert word in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_node_takes_its_settings_from_file_and_environment(server: EmbeddedServer, tmp_path: Path) -> None:
     file = tmp_path / "raftplug.toml"
     file.write_text("[raftplug]\nmax_transition_bytes = 40\nmax_pending = 5\n")

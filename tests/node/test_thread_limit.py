@@ -300,6 +300,7 @@ def meet_a_real_limit(url: str, base: str) -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="no /proc here")
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_node_and_a_client_survive_a_real_limit_of_threads(
     core: SimpleNamespace, valkey_server: EmbeddedServer, tmp_path: Path
 ) -> None:

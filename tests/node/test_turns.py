@@ -162,6 +162,7 @@ def test_a_leader_whose_disk_hangs_gives_up_the_lead_and_not_before_a_slow_one_w
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_a_leader_whose_machine_is_stuck_hands_over_and_waits_longer_each_time(core: Any) -> None:
     world = World(core, settings=Settings(election_timeout_ms=100, heartbeat_ms=10))
     jobs: list[Any] = []

@@ -42,6 +42,7 @@ def test_the_example_of_the_readme_runs_twice(tmp_path):
         assert python("-c", example, cwd=tmp_path).split() == re.findall(r"# (\d)", example) == ["1", "2"]
 
 
+@pytest.mark.slow
 def test_the_quick_start_of_the_readme_runs(tmp_path):
     start, use = blocks((ROOT / "README.md").read_text().split("## Quick start")[1], "sh")
     assert start == "raftplug dev\n"
@@ -94,11 +95,13 @@ def embedding_example(word, server):
     return example.replace("redis://localhost:6379", server.url)
 
 
+@pytest.mark.slow
 def test_the_embedded_node_continues_from_its_directory(valkey_server, tmp_path):
     example = embedding_example("bootstrap=", valkey_server)
     assert [python("-c", example, cwd=tmp_path) for _ in range(2)] == ["1\n1\n", "2\n2\n"]
 
 
+@pytest.mark.slow
 def test_the_recipe_for_workers_serves_before_and_after_a_fork(valkey_server, tmp_path):
     server = f"""
 import multiprocessing

@@ -143,6 +143,7 @@ def test_no_log_is_repaired_whose_newest_entries_only_a_witness_has_besides() ->
     assert simulation.faults.disks.may_repair(damaged)
 
 
+@pytest.mark.slow
 def test_a_machine_that_is_not_deterministic_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     honest = Register.apply_transition
 
@@ -198,6 +199,7 @@ def test_every_mutant_has_a_name_of_its_own_and_names_what_exists() -> None:
             assert f"def {first}(" in text or f"\n{first} = " in text or f"\nclass {first}" in text, (mutant.name, test)
 
 
+@pytest.mark.slow
 def test_sim_prints_one_object_and_names_the_command_that_replays() -> None:
     command = [sys.executable, "-m", "raftplug", "sim", "--seeds", "2", "--events", "1000", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)

@@ -184,6 +184,7 @@ WAYS = {each.__name__: each for each in (all_but_the_data, by_a_symbolic_link, b
     "way", [*list(WAYS)[:1], *(pytest.param(way, marks=pytest.mark.slow) for way in list(WAYS)[1:])]
 )
 @other_core_is_slow
+@pytest.mark.slow
 def test_two_processes_never_have_one_directory(
     tmp_path: Path, begin: Callable[..., Process], way: str, core: Any
 ) -> None:
@@ -251,6 +252,7 @@ def test_two_names_of_a_mounted_directory_are_one(tmp_path: Path, begin: Callabl
     assert first.propose() == ["done", 1]
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_running_nodes_directory_in_its_place_is_not_written_to_by_both(
     tmp_path: Path, begin: Callable[..., Process]
 ) -> None:
@@ -692,6 +694,7 @@ def opened_to_all(path: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o700, 0o500, 0o555, 0o711])
 @pytest.mark.parametrize("how", [True, False])
+@pytest.mark.slow
 def test_a_directory_without_permission_is_refused_in_one_line(tmp_path: Path, mode: int, how: bool) -> None:
     opened_to_all(tmp_path)
     path = tmp_path / "n1"
@@ -909,6 +912,7 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("what", PROGRAMS)
+@pytest.mark.slow
 def test_what_gets_a_name_is_on_the_disk_before_and_its_name_is_afterwards(tmp_path: Path, what: str) -> None:
     """A loss of power must take neither the directory of a node that has voted nor what is in a file."""
     if shutil.which("strace") is None:

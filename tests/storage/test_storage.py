@@ -1206,6 +1206,7 @@ def unsynced_acknowledgements(trace: str) -> tuple[int, int]:
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 @pytest.mark.parametrize("synchronous", ["FULL", "OFF"])
+@pytest.mark.slow
 def test_a_commit_returns_only_after_its_sync(tmp_path: Path, synchronous: str) -> None:
     """By the calls of the thread that commits: another one creates files that no record names yet."""
     traced_calls = ["-e", "trace=write,pwrite64,pwritev,fsync,fdatasync"]

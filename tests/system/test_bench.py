@@ -313,6 +313,7 @@ def test_a_plot_without_matplotlib_is_refused_before_anything_is_measured(tmp_pa
     refused(done, 1, "pip install 'raftplug[bench]'")
 
 
+@pytest.mark.slow
 def test_outside_a_checkout_the_peers_level_says_where_it_is_measured(tmp_path: Path) -> None:
     """A copy of the package, run from another directory."""
     source = Path(bench.__file__).parents[1]

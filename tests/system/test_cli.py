@@ -120,6 +120,7 @@ def test_a_signal_stops_a_node_cleanly(cluster: Cluster, number: signal.Signals)
     assert node.stdout() == ""
 
 
+@pytest.mark.slow
 def test_a_node_tells_which_core_it_runs_and_who_leads(three: Cluster) -> None:
     leader = three.leader()
     three.nodes[leader].wait_for_line(rf"^{leader}: leads in term \d+$")
@@ -129,6 +130,7 @@ def test_a_node_tells_which_core_it_runs_and_who_leads(three: Cluster) -> None:
     assert re.fullmatch(rf"{leader}: node of group g, (cython|python) core, .+", ready)
 
 
+@pytest.mark.slow
 def test_peers_that_differ_from_the_stored_membership_are_warned_of(cluster: Cluster) -> None:
     cluster.start("n1", bootstrap=True)
     cluster.kill("n1")
@@ -139,6 +141,7 @@ def test_peers_that_differ_from_the_stored_membership_are_warned_of(cluster: Clu
     node.wait_for_line("node of group")
 
 
+@pytest.mark.slow
 def test_a_second_process_on_a_data_directory_is_refused(cluster: Cluster) -> None:
     cluster.start("n1", bootstrap=True)
     where = ("--id", "n1", "--machine", "kv", "--data-dir", str(cluster.directory / "n1"))
@@ -156,6 +159,7 @@ def test_a_node_warns_of_a_server_that_evicts_and_goes_on(tmp_path: Path) -> Non
             cluster.end()
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_by_itself_says_why_in_one_line(server: EmbeddedServer, tmp_path: Path) -> None:
     plugin = tmp_path / "plugin"  # Installed by being on the path: a module, and the metadata that names it.
     metadata = plugin / "broken-1.dist-info"
@@ -226,6 +230,7 @@ def test_a_redis_url_may_come_from_the_environment(one: tuple[str, ...]) -> None
 # -- propose - -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_load_counts_blank_lines_and_proposes_none(one: tuple[str, ...]) -> None:
     lines = f"{append('k', 'a')}\n\n  \r\n{append('k', 'b')}"
     done = succeeded(raftplug("propose", *one, "--window", "1", "--json", "-", stdin=lines))
@@ -236,6 +241,7 @@ def test_a_load_counts_blank_lines_and_proposes_none(one: tuple[str, ...]) -> No
     assert succeeded(raftplug("propose", *one, "-")).stdout.startswith("0 acknowledged, 0 lines")
 
 
+@pytest.mark.slow
 def test_a_load_from_a_pipe_stops_at_a_bad_line_and_goes_on_once_it_is_corrected(one: tuple[str, ...]) -> None:
     good = [append("k", f"{number},") for number in range(5)]
     done = raftplug("propose", *one, "--json", "--window", "1", "-", stdin="\n".join([*good[:3], '{"op":', *good[4:]]))
@@ -254,6 +260,7 @@ def test_a_load_from_a_pipe_stops_at_a_bad_line_and_goes_on_once_it_is_corrected
 @pytest.mark.parametrize(
     "bad", ["{", "NaN", "1e999", '"' + "x" * (2 << 20) + '"', str(1 << 70), "9" * 5000, "[" * 5000]
 )
+@pytest.mark.slow
 def test_a_load_from_a_file_with_a_bad_line_proposes_nothing(tmp_path: Path, bad: str) -> None:
     path = tmp_path / "lines"
     path.write_text(f"{put('k', 1)}\n{bad}\n")
@@ -269,6 +276,7 @@ def test_a_load_from_a_file_with_a_bad_line_proposes_nothing(tmp_path: Path, bad
     refused(done, 2, "line 2", "nothing was proposed")
 
 
+@pytest.mark.slow
 def test_a_line_that_the_machine_refuses_is_emptied_and_the_load_goes_on(one: tuple[str, ...]) -> None:
     lines = [append("k", "a"), '{"op":"what"}', append("k", "b")]
     load = ("propose", *one, "--session", "s", "--window", "1", "-")
@@ -341,6 +349,7 @@ def test_a_load_that_lost_its_quorum_says_which_line_and_is_completed_by_a_secon
         assert numbers(client, keys) == list(range(count))
 
 
+@pytest.mark.slow
 def test_a_load_shows_its_progress_on_a_terminal_and_only_there(one: tuple[str, ...]) -> None:
     master, slave = pty.openpty()
     try:
@@ -473,6 +482,7 @@ def doctor(*arguments: str, **environment: str) -> tuple[int, dict[str, dict[str
 
 
 @pytest.mark.usefixtures("no_fakeredis")
+@pytest.mark.slow
 def test_doctor_checks_server_disk_and_core_and_leaves_nothing_behind(server: EmbeddedServer, tmp_path: Path) -> None:
     code, checks = doctor("--redis", server.url, "--data-dir", str(tmp_path / "new" / "n1"), RAFTPLUG_CORE="python")
     assert code == 0
@@ -495,6 +505,7 @@ def test_doctor_warns_of_a_server_that_evicts(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("no_fakeredis")
+@pytest.mark.slow
 def test_doctor_exits_with_1_on_anything_that_needs_action_and_only_then(
     server: EmbeddedServer, tmp_path: Path
 ) -> None:

@@ -545,6 +545,7 @@ def test_the_demo_serves_a_page_of_its_cluster(demo: Demo) -> None:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.slow
 def test_a_demo_that_is_killed_leaves_nothing_behind_for_long(demo: Demo) -> None:
     demo.start("--seconds", "12")
     demo.wait_for("YCSB-A")
@@ -602,6 +603,7 @@ def test_an_interrupted_demo_takes_its_keys_along_also_a_dead_nodes(demo: Demo) 
         (("--redis", "redis://127.0.0.1:{port}"), 1, "connection refused"),
     ],
 )
+@pytest.mark.slow
 def test_what_cannot_be_is_refused_in_one_line(demo: Demo, arguments: tuple[str, ...], code: int, text: str) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))  # Not listening: nobody answers there, and nobody else takes it.

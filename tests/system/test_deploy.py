@@ -320,6 +320,7 @@ def test_sighup_reloads_secrets_and_a_bad_file_keeps_the_old(core, server, run, 
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_a_node_without_redis_is_alive_and_not_ready(run, manager, tmp_path):
     pytest.importorskip("raftplug_http")
     own = host(kubernetes, tmp_path / "host", 0, *free_ports(1), REFUSED_URL)

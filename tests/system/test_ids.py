@@ -86,6 +86,7 @@ def test_every_number_that_a_float_can_be_is_taken_on_the_command_line() -> None
         assert repr(options.parse_json(text, "x")) == repr(json.loads(text))
 
 
+@pytest.mark.slow
 def test_members_whose_ids_are_numbers_can_be_listed_removed_and_led(server: EmbeddedServer, tmp_path: Path) -> None:
     cluster = Cluster(server, tmp_path)
     peers = ("1", "2", "n3")

@@ -208,6 +208,7 @@ def raftplug_state_machines():
 """
 
 
+@pytest.mark.slow
 def test_a_machine_with_its_own_disk_is_given_batches_and_after_a_kill_nothing_twice(
     server: EmbeddedServer, tmp_path: Path
 ) -> None:

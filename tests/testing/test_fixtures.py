@@ -14,6 +14,7 @@ class Echo(raftplug.StateMachine):
         return transition
 
 
+@pytest.mark.slow
 def test_a_cluster_outlives_its_leader_and_its_redis(raftplug_cluster, raftplug_redis):
     cluster = raftplug_cluster(Sum)
     assert cluster.client.propose(1, timeout=60) == 1
@@ -35,6 +36,7 @@ def test_two_clusters_of_a_test_stay_apart_and_carry_large_transitions(raftplug_
     assert [sums.client.propose(2, timeout=60) for _ in range(2)] == [2, 4]
 
 
+@pytest.mark.slow
 def test_the_example_of_the_guide_passes(raftplug_cluster, raftplug_redis):
     pytest.importorskip("raftplug_kv")
     page = {}

@@ -90,6 +90,7 @@ def count_messages():
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_renewals_keep_a_lease_for_hours_whose_heartbeats_are_skipped(core):
     story(core, count_messages)
 
@@ -204,6 +205,7 @@ def use_asyncio():
 
 
 @other_core_is_slow
+@pytest.mark.slow
 def test_asyncio_sleeps_and_times_out_in_virtual_time(core):
     story(core, use_asyncio)
 

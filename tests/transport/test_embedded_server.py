@@ -56,6 +56,7 @@ def zombie(pid: str) -> bool:
 
 
 @pytest.mark.parametrize("binary", BINARIES)
+@pytest.mark.slow
 def test_a_stopped_server_leaves_no_file_and_comes_back_on_request(binary: str | None) -> None:
     server = EmbeddedServer(binary)
     with server:
@@ -71,6 +72,7 @@ def test_a_stopped_server_leaves_no_file_and_comes_back_on_request(binary: str |
 
 
 @pytest.mark.parametrize("binary", BINARIES)
+@pytest.mark.slow
 def test_a_port_that_was_taken_meanwhile_is_changed_for_another(binary: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         ports = [taken.getsockname()[1]]
@@ -87,6 +89,7 @@ def test_a_server_that_does_not_start_repeats_its_last_words() -> None:
 
 
 @pytest.mark.parametrize("binary", BINARIES)
+@pytest.mark.slow
 def test_both_addresses_serve_the_same_megabytes_until_a_restart(binary):
     data = random.Random(1).randbytes(100_000) + bytes(8 << 20)
     with EmbeddedServer(binary) as server:

@@ -265,6 +265,7 @@ def test_without_a_key_any_other_redis_is_refused_before_it_is_connected_to(
     assert not require_key(url, cluster_keys(OLD))
 
 
+@pytest.mark.slow
 def test_a_command_without_a_key_is_refused_in_one_line(tmp_path: Path) -> None:
     options = ("--redis", "redis://192.0.2.1", "--group", "g")
     more = ("--id", "n1", "--peers", "n1", "--machine", "kv", "--data-dir", str(tmp_path / "n1"), "--bootstrap")
@@ -452,6 +453,7 @@ def test_the_commands_take_the_key_from_a_file(start: Start, valkey_server: Embe
     assert "given" in succeeded(invoke("doctor", *options)).stdout
 
 
+@pytest.mark.slow
 def test_doctor_says_that_a_key_is_missing() -> None:
     done = run("doctor", "--redis", "redis://192.0.2.1", offline=True)
     assert done.returncode == 1

@@ -51,6 +51,7 @@ def test_the_everyday_commands_work(address):
         assert shown in run(words), words
 
 
+@pytest.mark.slow
 def test_the_next_candidate_leads_when_the_first_resigns(address):
     with running(etcdctl_command(address, "elect e one")) as one:
         assert one.stdout.readline().startswith("e/")

@@ -156,6 +156,7 @@ def test_the_quota_raises_an_alarm_and_streams_are_limited():
 
 
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")
+@pytest.mark.slow
 def test_idle_connections_displace_no_watcher_and_shut_out_no_client(cluster, etcd):
     resource.prlimit(cluster.nodes["n1"].process.pid, resource.RLIMIT_NOFILE, (256, 256))
     with watching(etcd, key=b"idle") as stream, ExitStack() as idle:

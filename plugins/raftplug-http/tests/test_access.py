@@ -32,6 +32,7 @@ def cluster(tmp_path_factory):
         yield found
 
 
+@pytest.mark.slow
 def test_every_route_requires_its_right_whatever_a_key_is_called(cluster):
     endpoints = application(cluster.nodes["n1"], "default").endpoints
     names = ["watch", "kv/range", "app/auth/authenticate", "v3/auth/authenticate", "../healthz", "healthz", "a%0A"]

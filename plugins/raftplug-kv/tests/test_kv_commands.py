@@ -84,6 +84,7 @@ def test_a_watch_prints_each_change(shell: Shell) -> None:
     assert compacted.exit_code == 2 and "has been compacted" in compacted.stderr
 
 
+@pytest.mark.slow
 def test_what_was_dumped_is_loaded_with_every_byte(shell: Shell, tmp_path: Path) -> None:
     items = {f"d/{number:04}".encode(): bytes([number % 256]) * (number % 50) for number in range(1_000)}
     items |= {b"d/\xff": "grün\n".encode(), b"d/large": b"x" * 500_000, b"d/larger": b"y" * 900_000}

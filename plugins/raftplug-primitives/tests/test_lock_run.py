@@ -56,6 +56,7 @@ def run(url, lock):
     ],
     ids=["killed", "stopped", "terminated", "exited"],
 )
+@pytest.mark.slow
 def test_the_whole_job_has_ended_when_the_next_holder_gets_the_lock(run, lock, number, job, code):
     runner = run("--ttl", "3s", "--", "sh", "-c", job)
     worker = int(runner.stdout.readline())
@@ -73,6 +74,7 @@ def test_a_broken_lock_ends_the_whole_job(run, lock):
     assert runner.returncode == 1
 
 
+@pytest.mark.slow
 def test_a_terminated_waiter_withdraws_its_ticket(run, lock):
     with lock:
         runner = run("--ttl", "1h", "true")

@@ -316,6 +316,7 @@ def test_a_lock_is_used_from_asyncio(virtual: VirtualCluster, client: Client) ->
     assert len(inside) >= 5
 
 
+@pytest.mark.slow
 def test_all_locks_of_a_client_are_renewed_by_one_transition(
     virtual: VirtualCluster, other: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -122,6 +122,7 @@ def test_the_jobs_of_a_killed_node_return_with_its_lease(processes, port, connec
 @pytest.mark.parametrize(
     ("rest", "word"), [("0.0.0.0", "clients="), ("127.0.0.1?max_job=1GB", "max_job"), ("127.0.0.1?ttl=0", "ttl")]
 )
+@pytest.mark.slow
 def test_an_unsafe_or_invalid_url_is_refused(rest, word):
     with pytest.raises(InvalidArgument, match=word):
         listener_of(f"beanstalkd://{rest}")

@@ -96,6 +96,7 @@ def test_eventlet_is_refused_by_name(cluster, monkeypatch):
         connect(cluster).connect()
 
 
+@pytest.mark.slow
 def test_options_are_checked_and_passwords_hidden(cluster):
     with pytest.raises(InvalidArgument, match="did you mean 'group'"):
         connect(cluster, grup="x").connect()

@@ -59,6 +59,7 @@ def test_a_closed_client_stops_waiting_and_its_jobs_return(three, jobs):
     assert jobs.reserve().id == id
 
 
+@pytest.mark.slow
 def test_waiting_threads_get_each_job_once_across_a_failover(three, jobs):
     def work():
         for _ in range(5):

@@ -105,6 +105,7 @@ def endless_leases(monkeypatch):
     monkeypatch.setattr(machine, "LEASE_US", 10**12)
 
 
+@pytest.mark.slow
 def test_a_connection_that_becomes_garbage_rolls_back(three, db, endless_leases):
     connection = connect(next(iter(three.nodes.values())))
     connection.execute("insert into t values(2)")
