@@ -48,6 +48,15 @@ def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
     assert sum(each.operation["op"] == "get" for each in report.history) >= 300
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(20813036, id="a leader that backs off"), pytest.param(20813065, id="divergence in a snapshot")],
+)
+def test_seeds_that_once_failed_pass(seed: int) -> None:
+    assert Simulation(seed, nodes=5, events=8_000).run().violation is None
+
+
 @pytest.mark.parametrize("seed", _seeds(2, 12))
 def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     python, cython = (

@@ -27,6 +27,14 @@ def test_a_live_voter_stays_while_another_is_dead(three, action, id, dead_for):
     assert three.client().change_members(action, "n3")["voters"] == ["n1", "n2"]
 
 
+def test_a_refused_change_is_not_made_when_the_dead_voter_returns(three):
+    three.kill("n3")
+    with pytest.raises(InvalidArgument, match="no working quorum"):
+        three.client().change_members("demote", "n2")
+    three.start("n3").sleep(5)
+    assert three.voters() == list(IDS)
+
+
 def test_a_voter_that_waits_on_a_new_volume_counts_as_dead(three):
     three.replace_volume("n3", bootstrap=False, auto_join=False, join=True)
     with pytest.raises(InvalidArgument, match="no working quorum: n3"):

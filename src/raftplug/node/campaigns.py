@@ -37,6 +37,7 @@ class Campaigns:
         self._first_terms: dict[str, int] = {}
         self._extended: dict[str, int] = {}  # The last term in which each group backed off.
         self.leaderless = leaderless
+        self.extended: dict[str, int] = {}  # By group: see `LoopView`.
         self._timeout_us = timeout_us
         self._began: dict[Driver, int] = {}  # Of campaigns that may be under way.
         self._counted_at = 0
@@ -60,6 +61,7 @@ class Campaigns:
         """While elections back off, a leader also waits longer for the first answers of its followers."""
         if driver.raft.role == LEADER and not driver.raft.quiesced and (extra_us := self._backoff_us(driver)):
             driver.raft.set_timeout(now + self._timeout_us + extra_us)
+            self.extended[driver.group] = now + extra_us
 
     def _backoff_us(self, driver: Driver) -> int:
         """Doubles with each earlier term that committed nothing.  Pre-votes raise no term, so outages do not count."""

@@ -63,6 +63,7 @@ class LoopView(NamedTuple):
         nonces: the nonce of each node's and client's process that was heard last, by id.
         lost: the nodes that have not been heard for an election timeout.
         frames: how many frames this process has sent.
+        extended: by group, until when its leader last put off the timer of check-quorum, µs.
         held: how many there are of each thing that must end, by name.
     """
 
@@ -71,6 +72,7 @@ class LoopView(NamedTuple):
     nonces: dict[Id, int]
     lost: frozenset[Id]
     frames: int
+    extended: dict[str, int]
     held: dict[str, int]
 
 
@@ -208,6 +210,7 @@ class NodeLoop:
             nonces={**self._nonces, self.id: self._sender.nonce},
             lost=frozenset(self._peers.lost),
             frames=self._sender.sequence,
+            extended=dict(self._campaigns.extended),
             held={
                 "calls": len(self.calls),
                 "targets of items": len(self._outbox.items),

@@ -504,6 +504,7 @@ class Driver:
             self.reads.refuse(self.refusal)
             self.waits.refuse(self.refusal)
             self.replay.forget_outcomes()
+            self.snapshots.abandon_making()
         self.divergences.turn(now)
 
     @cython.ccall

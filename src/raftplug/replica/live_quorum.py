@@ -38,6 +38,7 @@ class LiveQuorum:
         self._directory_of = context.node.directory_of
         self._timeout_us = 1000 * context.settings.election_timeout_ms
         self._probe: _Probe | None = None
+        self._refused: dict[Configuration, tuple[int, str]] = {}  # Until when, and why.
 
     def is_confirmed(self, target: Configuration) -> bool:
         """Whether the members that work are a quorum now and in `target`; False while that is not known.
@@ -48,6 +49,10 @@ class LiveQuorum:
         raft, probe = self._raft, self._probe
         if target.voters == raft.configuration.voters:
             return True  # A new voter is promoted only once it has caught up, so it adds to the live ones.
+        # A caller repeats a request that waits.  Its copies must not succeed after it was told of the refusal.
+        self._refused = {each: verdict for each, verdict in self._refused.items() if raft.now < verdict[0]}
+        if target in self._refused:
+            raise InvalidArgument(self._refused[target][1])
         if probe is None or probe.term != raft.term or raft.now - probe.asked > _SILENT_TIMEOUTS * self._timeout_us:
             probe = _Probe(raft.term, raft.now, raft.commit, raft.now)
         since = max(probe.began, raft.now - self._timeout_us)
@@ -66,10 +71,12 @@ class LiveQuorum:
             return False
         lacking = [str(id) for id in target.voters if id not in (working if is_behind else answering)]
         state = "is too far behind" if is_behind else "does not answer"
-        raise InvalidArgument(
+        text = (
             f"refused, because the voters {listed(map(str, target.voters))} would have no working quorum: "
             f"{listed(lacking) or 'a present voter'} {state}. Repair or remove that member first, or give force=True"
         )
+        self._refused[target] = raft.now + self._timeout_us, text
+        raise InvalidArgument(text)
 
     def _is_known(self, id: Id) -> bool:
         """Whether the process that answers under a member's id has the member's data."""

@@ -165,7 +165,7 @@ class Snapshots:
         return self.making
 
     def abandon_making(self) -> None:
-        """Delete the snapshot in the making: it was overtaken, or the state machine failed."""
+        """Delete the snapshot in the making: it was overtaken, or the state machine failed or has diverged."""
         if self.making is not None:
             self.discard(self.making.slot, self.making.count)
             self.making = None

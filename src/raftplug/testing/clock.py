@@ -11,6 +11,7 @@ deadline logs the present time once, in place of all the ticks that it has misse
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import logging
 import math
@@ -31,9 +32,9 @@ _SWITCH_US: Final = 10  # What a switch of threads takes, so that time also pass
 _LEAD_US: Final = 10_000  # A leap ends so early that the nodes announce themselves and log the time before it counts.
 _POLL_US: Final = 5_000
 _SIGNAL_S: Final = 0.25  # The longest delay of a signal that arrives just before the main thread blocks.
-_STALL_S: Final = 5.0  # A thread that stays at one instruction for so long, in real time, is reported.
+_STALL_S: Final = 5.0  # A thread that keeps the clock for so long, in real time, is reported.
 _STALLED: Final = (
-    "the virtual clock stands still: thread %s has been blocked for %g s outside of it. If it waits for the cluster, "
+    "the virtual clock stands still: thread %s has been busy or blocked for %g s. If it waits for the cluster, "
     "it hangs: use cluster.run for asyncio.run, cluster.spawn for threads and cluster.wait_until for events, and hold "
     "no lock across a call that another thread needs.\n%s"
 )
@@ -67,7 +68,7 @@ class VirtualClock(Clock):
         self._loops: list[Callable[[], int]] = []
         self._expected: list[int] = []  # A heap of the times at which clients' sleeps end.
         self._outer: list[Clock] = []  # Of each open `with` block, the clock that its thread had before.
-        self._place: object = None  # The time, and where the running threads were, when a waiter last looked.
+        self._stalled_us = -1  # The time when a waiter last looked.
         self._report_at = math.inf
         self.now_us = lambda: self._now_us
         self.monotonic = self.boottime = lambda: self._now_us / 1e6
@@ -133,19 +134,19 @@ class VirtualClock(Clock):
 
     def _block(self, waiter: _Waiter) -> None:
         while not waiter.resumed.acquire(timeout=_SIGNAL_S):
-            self._report_stall()
+            with contextlib.suppress(Exception):  # A thread that ended here would stop the clock for good.
+                self._report_stall()
 
     def _report_stall(self) -> None:
         """Warn once of a thread that blocks on something else.  It is no error, since a debugger does that, too."""
         with self._mutex:
-            frames = sys._current_frames()
-            running = {each.name: frames[each.ident] for each in self._running if each.ident in frames}
-            place = self._now_us, [(id(frame), frame.f_lasti) for frame in running.values()]
-            if place != self._place:
-                self._place, self._report_at = place, time.monotonic() + _STALL_S
+            if self._now_us != self._stalled_us:
+                self._stalled_us, self._report_at = self._now_us, time.monotonic() + _STALL_S
             if time.monotonic() < self._report_at:
                 return
             self._report_at = math.inf
+            frames = sys._current_frames()  # Rarely: before Python 3.12 it can deadlock with a thread that starts.
+            running = {each.name: frames[each.ident] for each in self._running if each.ident in frames}
         for name, frame in running.items():
             _logger.warning(_STALLED, name, _STALL_S, "".join(traceback.format_stack(frame, 8)))
 
@@ -208,7 +209,7 @@ class _Thread(threading.Thread):
         self._first = self._clock._enqueue(lambda: True, math.inf, False, self)
         try:
             super().start()
-        except RuntimeError:
+        except BaseException:
             self._clock._waiters.remove(self._first)
             raise
 

@@ -219,6 +219,10 @@ class Invariants(Component):
             process.elected_at = clock  # New or quiesced members had no time to answer.
         oldest = clock - 2_000 * self.plan.settings.election_timeout_ms
         if process.elected_at < oldest and not is_quorum(configuration, process.heard_since(oldest)):
+            # After failed elections a new leader waits longer, once.
+            extended = process.node.inspect().extended.get(GROUP, 0) if process.node is not None else 0
+            if extended > oldest:
+                return
             raise Violation(f"check-quorum: {process.id} leads, and has not heard of a quorum for too long")
 
     def _check_protocol(self, process: Process, raft: Raft, old: Process, first: int) -> None:
