@@ -69,6 +69,10 @@ CODES: Final = {
         "A group in the node's configuration is not founded yet. The node's other groups are not affected.",
         "Restart the other nodes with the group in their configuration, or remove a misspelt name.",
     ),
+    "group_not_configured": _Code(
+        "Members of the group run without it in their configuration, so it tolerates fewer failures or has no quorum.",
+        "Restart those nodes with the group, or drop it on all nodes and run `raftplug groups remove`.",
+    ),
     "machine_differs": _Code(
         "Two nodes run different state machines for a group, and no majority has settled which is right.",
         "Correct the group's machine in the configuration of the node that is wrong, and restart it.",

@@ -13,6 +13,7 @@ from raftplug.client.restore import restore
 from raftplug.constants import DESCRIPTION
 from raftplug.errors import InvalidArgument, WrongDirectory
 from raftplug.node.profiles import Profile
+from raftplug.node.registry import Registry
 from raftplug.wire.description import Description, GroupEntry, MachineName, description_of, with_description
 from support.deployment import IDS, Deployment, Journal, Ledger, Shredder
 
@@ -54,6 +55,26 @@ def test_the_machine_is_stored_before_the_first_write_of_a_sole_voter_is_acknowl
         one.kill("n1")
         with pytest.raises(WrongDirectory, match="Ledger"):
             one.start("n1", groups={"a": Shredder})
+
+
+@pytest.mark.parametrize("ids", [("n1",), IDS])
+def test_a_machine_that_rejects_a_whole_log_without_a_name_is_refused_and_changes_nothing(tmp_path, monkeypatch, ids):
+    class Deaf(Shredder):
+        def apply_transition(self, transition):
+            raise ValueError("unknown operation")
+
+    with Deployment(tmp_path, peers=ids) as nodes:
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(Registry, "describe", lambda *_: Description())
+            nodes.start(*ids).client().propose_many([1, 2])
+            nodes.sleep(1)
+            for id in ids:
+                nodes.kill(id)
+                (tmp_path / id / "outcomes").unlink()
+            for id in ids[1:2]:
+                nodes.start(id)
+        assert "every transition in the log" in failure(nodes, nodes.launch("n1", groups={"a": Deaf}))
+        assert nodes.start("n1").nodes["n1"].read(None) == [1, 2]
 
 
 def test_a_node_that_joins_with_another_machine_stops_before_it_votes(three):
@@ -294,6 +315,7 @@ def test_any_data_reads_as_a_description_and_as_a_profile_or_as_none(data):
         _NAMES,
         st.dictionaries(_NAMES, st.builds(GroupEntry, st.integers(0, 3), st.booleans(), st.binary(max_size=1), _NAMES)),
         st.dictionaries(_NAMES, st.lists(_NAMES)),
+        st.integers(0, 1 << 50),
     )
 )
 def test_a_description_survives_the_log(description):

@@ -2,6 +2,8 @@
 
 import pytest
 
+from raftplug.client.backup import Archive
+from raftplug.client.restore import restore
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.node.recovery import recover
 from support.deployment import IDS, Deployment, Journal, Ledger
@@ -154,6 +156,39 @@ def test_removing_an_unknown_group_or_the_own_one_is_refused(both):
         both.client().remove_group("c")
     with pytest.raises(InvalidArgument, match="cannot remove itself"):
         both.client().remove_group("a", force=True)
+
+
+def test_members_that_lack_a_group_are_named(both):
+    both.restart("n1", groups={"a": Ledger})
+    both.sleep(1)
+    row = both.nodes["n3"].status("b")
+    assert "the group is missing from the configuration of n1" in row["problems"] and not row["lacks_nodes"]
+    both.restart("n2", groups={"a": Ledger})
+    both.sleep(1)
+    row = both.nodes["n3"].status("b")
+    assert row["lacks_nodes"] and not row["waiting"]
+
+
+def test_a_removed_group_causes_no_warning(both, caplog):
+    both.roll(groups={"a": Ledger})
+    assert "not started: b" in caplog.text
+    both.client().remove_group("b")
+    both.sleep(1)
+    caplog.clear()
+    both.roll()
+    assert "not started" not in caplog.text
+
+
+def test_a_restored_cluster_starts_with_further_groups_and_refuses_to_lack_the_one_it_needs(both, tmp_path):
+    with Archive(tmp_path / "backup", 2) as archive:
+        for group in BOTH:
+            both.client(group).backup(archive)
+    restore(tmp_path / "backup", tmp_path / "new" / "n1", id="n1", peers=["n1"])
+    with Deployment(tmp_path / "new", {"0": Ledger, **BOTH}, peers=["n1"]) as new:
+        with pytest.raises(InvalidArgument, match="has the group 'a', which the new cluster needs"):
+            new.start("n1", groups={"b": Ledger})
+        new.start("n1").client("0").propose(3)
+        assert new.client("b").read(None) == [2]
 
 
 def test_an_idle_cluster_logs_nothing_more(both):

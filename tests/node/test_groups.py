@@ -408,7 +408,7 @@ def test_a_group_can_be_founded_in_a_used_directory(server: EmbeddedServer, tmp_
         uuid = inside(node).storage.identity.names_digest
     with pytest.raises(InvalidArgument, match=r"has no group 'b'; its groups are: a; .* bootstrap"):
         running(server, tmp_path, groups={"a": Adder(), "b": Adder()}).__enter__()
-    with pytest.raises(WrongDirectory, match="in use already"):
+    with pytest.raises(WrongDirectory, match="none of the given groups"):
         running(server, tmp_path, groups={"b": Adder()}, bootstrap=True).__enter__()
     with running(server, tmp_path, groups={"a": Adder(), "b": Adder()}, bootstrap=True) as node:
         assert node.propose(1, group="a").result(10) == 2

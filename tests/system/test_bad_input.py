@@ -135,7 +135,7 @@ def test_a_data_directory_of_another_node_is_refused_unchanged(server: EmbeddedS
 
 def test_a_directory_of_other_groups_with_bootstrap_is_refused_unchanged(server: EmbeddedServer, used: Path) -> None:
     before = files(used)
-    refused(node(used, server.url, group="h"), 1, "in use already")
+    refused(node(used, server.url, group="h"), 1, "none of the given groups")
     assert files(used) == before
 
 

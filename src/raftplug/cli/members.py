@@ -309,7 +309,7 @@ _WHAT_IS_LOST: Final = """\
 This makes {id} the only voter of every group in {data_dir}, using only the data in that directory:
 - Any write stored only on the lost nodes is lost, even if it was acknowledged.
 - Uncommitted entries in this node's log become committed.
-- The other old nodes must never run again: start new ones on new directories, with --join, and add them.
+- The other old nodes must never run again: start new ones on new directories, with --auto-join.
 Use the node with the longest log: compare them with `raftplug verify` or `raftplug status`.
 """
 

@@ -19,6 +19,7 @@ import click
 
 # The option of a command for each argument that an error of the library names.
 _OPTIONS: Final = {
+    "auto_join": "--auto-join",
     "bootstrap": "--bootstrap",
     "cluster": "--cluster",
     "data_dir": "--data-dir",

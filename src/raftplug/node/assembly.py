@@ -17,6 +17,7 @@ from raftplug.node.admission import Admission
 from raftplug.node.announcements import Announcements
 from raftplug.node.campaigns import Campaigns
 from raftplug.node.deadlines import Agenda
+from raftplug.node.founding import first_group
 from raftplug.node.group_commit import GroupCommit
 from raftplug.node.group_list import GroupList
 from raftplug.node.handshake import Handshake
@@ -84,7 +85,7 @@ class Parts:
 
         self.refusals = Refusals(loop.id, lambda: loop.now)
         self.cluster_identity = ClusterIdentity(
-            identity.names_digest, identity.cluster_id, min(storage.groups(), default=""), identity.nonce
+            identity.names_digest, identity.cluster_id, first_group(storage), identity.nonce
         )
         self.sender = core.Sender(
             loop.id, identity.cluster_id, identity.directory_id, identity.boot, identity.nonce, next(iter(keys), None)

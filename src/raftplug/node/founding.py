@@ -274,15 +274,18 @@ class Founding:
         carried = set(storage.groups())
         new = [group for group in self.groups if group not in carried]
         if self.bootstrap and carried and carried.isdisjoint(self.groups):
-            raise WrongDirectory(f"the data directory is in use already, for other groups: {listed(carried)}")
+            raise WrongDirectory(f"the data directory has none of the given groups; it has: {listed(carried)}")
         # A group that is added to a cluster gets its first members from that cluster: see `group_list`.
         founds = self.bootstrap and self.id in self.peers and not self._joins and not carried
         first = chosen_core.Configuration(tuple(peers if founds else ()))
         if new:
             storage.create_all(new, codec.encode(first.plain()))
-        left = [group for group in carried.difference(self.groups) if storage.has_entries(group)]
-        if left:
-            _logger.warning("the data directory has groups that were not given, and are not started: %s", listed(left))
+        needed = first_group(storage)
+        if storage.identity.cluster_id == NO_CLUSTER and needed not in self.groups and storage.has_entries(needed):
+            raise InvalidArgument(
+                f"the data directory has the group {needed!r}, which the new cluster needs for its first election: "
+                "start the nodes with it, or restore only the groups that you want"
+            )
         for group in self.groups if peers and not self.join else ():
             stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
             if stored.voters and set(peers) != set(stored.members()):
@@ -309,6 +312,13 @@ class Founding:
             f"a running cluster, with node {node.id}, already serves {self._what()}: to join it, start with "
             "auto_join=True on a new data directory; to run a second cluster, use another prefix="
         )
+
+
+def first_group(storage: Storage) -> str:
+    """The group whose leader fixes the cluster's id: the first by name of those that the cluster is founded with."""
+    groups = storage.groups()
+    founded = (group for group in groups if codec.decode(storage.configuration(group))[0])
+    return next(founded, groups[0] if groups else "")
 
 
 def _is_twin(node: NodeRecord, identity: Identity) -> bool:

@@ -271,8 +271,17 @@ class GroupList:
 
     def is_listed(self, group: str) -> bool:
         """Whether a list in this node's logs has the group, committed or not."""
+        return bool(self._copies(group))
+
+    def _copies(self, group: str) -> list[GroupEntry]:
         holders = (self._drivers[each] for each in {*self._unsettled, *self._holders} if each in self._drivers)
-        return any(group in description_of(driver.raft.configuration).groups for driver in holders)
+        lists = (description_of(driver.raft.configuration).groups for driver in holders)
+        return [each[group] for each in lists if group in each]
+
+    def forgotten(self) -> list[str]:
+        """The groups that have entries here, and were neither given nor removed."""
+        unstarted = (group for group in self._stored if group not in self._drivers)
+        return [group for group in unstarted if not max(self._copies(group), default=_UNLISTED).is_removed]
 
     def addresses(self, members: Iterable[Id]) -> dict[str, list[str]]:
         """The URLs that each member serves or, if it is down, served last, by the text of its id."""

@@ -278,6 +278,9 @@ class Node(forks.OfOneProcess):
             with self._machines.opening(self.id):
                 loop = self._make_loop(storage, cluster, store, thread)
                 self._founding.check_added(carried, loop.registry.groups.is_listed)
+                if left := loop.registry.groups.forgotten():
+                    text = "the data directory has groups that were not given, and are not started: %s"
+                    _logger.warning(text, listed(left))
                 self._loop = loop
                 storage.begin()  # Last: a start that is refused has written nothing.
         except BaseException as error:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug.constants import LEADER
+from raftplug.constants import LEADER, SESSION_TRANSITION, TRANSITION
 from raftplug.errors import WrongDirectory
 from raftplug.ids import Id, listed
 from raftplug.node.group_list import GroupList
@@ -80,6 +80,7 @@ class Registry:
         self._mark_ready, self._announce = mark_ready, announce
         self._has_news = False  # A profile has changed.
         self._publish_at = 0
+        self._unproven: dict[str, int] = {}  # The last index of each log from a release that stored no machine.
 
     # -- checks ------------------------------------------------------------------------------------------------------
 
@@ -144,6 +145,7 @@ class Registry:
         if machine is None:
             agreeing = {id for id, each in reports if group in each.machines and own.matches(each.machines[group], {})}
             machine = own if configuration.has_quorum(agreeing) or agreeing.issuperset(replicas) else None
+            machine = None if group in self._unproven else machine
         elif machine != own and {id for id, each in reports if each.machines.get(group) == own}.issuperset(replicas):
             machine = own
         if name and name != cluster:
@@ -172,7 +174,33 @@ class Registry:
         self.groups.open()
         for driver in self._drivers.values():
             self.groups.notice(driver)
+            raft = driver.raft
+            is_unchecked = not raft.log.base_index and description_of(raft.configuration).machine is None
+            if is_unchecked and (raft.log.find(TRANSITION, 1) or raft.log.find(SESSION_TRANSITION, 1)):
+                self._unproven[driver.group], driver.versions.is_held = raft.log.last_index, True
         self._publish()
+
+    def _prove(self) -> None:
+        """Without a stored name or a snapshot to load, a machine is taken for wrong if it rejects the whole log."""
+        for group, last in list(self._unproven.items()):
+            driver = self._drivers.get(group)
+            if driver is not None and (driver.job.since or driver.applied < min(last, driver.raft.log.last_index)):
+                continue
+            del self._unproven[group]
+            self._has_news = True
+            if driver is None:
+                continue
+            driver.versions.is_held = False
+            is_named = description_of(driver.raft.configuration).machine is not None
+            if not (is_named or driver.settings.accept_changed_outcomes) and driver.replay.has_failed_throughout(
+                driver.applied
+            ):
+                driver.replay.forget_outcomes()
+                raise WrongDirectory(
+                    f"every transition in the log of group {group!r} fails with the state machine "
+                    f"{self._machines[group]}, so another one has probably written it: correct the group's machine; "
+                    "if it is right, start once with --accept-changed-outcomes"
+                )
 
     def _publish(self) -> None:
         declared, groups = self._declared, self.groups
@@ -188,6 +216,8 @@ class Registry:
                 self._announce()
                 self._publish()
         self._profiles.tell(reachable)
+        if self._unproven:
+            self._prove()
         has_news, self._has_news = self._has_news, False
         affected = self.groups.tick(has_news)
         for driver in self._drivers.values() if has_news else affected:
@@ -209,15 +239,26 @@ class Registry:
         reason = self.groups.obstacle(group)
         if reason is not None:
             problems.append(Problem("group_waiting", f"the group is not founded yet: {reason}"))
+        elif absent := self._unconfigured(group):
+            text = f"the group is missing from the configuration of {listed(map(str, absent))}"
+            problems.append(Problem("group_not_configured", text))
         return problems
+
+    def _unconfigured(self, group: str) -> list[Id]:
+        """The members whose nodes run without the group."""
+        members = self._drivers[group].raft.configuration.members() if group in self._drivers else []
+        return [id for id, profile in self._reports(members) if group not in profile.machines]
 
     def status(self, group: str) -> tuple[dict[str, Any], list[Problem]]:
         """The fields that this part adds to a group's status, and its problems."""
         driver, problems = self._drivers.get(group), self.problems(group)
-        is_waiting = any(each.code == "group_waiting" for each in problems)
+        fields: dict[str, Any] = {"waiting": self.groups.obstacle(group) is not None}
+        if driver is not None and (absent := self._unconfigured(group)):
+            configuration = driver.raft.configuration
+            fields["lacks_nodes"] = not configuration.has_quorum(set(configuration.members()).difference(absent))
         name = self.names[-1] if self.names else None
         addresses = self.groups.addresses(driver.raft.configuration.members() if driver else ())
-        return {"cluster": name, "addresses": addresses, "waiting": is_waiting}, problems
+        return {"cluster": name, "addresses": addresses, **fields}, problems
 
 
 def _replicas(configuration: Configuration) -> list[Id]:

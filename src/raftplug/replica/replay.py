@@ -67,6 +67,7 @@ class Replay:
         self.record = record = (outcomes or Outcomes(OutcomeFile(), None)).of(context.group)
         self._group = context.group
         self._raft = raft
+        self._results = context.results
         self._applier = applier
         self._accepts = bool(context.settings.accept_changed_outcomes)
         self._has_differed = False
@@ -165,6 +166,17 @@ class Replay:
             record.checksums[low - start : high - start] = found
         if self._has_differed and high > record.last:
             record.rewrite()
+
+    def has_failed_throughout(self, applied: int) -> bool:
+        """Whether this process has applied the log from its start, and every transition in it has failed."""
+        log, failures, seen = self._raft.log, self._results.failures, set[object]()
+        for index in range(1, applied + 1) if failures and not log.base_index else ():
+            ((kind, _, payload),) = log.entries(index, index + 1)
+            if kind in (TRANSITION, SESSION_TRANSITION):
+                seen.add(index if kind == TRANSITION else payload[8:24])  # Session and sequence: a retry counts once.
+                if len(seen) > failures:
+                    return False
+        return bool(seen)
 
     def forget_outcomes(self) -> None:
         """Forget the checksums: this replica has diverged, so a replay need not repeat them."""

@@ -183,9 +183,7 @@ class Results:
     ask = staticmethod(ask)
     checksum_of_error = staticmethod(checksum_of_error)
     encoded = staticmethod(encoded)
-    encoded_exception = staticmethod(encoded_exception)
     encoded_failure = staticmethod(encoded_failure)
-    failure = staticmethod(failure)
     handled = staticmethod(handled)
     is_exhausted = staticmethod(is_exhausted)
     local = staticmethod(local)
@@ -194,3 +192,15 @@ class Results:
     stopping = staticmethod(stopping)
     stops = staticmethod(stops)
     undeliverable = staticmethod(undeliverable)
+    failures = 0
+    """How many transitions of this replica have failed."""
+
+    def failure(self, raised: BaseException, outside: BaseException | None = None) -> TransitionFailed:
+        """The function of this name, which also counts."""
+        self.failures += 1
+        return failure(raised, outside)
+
+    def encoded_exception(self, raised: BaseException, outside: BaseException | None = None) -> Any:
+        """Likewise."""
+        self.failures += 1
+        return encoded_exception(raised, outside)

@@ -31,8 +31,12 @@ class Versions:
     Args:
         context: see `Context`.
         applier: the state machine.
+
+    Attributes:
+        is_held: whether the version must stay, because this node's machine may be the wrong one for the log.
     """
 
+    is_held: bool = cython.declare(cython.bint, visibility="public")
     _raft: Raft
     _send: Send
     _applier: Applier
@@ -46,6 +50,7 @@ class Versions:
         self._send = context.send
         self._applier = applier
         self._own = applier.abilities.version
+        self.is_held = False
         self._known = {}
         self._term = 0
         self._ask_at = 0
@@ -53,6 +58,8 @@ class Versions:
     @cython.ccall
     def agreed(self) -> cython.longlong:
         """The highest version that every member has, as far as they have answered in this term."""
+        if self.is_held:
+            return 0
         if self._own <= self._applier.sessions.tick.version:
             return self._own
         known = self._known if self._term == self._raft.term else {}

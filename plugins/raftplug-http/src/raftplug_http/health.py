@@ -73,7 +73,7 @@ def _is_at_rest(row: dict[str, Any]) -> bool:
 
 
 async def _failure(node: Node, group: str, row: dict[str, Any]) -> str | None:
-    if row.get("waiting"):  # A rolling restart adds it, and must go on to the next node.
+    if row.get("waiting") or row.get("lacks_nodes"):  # A rolling restart adds or drops it, and must go on.
         return None
     if any(each.code == "group_failed" for each in problems_in(row)):
         return "it has failed on this node: see `raftplug status`"  # The cause is not for a route without a token.
