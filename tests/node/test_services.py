@@ -476,8 +476,8 @@ def test_from_the_command_line_a_node_serves_urls_and_status_shows_them(server: 
         with socket.create_connection(("127.0.0.1", number), PATIENCE_S) as client:
             assert client.recv(100) == b"'x'"
         text = succeeded(invoke("status", *where)).stdout
-        header, sound, broken = text.splitlines()[-3:]
-        assert header.split() == ["NODE", "URL", "STATE", "RESTARTS", "ERROR"]
+        at = [line.split() for line in text.splitlines()].index(["NODE", "URL", "STATE", "RESTARTS", "ERROR"])
+        sound, broken = text.splitlines()[at + 1 : at + 3]
         assert sound.split() == ["n1", f"appends://{port}", "running", "0", "-"]
         assert f"n1    appends://{tmp_path}/missing/port  re" in broken
         with Client(server.url, "g") as client:

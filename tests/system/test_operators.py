@@ -26,8 +26,9 @@ import redis
 import raftplug
 from raftplug.cli import output
 from raftplug.client.status import has_quorum
-from raftplug.errors import InvalidArgument, TransportError, Unavailable
+from raftplug.errors import InvalidArgument, TransportError, Unavailable, WrongDirectory
 from raftplug.ids import names_digest
+from raftplug.node.founding import Founding
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers
@@ -183,11 +184,15 @@ def test_100_000_foreign_records_keep_no_client_and_no_new_node_from_the_group(
         wait_until(lambda: joining.leader is not None, "n4 follows")
 
 
-def test_two_live_nodes_of_one_id_both_say_so(start: Start, valkey_server: EmbeddedServer, tmp_path: Path) -> None:
-    # A running node keeps out a new directory, and that of another cluster.  This one exists, and has never run.
+def test_two_live_nodes_of_one_id_both_say_so(
+    start: Start, valkey_server: EmbeddedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     founded(tmp_path / "elsewhere", names_digest("default", ["n1"])).close()
     first = start("n1", valkey_server.url, peers=("n1",))
     assert first.propose(1, timeout=30).result(timeout=31) == 1
+    with pytest.raises(WrongDirectory, match="node n1 is running"):
+        start("n1", valkey_server.url, peers=("n1",), place="elsewhere")
+    monkeypatch.setattr(Founding, "check_used", lambda *_: None)  # As when the first one is suspended meanwhile.
     second = start("n1", valkey_server.url, peers=("n1",), place="elsewhere")
     for node in (first, second):
         wait_until(lambda node=node: [t for t in node.status()["problems"] if "uses the id n1" in t], "it says so")
@@ -531,7 +536,7 @@ def test_the_commands_of_the_operations_page_can_be_pasted(valkey_server: Embedd
 @pytest.mark.parametrize(
     ("page", "starts", "last", "directories"),
     [
-        ("docs/groups.md", 4, "n3 ", ["groups-n1", "groups-n2", "groups-n3"]),
+        ("docs/groups.md", 4, "names ", ["groups-n1", "groups-n2", "groups-n3"]),
     ],
 )
 def test_the_first_commands_of_a_page_can_be_pasted(

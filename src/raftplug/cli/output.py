@@ -34,6 +34,7 @@ _OPTIONS: Final = {
     "peers": "--peers",
     "prefix": "--prefix",
     "redis": "--redis",
+    "renamed": "--renamed",
     "serve": "--serve",
     "session": "--session",
     "timeout": "--timeout",

@@ -278,9 +278,6 @@ class Node(forks.OfOneProcess):
             with self._machines.opening(self.id):
                 loop = self._make_loop(storage, cluster, store, thread)
                 self._founding.check_added(carried, loop.registry.groups.is_listed)
-                if left := loop.registry.groups.forgotten():
-                    text = "the data directory has groups that were not given, and are not started: %s"
-                    _logger.warning(text, listed(left))
                 self._loop = loop
                 storage.begin()  # Last: a start that is refused has written nothing.
         except BaseException as error:
@@ -294,6 +291,8 @@ class Node(forks.OfOneProcess):
             if isinstance(error, MachineFailed) and self._data_dir is not None:
                 raise MachineFailed(f"{self._data_dir}: {error}") from error.__cause__
             raise
+        if left := loop.registry.groups.forgotten():
+            _logger.warning("the data directory has groups that were not given, and are not started: %s", listed(left))
         if self._unsigned is not None:
             _logger.warning("%s", self._unsigned)
         if self._data_dir is not None:

@@ -100,7 +100,7 @@ class Registry:
             raise WrongDirectory(
                 f"this data belongs to the cluster {stored.cluster!r}, but the node is configured for "
                 f"{declared.cluster!r}: correct cluster=; to rename the cluster, give every node "
-                f"--renamed {stored.cluster}={declared.cluster}"
+                f"renamed= with {stored.cluster}={declared.cluster}"
             )
         names = [name for name in dict.fromkeys((declared.cluster, stored.cluster)) if name]
         if stored.cluster and names != self.names:
@@ -119,7 +119,7 @@ class Registry:
         own = self._machines[group]
         return WrongDirectory(
             f"group {group!r} {fact}, but this node is configured for {own}: correct the group's machine; if the "
-            f"machine only has a new name, give every node --renamed {theirs}={own} (in Python: renamed=)"
+            f"machine only has a new name, give every node renamed= with {theirs}={own}"
         )
 
     def _other_machines(self, group: str, configuration: Configuration) -> dict[Id, MachineName]:
@@ -199,7 +199,7 @@ class Registry:
                 raise WrongDirectory(
                     f"every transition in the log of group {group!r} fails with the state machine "
                     f"{self._machines[group]}, so another one has probably written it: correct the group's machine; "
-                    "if it is right, start once with --accept-changed-outcomes"
+                    "if it is right, start once with the setting accept_changed_outcomes"
                 )
 
     def _publish(self) -> None:
