@@ -155,7 +155,7 @@ def test_a_backup_keeps_the_machine_and_drops_the_name(prod, tmp_path):
     with open(tmp_path / "backup", "rb") as file:
         assert [each.machine for each in verified(file, "backup")] == ["Ledger"]
     restore(tmp_path / "backup", tmp_path / "copy" / "s1", id="s1", peers=["s1"])
-    with Deployment(tmp_path / "copy", peers=["s1"], cluster="staging") as staging:
+    with Deployment(tmp_path / "copy", seed=1, peers=["s1"], cluster="staging") as staging:
         with pytest.raises(WrongDirectory, match="Ledger"):
             staging.start("s1", groups={"a": Shredder})
         assert staging.start("s1").client().read(None) == [1]

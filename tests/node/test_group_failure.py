@@ -22,6 +22,8 @@ TIMEOUT_S = Settings().election_timeout_ms / 1000
 def d(tmp_path):
     with Deployment(tmp_path, {"a": Fragile, "b": Fragile}) as deployment:
         deployment.start()
+        # A client that opens earlier may know only the first leader until it reads the directory again.
+        deployment.until(lambda: sum(bool(each["founded"]) for each in deployment.hub.records.values()) == len(IDS))
         for group in "ab":
             deployment.client(group).propose(1, 20)
         deployment.sleep(0.3)

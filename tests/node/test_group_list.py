@@ -184,7 +184,7 @@ def test_a_restored_cluster_starts_with_further_groups_and_refuses_to_lack_the_o
         for group in BOTH:
             both.client(group).backup(archive)
     restore(tmp_path / "backup", tmp_path / "new" / "n1", id="n1", peers=["n1"])
-    with Deployment(tmp_path / "new", {"0": Ledger, **BOTH}, peers=["n1"]) as new:
+    with Deployment(tmp_path / "new", {"0": Ledger, **BOTH}, seed=1, peers=["n1"]) as new:
         with pytest.raises(InvalidArgument, match="has the group 'a', which the new cluster needs"):
             new.start("n1", groups={"b": Ledger})
         new.start("n1").client("0").propose(3)

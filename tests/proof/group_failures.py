@@ -129,7 +129,7 @@ class Search:
 def search(seed: int, root: Path) -> Counter[str]:
     """Run one seed; returns how often it met each kind of event."""
     settings = Settings(snapshot_entries=random.Random(seed).choice((4, 9, 1000)), keep_entries=2)
-    with Deployment(root, GROUPS, settings=settings) as deployment:
+    with Deployment(root, GROUPS, settings=settings, seed=seed) as deployment:
         run = Search(deployment, seed)
         try:
             run.run()

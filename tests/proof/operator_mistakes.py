@@ -212,7 +212,7 @@ class Operator:
 
 def search(seed: int, root: Path) -> Counter[str]:
     """Run one seed; returns how its mistakes ended."""
-    with Deployment(root, {"a": Ledger, "b": Ledger}, cluster="prod") as deployment:
+    with Deployment(root, {"a": Ledger, "b": Ledger}, seed=seed, cluster="prod") as deployment:
         operator = Operator(deployment, seed)
         try:
             operator.run()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from raftplug import Client, Node, Settings
 from raftplug.errors import RaftplugError
@@ -69,7 +71,8 @@ class _Node(Node):
 class Deployment:
     """A context manager.  `file` holds the arguments that all nodes share; its groups map to classes."""
 
-    def __init__(self, root: Path, groups=None, **file: Any) -> None:
+    def __init__(self, root: Path, groups=None, *, seed: int = 0, **file: Any) -> None:
+        self._entropy, self._patches = random.Random(seed), contextlib.ExitStack()
         self.root = root
         self.url = f"memory://{os.urandom(8).hex()}"
         self.hub = MemoryHub.named(self.url.partition("://")[2])
@@ -84,11 +87,15 @@ class Deployment:
         self._clients: dict[str, Client] = {}
 
     def __enter__(self) -> Deployment:
+        # Nonces seed the election timers, so with these a run repeats.  `secrets` draws from the second.
+        for source in ("os.urandom", "random._urandom"):
+            self._patches.enter_context(mock.patch(source, self._entropy.randbytes))
         self.clock.__enter__()
         return self
 
     def __exit__(self, *_) -> None:
         with contextlib.ExitStack() as stack:
+            stack.push(self._patches)
             stack.push(self.clock)
             self.forget_clients()
             for node in self._started:
