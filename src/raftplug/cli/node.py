@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import platform
 import queue
 import signal
@@ -133,6 +132,7 @@ _END: Final = {"is_end": True}  # Marks the log record with the reason for the e
     "core",
     "--core",
     type=click.Choice(["auto", "cython", "python"], case_sensitive=False),
+    callback=options.choose_core,
     help="Implementation of the Raft core. Environment: RAFTPLUG_CORE.",
 )
 @options.configured("verbose", "-v", "--verbose", is_flag=True, help="Also log versions, settings and rejected frames.")
@@ -178,6 +178,7 @@ def command(
           --group accounts=kv --group names=kv --data-dir n1 --bootstrap
     """
     machines = machines_of(groups, machine)
+    del more["core"]  # Its callback has chosen it.
     more["renamed"] = renames_of(more["renamed"])
     control = _Control(more.pop("key_file"))
     _log_to_stderr(id, verbose, log_format == "json")
@@ -257,14 +258,11 @@ def _run_node(
     control: _Control,
     machines: dict[str, str],
     *,
-    core: str | None,
     no_repair: bool,
     accept_changed_outcomes: bool,
     **more: Any,
 ) -> None:
     """Run the node until a signal stops it, or it ends; `more` are the arguments of `Node`."""
-    if core is not None:
-        os.environ["RAFTPLUG_CORE"] = core  # The import below chooses the core.
     from raftplug import core as chosen
     from raftplug.node.node import Node
     from raftplug.plugins import default

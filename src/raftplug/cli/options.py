@@ -180,6 +180,9 @@ def _load_config(ctx: click.Context, parameter: click.Parameter, file: str | Non
     config = ctx.meta[CONFIG_VARIABLE] = Config(file)
     own = {each.name or "": key for key, each in configured_options(ctx.command)}
 
+    if "core" in own and config.has("core") and str(config.get("core")).lower() in ("auto", "cython", "python"):
+        choose_core(ctx, parameter, config.get("core").lower())
+
     def value(key: str) -> Any:
         # click processes the options of the command line before it asks for defaults.
         if "id" in own and isinstance(ctx.params.get("id"), str | int):
@@ -191,6 +194,12 @@ def _load_config(ctx: click.Context, parameter: click.Parameter, file: str | Non
 
     defaults = {name: functools.partial(value, key) for name, key in own.items() if config.has(key)}
     ctx.default_map = {**(ctx.default_map or {}), **defaults}
+
+
+def choose_core(ctx: click.Context, parameter: click.Parameter, core: str | None) -> None:
+    """Choose the core before other options are read: a path in one may load a plugin, and with it the core."""
+    if core is not None and not ctx.resilient_parsing:
+        ctx.find_root().with_resource(_exported(VARIABLES["core"], core))
 
 
 @contextlib.contextmanager
