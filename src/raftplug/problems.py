@@ -65,6 +65,10 @@ CODES: Final = {
         "The node has a new data directory, and waits to found the cluster or to be admitted to it.",
         "Start the other members. If it was removed, use `raftplug members add`; after a lost volume, set auto_join.",
     ),
+    "directory_empty": _Code(
+        "A voter runs on a new data directory instead of its own, so the group tolerates fewer failures.",
+        "Start it on its own data directory. If that is lost, use `raftplug members replace`.",
+    ),
     "group_waiting": _Code(
         "A group in the node's configuration is not founded yet. The node's other groups are not affected.",
         "Restart the other nodes with the group in their configuration, or remove a misspelt name.",
@@ -178,6 +182,7 @@ _REMEDIES: Final = {
     ("voter_dead", "auto_join"): f"Restart that node, or reconnect it. If its data directory is lost, {_ON_EMPTY}.",
     ("entries_lost", "auto_join"): f"Stop that member, move its data directory away, and {_ON_EMPTY}.",
     ("not_member", "auto_join"): "Start the other members. If this node was removed, use `raftplug members add`.",
+    ("directory_empty", "auto_join"): "It joins by itself while a quorum runs. Check that its data_dir is right.",
     ("node_silent", "redis"): "Check that it runs and reaches Redis.",
     ("node_unreachable", "redis"): "Check its connection to Redis.",
     ("node_unreachable", "tcp"): "Check its listen and advertise options, its firewall, and its limit of open files.",

@@ -2,17 +2,21 @@
 
 import json
 import os
+import shutil
 
 import pytest
 from click.testing import CliRunner
 
 from raftplug import Client, Node, Settings, codec
+from raftplug.cli import backup
 from raftplug.cli.status import command
+from raftplug.client.restore import restore
 from raftplug.client.status import merge_status
 from raftplug.client.status_groups import unavailable
+from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.node import overview
 from raftplug.wire.overview import GroupRow
-from support.deployment import Deployment, Ledger
+from support.deployment import IDS, Deployment, Ledger
 from support.waiting import wait_until
 
 
@@ -117,3 +121,52 @@ def test_groups_are_asked_one_by_one_if_the_nodes_send_no_summary(tmp_path, monk
         code, text = run(url, "--all-groups", "--json")
     assert code == 0
     assert [(each["name"], each["state"]) for each in json.loads(text)["groups"]] == [("b", "ok"), ("default", "ok")]
+
+
+@pytest.mark.parametrize("auto_join", [False, True])
+def test_voters_on_new_directories_are_named_and_do_not_count(tmp_path, auto_join):
+    with Deployment(tmp_path, auto_join=auto_join) as cluster:
+        cluster.start().client().propose(1)
+        cluster.sleep(1)
+        cluster.stop()
+        for id in IDS[1:]:
+            shutil.rmtree(tmp_path / id)
+        cluster.start().sleep(10)
+        cluster.forget_clients()
+        status = cluster.client().status()
+        assert status["quorum"] == {"needed": 2, "reachable": 1}
+        assert [(each["state"], each["up"]) for each in status["groups"]] == [("no quorum", 1)]
+        for node in status["nodes"][1:]:
+            (problem,) = node["problem_details"]
+            assert problem["code"] == "directory_empty" and "members recover" in problem["remedy"]
+
+
+def test_one_new_directory_of_three_needs_no_recovery():
+    status = merge_status("a", {1: {"voters": [1, 2, 3]}, 2: {}}, {3}, empty={3})
+    assert "members replace" in status["nodes"][2]["problem_details"][0]["remedy"]
+
+
+def test_a_restore_on_one_node_only_is_explained(tmp_path):
+    with Deployment(tmp_path) as cluster:
+        cluster.start().client().backup(tmp_path / "backup")
+        cluster.stop()
+        cluster.forget_clients()
+        for id in IDS:
+            shutil.rmtree(tmp_path / id)
+        restore(tmp_path / "backup", tmp_path / "n1", id="n1", peers=IDS)
+        cluster.start().sleep(5)
+        with pytest.raises(InvalidArgument, match="restore the same backup on the others"):
+            cluster.client().status()
+        assert any("from a backup" in text for text in cluster.nodes["n2"].status("a")["problems"])
+
+
+def test_a_backup_says_that_it_waits_for_a_leader(tmp_path, capsys):
+    with Deployment(tmp_path) as cluster:
+        client = cluster.start().client()
+        backup._await_leader(client, "a", 600)
+        assert not capsys.readouterr().err
+        cluster.stop("n2", "n3")
+        cluster.sleep(5)
+        with pytest.raises(Unavailable):
+            backup._await_leader(client, "a", 20)
+        assert "group a has no leader" in capsys.readouterr().err

@@ -9,12 +9,9 @@ every replica has each acknowledged write once.  A failure prints its seed and a
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import logging
 import random
 import sys
-import tempfile
 from collections import Counter
 from pathlib import Path
 
@@ -22,6 +19,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from raftplug import Settings
 from raftplug.errors import RaftplugError
+from support import seeded
 from support.deployment import IDS, Deployment, Ledger
 from support.fragile import HALF, Fragile, machine_of
 
@@ -139,20 +137,5 @@ def search(seed: int, root: Path) -> Counter[str]:
     return run.seen
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--start", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=100)
-    parser.add_argument("--log", action="store_true", help="show the nodes' logs")
-    given = parser.parse_args()
-    logging.basicConfig(level=logging.INFO if given.log else logging.CRITICAL + 1)
-    seen: Counter[str] = Counter()
-    for seed in range(given.start, given.start + given.seeds):
-        with tempfile.TemporaryDirectory() as root:
-            seen += search(seed, Path(root))
-    for event, count in sorted(seen.items()):
-        print(f"{count:5} {event}")
-
-
 if __name__ == "__main__":
-    main()
+    seeded.main(search, __doc__)

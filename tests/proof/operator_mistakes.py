@@ -9,12 +9,9 @@ write.  A failure prints its seed and acts.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import logging
 import random
 import sys
-import tempfile
 from collections import Counter
 from pathlib import Path
 
@@ -23,6 +20,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from raftplug import Client
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, Unavailable
 from raftplug.node.recovery import recover
+from support import seeded
 from support.deployment import Deployment, Ledger, Shredder
 
 ACTS = 14
@@ -222,20 +220,5 @@ def search(seed: int, root: Path) -> Counter[str]:
     return operator.verdicts
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--start", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=100)
-    parser.add_argument("--log", action="store_true", help="show the nodes' logs")
-    given = parser.parse_args()
-    logging.basicConfig(level=logging.INFO if given.log else logging.CRITICAL + 1)
-    verdicts: Counter[str] = Counter()
-    for seed in range(given.start, given.start + given.seeds):
-        with tempfile.TemporaryDirectory() as root:
-            verdicts += search(seed, Path(root))
-    for verdict, count in sorted(verdicts.items()):
-        print(f"{count:5} {verdict.removeprefix('do_')}")
-
-
 if __name__ == "__main__":
-    main()
+    seeded.main(search, __doc__)

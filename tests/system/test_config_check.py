@@ -4,6 +4,8 @@ import json
 import os
 import resource
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -196,3 +198,22 @@ def test_the_soft_limit_of_open_files_is_raised():
         assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= min(10_240, before[1])
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+@pytest.mark.parametrize(
+    ("values", "word"), [({"data_dir": "data/$id"}, "${id}?"), ({"id": "N1", "auto_join": True}, "case matters")]
+)
+def test_a_likely_slip_is_a_warning(check, values, word):
+    report = check(**values)
+    assert not report["errors"] and [word in each for each in report["warnings"]] == [True]
+
+
+@pytest.mark.parametrize(("in_file", "words"), [("python", ()), (None, ("--core", "python"))])
+def test_the_core_is_chosen_before_a_path_loads_a_plugin(write, in_file, words):
+    file = write(**VALID | {"core": in_file, "serve": "http://127.0.0.1:1?tokens=none"})
+    program = "import atexit, sys; atexit.register(lambda: print(sys.modules['raftplug.core'].name))\n"
+    program += "from raftplug.__main__ import main; main()"
+    environment = {name: value for name, value in os.environ.items() if name != "RAFTPLUG_CORE"}
+    command = [sys.executable, "-c", program, "node", "--config", file, *words]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    assert done.stdout == "python\n", done.stderr

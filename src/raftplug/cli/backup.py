@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from typing import TYPE_CHECKING, Any
+import time
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -14,6 +15,8 @@ from raftplug.ids import Id, listed
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
+
+_QUIET_S: Final = 3.0  # Longer than an ordinary election.
 
 
 @click.command("backup")
@@ -73,9 +76,10 @@ def command(
             with target.connect() as client, output.progress(f"backup of {group}") as progress:
                 try:
                     client.info(find_s)
+                    left = _await_leader(client, group, timeout)
                     if not (done or only or id is not None):
                         _warn_of_others(client, groups, find_s)
-                    done.append(client.backup(archive, id=id, timeout=timeout, progress=progress))
+                    done.append(client.backup(archive, id=id, timeout=left, progress=progress))
                 except (InvalidArgument, Unavailable) as error:
                     if len(groups) == 1:
                         raise
@@ -96,6 +100,19 @@ def command(
         for each in done:
             line = "{file}: group {group} up to entry {index}, {bytes:,} bytes, {digest:.16}"
             click.echo(line.format_map(each), err=streams)
+
+
+def _await_leader(client: Client, group: str, timeout: float) -> float:
+    """Wait until the group has a leader, and say so if that takes long.  Returns what is left of the timeout."""
+    until = time.monotonic() + timeout
+    try:
+        client.members(min(_QUIET_S, timeout))
+    except Unavailable:
+        if timeout <= _QUIET_S:
+            raise
+        output.note(f"group {group} has no leader; waiting up to {timeout:.0f} s (--timeout): see `raftplug status`")
+        client.members(max(0.0, until - time.monotonic()))
+    return max(0.0, until - time.monotonic())
 
 
 def _warn_of_others(client: Client, included: list[str], timeout: float) -> None:

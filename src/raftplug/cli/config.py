@@ -27,6 +27,7 @@ from raftplug.wire import cluster_key
 VARIABLES: Final = {name: f"RAFTPLUG_{name.upper()}" for name in OPTIONS}
 _SECRET_BYTES: Final = 64 << 10
 _REFERENCE: Final = re.compile(r"\$\$\{|\$\{([^{}]*)(\}?)")
+_BARE: Final = re.compile(r"(?<!\$)\$([A-Za-z_]\w*)")
 _BETWEEN_URLS: Final = re.compile(r"(?<![\s,])[\s,]+(?=[A-Za-z][A-Za-z0-9+.-]*://)")  # A URL may contain commas.
 _TRANSPORT: Final = ("redis", "url", "redis_file")  # Alternatives.
 
@@ -186,6 +187,9 @@ class Config:
             is_data = "?" in text[: found.start()] or re.match(r"[^/]*@", _REFERENCE.sub("", text[found.end() :]))
             return quote(os.fsencode(value), "") if OPTIONS[option] == "urls" and is_data else value
 
+        for name in _BARE.findall(text) if OPTIONS[option] != "urls" else ():  # A password may contain anything.
+            if name in ("id", "hostname") or name in self._environ:
+                self._warnings[f"{self.origin(option)}: ${name} is taken literally; did you mean ${{{name}}}?"] = None
         return _REFERENCE.sub(replace, text)
 
     def _referred(self, reference: str, option: str) -> str:

@@ -50,12 +50,13 @@ class _Groups:
 
     def change(self, action: str, id: Id) -> dict[str, _Members]:
         """Make a change in all groups, unless one of them refuses it."""
+        from raftplug.client.admin import LeaderTooOld
 
         def check(client: Client, timeout: float) -> _Members:
             try:
                 return client.change_members(action, id, timeout=timeout, force=self.force, dry_run=True)
-            except InvalidArgument as error:
-                if self.dry_run or "0.3.0" not in str(error):  # An earlier leader has no dry run.
+            except LeaderTooOld:
+                if self.dry_run:
                     raise
                 return {}
 

@@ -24,6 +24,7 @@ from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import from_fields
 from raftplug.wire.members import Members
 
+_NEEDS_RELEASE: Final = "needs a leader with raftplug 0.3.0 or later"
 _POLL_S: Final = 0.05
 """The pause before a request is repeated that was refused, or whose effect is not there yet."""
 _TRANSFER_AGAIN_S: Final = 1.0
@@ -91,7 +92,7 @@ class Admin:
             if not _is_unknown(error):
                 raise
             if dry_run:
-                raise _too_old("a dry run") from None
+                raise LeaderTooOld(f"a dry run {_NEEDS_RELEASE}") from None
         return self._repeat(action, ids, index, until)  # Such a leader checks nothing.
 
     def _repeat(self, action: str, ids: tuple[Id, ...], index: int, until: float) -> dict[str, list[Id]]:
@@ -109,7 +110,7 @@ class Admin:
         """See `Client.groups`."""
         rows = self._submit(self._loop.ask, timeout, ChangeMembers("groups", [], 0)).result()
         if isinstance(rows[-1], int):  # An earlier release answers with the members and their index.
-            raise _too_old("the list of groups")
+            raise LeaderTooOld(f"the list of groups {_NEEDS_RELEASE}")
         return [dict(zip(_GROUP_FIELDS, row, strict=True)) for row in sorted(rows)]
 
     def change_group(self, action: str, name: str, timeout: float | None) -> None:
@@ -296,5 +297,5 @@ def _is_unknown(error: InvalidArgument) -> bool:
     return any(f"'{mode}:" in str(error) for mode in _MODES.values())
 
 
-def _too_old(what: str) -> InvalidArgument:
-    return InvalidArgument(f"{what} needs a leader with raftplug 0.3.0 or later")
+class LeaderTooOld(InvalidArgument):
+    """The leader's release does not know the request."""

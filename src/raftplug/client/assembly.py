@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from raftplug import core as chosen_core
@@ -58,6 +59,7 @@ def make_loop(
     trust(cluster, keys)
     sender = core.Sender(own_id, NO_CLUSTER, bytes(16), 0, generator.getrandbits(63), keys[0] if keys else None)
     outbox = core.Outbox(cluster, sender, _FRAME_BYTES)
+    discovery = Discovery(group, keys, name)
     loop: ClientLoop = (construct or core.ClientLoop)(
         cluster=cluster,
         own_id=own_id,
@@ -67,12 +69,12 @@ def make_loop(
         wall_ms=wall_ms,
         sender=sender,
         outbox=outbox,
-        discovery=Discovery(group, keys, name),
+        discovery=discovery,
         decode_frame=decode_frame,
         boot_to_use=boot_to_use,
         info_in=info_in,
         new_wait=Waiting,
-        new_status_request=StatusRequest,
+        new_status_request=partial(StatusRequest, empty=discovery.empty_nodes),
     )
     releases = Releases(own_id, loop.nonce_of, loop.send_release)
     lanes = Lanes(outbox, sender.nonce, loop.patience_us, lambda: loop.now, releases.protocol_of, loop.on_progress)

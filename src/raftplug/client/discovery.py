@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from raftplug.ids import NO_CLUSTER, Id
+from raftplug.ids import NO_CLUSTER, Id, listed
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
 
 _DEAD_MS: Final = 30_000
 """A cluster whose newest record is so much older than another cluster's does not run any more."""
+_RENEWED_MS: Final = 5_000
+"""A node whose record is so much older than another node's has stopped renewing it."""
 
 _Cluster = tuple[bytes, bytes]  # `NodeRecord.names` and `NodeRecord.cluster_id`.
 
@@ -113,6 +115,13 @@ class Discovery:
         records = [record for record, node, is_ours in self._judged if is_ours and node and node.id == id]
         return any(record.get("version", "0.1.0") != "0.1.0" for record in records)
 
+    def empty_nodes(self) -> set[Id]:
+        """The nodes that run at this founded cluster's address on a directory that has never been part of it."""
+        nodes = [node for _, node, is_ours in self._judged if is_ours and node and node.names == self.names]
+        last = max((node.when_ms for node in nodes), default=0.0)
+        new = {node.id for node in nodes if not node.cluster_id and last - node.when_ms <= _RENEWED_MS}
+        return new.difference(self.nodes) if self.cluster_id else set()
+
     def _judge(self, directory: Iterable[Any]) -> list[_Judged]:
         """Parse and verify the records; most are the same as at the last look, and in the same place."""
         before, self._judged = self._judged, []
@@ -133,8 +142,15 @@ class Discovery:
             alive = [key for key in alive if key[0] == self.names]
         # A node that knows no cluster id belongs to a founded cluster of its names, or holds no acknowledged data.
         alive = [key for key in alive if key[1]] or alive
-        if len(alive) > 1:
-            one, other = (id or names for names, id in alive[:2])
+        if len(alive) > 1 and not alive[0][1]:
+            some, others = (listed(map(str, clusters[key])) for key in alive[:2])
+            self.conflict = (
+                f"group {self._group!r} is not founded, since {some} and {others} were started with different peers, "
+                "groups or backups: start all nodes alike, and if one was restored, restore the same backup on the "
+                "others; for two clusters, give one of them another group= or prefix="
+            )
+        elif len(alive) > 1:
+            one, other = (id for _, id in alive[:2])
             self.conflict = (
                 f"group {self._group!r} is served by two clusters, {one.hex()} and {other.hex()}: "
                 "give one of them another group= or prefix="

@@ -7,7 +7,7 @@ record, and the problems of the client's own transport.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from raftplug.client.status_groups import merge_groups
@@ -25,6 +25,13 @@ _SINCE_MS: Final = 1_000.0
 _OF_VOTERS: Final = ("voter_dead", "voter_unreachable")
 _NAMED: Final = 3
 _OURS: Final = "this client: "
+_LOST: Final = Problem("directory_empty", "runs on a new data directory, so it does not vote")
+_LOST_WITH_QUORUM: Final = Problem(
+    _LOST.code,
+    _LOST,
+    "Start it on its own data directory. If that is lost, so is the quorum: use `raftplug members recover` on the node "
+    "with the longest log, or restore a backup.",
+)
 
 
 def merge_status(
@@ -33,6 +40,7 @@ def merge_status(
     silent: set[Id],
     ages_ms: Mapping[Id, float] | None = None,
     problems: Sequence[str] = (),
+    empty: Collection[Id] = (),
 ) -> dict[str, Any]:
     """Merge the nodes' answers into one object, as `raftplug status --json` prints it.
 
@@ -42,6 +50,7 @@ def merge_status(
         silent: the nodes that did not answer; one is listed if it is a voter, or if no node answered.
         ages_ms: the age of each node's directory record, where it is known.
         problems: of the client's own transport, which may be why nodes are silent.
+        empty: the nodes that run on a new data directory.
     """
     leaders = [row for row in rows.values() if row.get("role") == "leader"]
     leader = max(leaders, key=lambda row: _measured(row, "term"), default=None)
@@ -58,11 +67,15 @@ def merge_status(
         name, count = followed.most_common(1)[0]
         if name is not None and name not in rows and count >= needed:
             leader_id = name
-    nodes = []
+    nodes, empty = [], set(empty).difference(rows)
     for id in sorted({*rows, *voters} if rows else silent, key=_order):
         row = rows.get(id)
         if row is None:
-            nodes.append(_silent_row(id, rows, (ages_ms or {}).get(id), problems, reference) | _host(id, {}, reference))
+            silent_row = _silent_row(id, rows, (ages_ms or {}).get(id), problems, reference)
+            if id in empty:
+                is_lost = needed is not None and len(set(voters) - empty) < needed
+                silent_row |= columns(fitted([_LOST_WITH_QUORUM if is_lost else _LOST], reference))
+            nodes.append(silent_row | _host(id, {}, reference))
             continue
         shown = {column: row.get(column) for column in COLUMNS}
         if shown["role"] == "follower":  # Show whether it votes, and whether it holds a state.
@@ -92,6 +105,7 @@ def merge_status(
             node["liveness"] = _state(rows, node["id"])
     # A node that at least one other node hears counts as reachable, unless its replica has stopped.
     running = [id for id in voters if all(each.code != "group_failed" for each in problems_in(rows.get(id, {})))]
+    running = [id for id in running if id not in empty]
     reachable = sum(id in rows or is_heard(rows, id) for id in running) if voters or not rows else None
     return {
         "group": group,
@@ -100,11 +114,11 @@ def merge_status(
         **{name: reference[name] for name in INFO if name in reference},
         "quorum": {"needed": needed, "reachable": reachable},
         "nodes": nodes,
-        **_cluster(rows, reference),
+        **_cluster(rows, reference, empty),
     }
 
 
-def _cluster(rows: Mapping[Id, dict[str, Any]], reference: Mapping[str, Any]) -> dict[str, Any]:
+def _cluster(rows: Mapping[Id, dict[str, Any]], reference: Mapping[str, Any], empty: set[Id]) -> dict[str, Any]:
     """The fields that only nodes from release 0.3.0 on report."""
     described = [row for row in (reference, *rows.values()) if "overview" in row]
     if not described:
@@ -113,7 +127,7 @@ def _cluster(rows: Mapping[Id, dict[str, Any]], reference: Mapping[str, Any]) ->
         "cluster": described[0].get("cluster"),
         "waiting": all(row.get("waiting") for row in rows.values()),
         "backup_ms": _number(described[0], "backup_ms"),
-        **merge_groups(rows),
+        **merge_groups(rows, empty),
     }
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from raftplug.ids import Id
@@ -26,8 +26,11 @@ def is_pending(answer: Mapping[str, Any]) -> bool:
     return answer.get("overview", {}) is None
 
 
-def merge_groups(answers: Mapping[Id, dict[str, Any]]) -> dict[str, Any]:
-    """The fields "groups" and "group_count" of a status; [] and None if no node has sent a summary."""
+def merge_groups(answers: Mapping[Id, dict[str, Any]], empty: Collection[Id]) -> dict[str, Any]:
+    """The fields "groups" and "group_count" of a status; [] and None if no node has sent a summary.
+
+    The nodes in `empty` run on a new data directory: they are heard, but do not vote.
+    """
     summaries = {id: found for id, answer in answers.items() if (found := _read(answer.get("overview")))}
     merged = []
     for name in {name for summary in summaries.values() for name in summary.rows}:
@@ -45,7 +48,9 @@ def merge_groups(answers: Mapping[Id, dict[str, Any]]) -> dict[str, Any]:
             best = best._replace(state="degraded")
         if best.up is not None:  # A node with a failed replica is still heard.
             running = [id for id in best.voters if id not in views or views[id].state != "failed"]
-            best = best._replace(up=min(best.up, len(running)))
+            up = min(best.up, len(set(running).difference(empty)))
+            is_lost = best.state == "no leader" and bool(empty) and 2 * up <= len(best.voters)
+            best = best._replace(up=up, state="no quorum" if is_lost else best.state)
         merged.append((best, problems))
     merged.sort(key=lambda each: rank(each[0]))
     count = max([len(merged), *(summary.total for summary in summaries.values())]) if summaries else None

@@ -24,10 +24,14 @@ class StatusRequest:
         future: gets the merged object, or Unavailable.
         deadline: of the loop's clock, microseconds.
         timeout_us: the election timeout, microseconds.
+        empty: returns the nodes that run on a new data directory, and so cannot answer.
     """
 
-    def __init__(self, group: str, future: Future, deadline: int, timeout_us: int) -> None:
+    def __init__(
+        self, group: str, future: Future, deadline: int, timeout_us: int, empty: Callable[[], set[Id]] = set
+    ) -> None:
         self.future = future
+        self._empty = empty
         self._group = group
         self._deadline = deadline
         self._timeout_us = timeout_us
@@ -82,7 +86,7 @@ class StatusRequest:
             self._give_up_at = min(self._deadline, now + 2 * self._timeout_us)
         if self._is_over(now):
             if self._rows or self._silent:
-                merged = merge_status(self._group, self._rows, self._silent, ages_ms(), problems())
+                merged = merge_status(self._group, self._rows, self._silent, ages_ms(), problems(), self._empty())
                 self.future.set_result(merged)
             else:
                 self.future.set_exception(Unavailable(explain()))
@@ -99,7 +103,8 @@ class StatusRequest:
 
     def _has_hope(self) -> bool:
         """Whether a silent node is heard by another, or a summary is under way."""
-        return any(is_heard(self._rows, id) for id in self._silent) or any(map(is_pending, self._rows.values()))
+        awaited = self._silent - self._empty()
+        return any(is_heard(self._rows, id) for id in awaited) or any(map(is_pending, self._rows.values()))
 
     def _ask(self, id: Id, requester: Requester) -> None:
         answer = Future()

@@ -122,6 +122,9 @@ class Founding:
             raise InvalidArgument(
                 f"{self.id!r} itself is missing in peers=: list all initial members, the same on every node"
             )
+        for peer in self.peers if self.id not in self.peers else ():
+            if str(peer) != str(self.id) and str(peer).casefold() == str(self.id).casefold():
+                _logger.warning("%s joins as a further member, beside %s in peers=: case matters", self.id, peer)
         if self.bootstrap and self.join:
             raise InvalidArgument("give bootstrap=True to found a cluster, or join=True to become a member of one")
 
@@ -174,8 +177,7 @@ class Founding:
             names = self._found(survey)
         else:
             names, self._joins = self._find(survey), True
-        self._check_name(survey, names)
-        members = [node for node in survey.nodes() if node.names == names and node.cluster_id]
+        members = self._admitting(survey, names)
         if (
             members
             and self.peers
@@ -188,11 +190,12 @@ class Founding:
             raise id_in_use(self.id)
         return names
 
-    def _check_name(self, survey: _Survey, names: bytes) -> None:
-        """Refuse to enter the running cluster at this address if it has another name."""
+    def _admitting(self, survey: _Survey, names: bytes) -> list[NodeRecord]:
+        """The nodes of the cluster at this address.  Raises WrongDirectory if it runs, and has another name."""
         nodes = [node for node in survey.nodes() if node.names == names and node.cluster_id]
         if nodes and not admits(nodes, self.name) and any(survey.running(nodes)):
             raise other_cluster(next(iter(self.groups)), nodes, self.name)
+        return nodes
 
     def _found(self, survey: _Survey) -> bytes:
         """The own names, or those of the cluster to join instead."""
@@ -202,7 +205,7 @@ class Founding:
         rivals = [node for node in founded if node.names != names or (len(self.peers) == 1 and node.id != self.id)]
         for node in survey.running(rivals):
             if not self.auto_join:
-                self._check_name(survey, node.names)
+                self._admitting(survey, node.names)
                 raise self._served_by(node)
             self._joins = True
             return self._find(survey)

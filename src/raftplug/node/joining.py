@@ -113,6 +113,7 @@ class Joining:
         self._is_automatic = False
         self._may_be_lost = False  # With `auto_join`: all logs may still be empty.
         self._recorded: dict[Id, set[str]] = {}  # The groups of the other nodes whose record has a cluster id.
+        self._elsewhere: set[Id] = set()  # The nodes whose record has another address.
         self._applications: dict[str, _Application] = {}
         self._filtered: dict[str, tuple[Receive, Receive]] = {}  # The filter, and what it stands in front of.
         self._logged: set[str] = set()
@@ -147,6 +148,7 @@ class Joining:
         self._unfilter()
         self._recorded, nodes = {}, believed(self._cluster.directory(), self._drivers, self._keys)
         self._founded = [node for node in nodes if node.cluster_id and node.nonce != self._storage.identity.nonce]
+        self._elsewhere = {node.id for node in nodes if node.names != self._identity.names}
         seen = self._first_seen
         self._first_seen = {
             (each.names, each.id): seen.get((each.names, each.id), each.when_ms) for each in self._founded
@@ -247,6 +249,8 @@ class Joining:
             return f"its data directory is new, and the cluster exists already on {listed(map(str, founded))}"
         others = [id for id in driver.raft.configuration.voters if id != self._id]
         if self._is_automatic and (absent := [str(id) for id in others if not self._identity.has_heard(id)]):
+            if unlike := [str(id) for id in others if id in self._elsewhere and str(id) in absent]:
+                return f"it waits for {listed(unlike)}, which was started with other peers or groups, or from a backup"
             return f"it waits for {listed(absent)}, which may hold the cluster's data"
         return None
 

@@ -47,7 +47,7 @@ from raftplug.storage.place import note_place
 from raftplug.transport.cluster import Cluster, Servers, transport_url, with_defaults
 from raftplug.transport.key_policy import unsigned
 from raftplug.transport.memory import MemoryCluster, clock_of
-from raftplug.urls import Several, scheme_of
+from raftplug.urls import REDIS_SCHEMES, Several, scheme_of
 from raftplug.wire.cluster_key import KeyInput, cluster_keys
 from raftplug.wire.description import cluster_name
 
@@ -334,7 +334,7 @@ class Node(forks.OfOneProcess):
         scheme = scheme_of(self._url) if self._url else None
         loop.health.host = Host(
             data_dir=self._data_dir,
-            transport="redis" if scheme and scheme.startswith(("redis", "valkey", "unix")) else scheme,
+            transport="redis" if scheme in REDIS_SCHEMES else scheme,
             auto_join=self._founding.auto_join,
             reporters=self._reporters,
             problems=self._problems,
