@@ -49,6 +49,7 @@ def test_an_entry_of_an_older_term_is_not_committed_by_counting_replicas(core: A
     logs = {1: [1, 2], 2: [1, 2], 3: [1], 4: [1], 5: [1, 3]}
     net = Net(core, 5, {id: Disk(core, terms) for id, terms in logs.items()})
     net.rafts[1].step(net.message(APPEND_RESPONSE, 3), 2)  # Hears of term 3.
+    net.pump(1)
     net.cut = {5}
     net.campaign(1)
     net.deliver(lambda source, target, message: message.kind not in (APPEND, APPEND_RESPONSE))

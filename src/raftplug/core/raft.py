@@ -685,6 +685,8 @@ class Raft:
         self.draw_election_timer()
         if not self._may_campaign() or self.term >= HIGHEST:
             return
+        if self._durable_term != self.term:
+            return  # On a disk that hangs it cannot win, and its rising term would end the campaigns of others.
         self.role = PRE_CANDIDATE
         self.leader = None
         self._votes = {self.id}

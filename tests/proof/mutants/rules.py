@@ -367,6 +367,14 @@ MUTANTS = (
         tests=(_SHIPPED + "a_restart_goes_by_the_members_in_the_log_not_by_those_of_the_start[python]",),
     ),
     Mutant(
+        "a replica whose disk hangs campaigns again and again",
+        RAFT,
+        "Raft._campaign",
+        "if self._durable_term != self.term:",
+        "if False:",
+        tests=(_STORY + "[python-hanging_disk_campaigns_once]",),
+    ),
+    Mutant(
         "learner campaigns",
         RAFT,
         "Raft._campaign",
