@@ -257,10 +257,16 @@ def test_a_spawned_loop_ends_with_the_cluster():
 def test_a_thread_that_blocks_outside_the_clock_is_reported_with_its_stack(monkeypatch):
     reported, messages = threading.Event(), []
     monkeypatch.setattr(clock, "_STALL_S", 0.1)
-    monkeypatch.setattr(clock._logger, "warning", lambda text, *rest: (messages.append(text % rest), reported.set()))
+
+    def warn(text, *rest):
+        if "reported.wait(60)" in text % rest:  # On a busy machine, the start of the nodes is reported too.
+            messages.append(text % rest)
+            reported.set()
+
+    monkeypatch.setattr(clock._logger, "warning", warn)
     with VirtualCluster(Counter):
         assert reported.wait(60)
-    assert "MainThread" in messages[0] and "reported.wait(60)" in messages[0]
+    assert "MainThread" in messages[0]
 
 
 def test_misuse_is_refused_with_a_remedy():

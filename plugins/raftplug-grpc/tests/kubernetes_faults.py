@@ -15,7 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPSConnection
 
-from etcd_nodes import etcdctl, free_ports, nodes, running, wait_until
+from etcd_nodes import etcdctl, free_ports, nodes, running
+
+from support.waiting import wait_until
 
 MAPS = "/api/v1/namespaces/default/configmaps"
 TOKEN = secrets.token_hex()

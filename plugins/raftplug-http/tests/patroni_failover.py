@@ -29,10 +29,10 @@ import click
 
 from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.ports import free_ports
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 
+from support.ports import free_ports
 from support.waiting import wait_until
 
 IDS = ("n1", "n2", "n3")

@@ -32,6 +32,10 @@ def check_rows(cluster, ids, expected):
         assert dict(cluster.client.read(query, 60, at=id)["rows"]) == expected, id
 
 
+def problems_of(cluster, id):
+    return next(node["problems"] for node in cluster.client.status()["nodes"] if node["id"] == id)
+
+
 def full_disk():
     with NodeProcesses("sqlite") as cluster:
         small, db = cluster.directory / "n4", connect(cluster.client, autocommit=True)
@@ -44,11 +48,10 @@ def full_disk():
         db.execute("CREATE TABLE t(v, data)")
         for _ in range(700):
             db.execute(INSERT)
-        assert cluster.nodes["n4"].process.wait(60) != 0
         print(cluster.nodes["n4"].wait_for_line("disk is full"))
         check_rows(cluster, ("n1", "n2", "n3"), {apsw.sqlite_lib_version(): 700})
         subprocess.check_call(["mount", "-o", "remount,size=600m", small])
-        cluster.start("n4")
+        wait_until(lambda: not problems_of(cluster, "n4"), "n4 resumes by itself")
         check_rows(cluster, cluster.nodes, {apsw.sqlite_lib_version(): 700})
 
 

@@ -147,7 +147,8 @@ class Discovery:
             self.conflict = (
                 f"group {self._group!r} is not founded, since {some} and {others} were started with different peers, "
                 "groups or backups: start all nodes alike, and if one was restored, restore the same backup on the "
-                "others; for two clusters, give one of them another group= or prefix="
+                f"others; if {alive[0][0].hex()} and {alive[1][0].hex()} are two clusters, give one of them "
+                "another group= or prefix="
             )
         elif len(alive) > 1:
             one, other = (id for _, id in alive[:2])

@@ -283,12 +283,6 @@ class Founding:
         first = chosen_core.Configuration(tuple(peers if founds else ()))
         if new:
             storage.create_all(new, codec.encode(first.plain()))
-        needed = first_group(storage)
-        if storage.identity.cluster_id == NO_CLUSTER and needed not in self.groups and storage.has_entries(needed):
-            raise InvalidArgument(
-                f"the data directory has the group {needed!r}, which the new cluster needs for its first election: "
-                "start the nodes with it, or restore only the groups that you want"
-            )
         for group in self.groups if peers and not self.join else ():
             stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
             if stored.voters and set(peers) != set(stored.members()):
@@ -305,6 +299,15 @@ class Founding:
                     f"the data directory has no group {group!r}; its groups are: {listed(carried)}; to add one, give "
                     f"bootstrap=True and peers=, or run `raftplug groups add {group}` first"
                 )
+
+    def check_first(self, storage: Storage) -> None:
+        """Refuse to start without the group that must fix the cluster's id."""
+        needed = first_group(storage)
+        if storage.identity.cluster_id == NO_CLUSTER and needed not in self.groups and storage.has_entries(needed):
+            raise InvalidArgument(
+                f"the data directory has the group {needed!r}, which the new cluster needs for its first election: "
+                "start the nodes with it, or restore only the groups that you want"
+            )
 
     def _what(self) -> str:
         first = next(iter(self.groups))

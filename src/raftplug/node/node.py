@@ -278,6 +278,7 @@ class Node(forks.OfOneProcess):
             with self._machines.opening(self.id):
                 loop = self._make_loop(storage, cluster, store, thread)
                 self._founding.check_added(carried, loop.registry.groups.is_listed)
+                self._founding.check_first(storage)
                 self._loop = loop
                 storage.begin()  # Last: a start that is refused has written nothing.
         except BaseException as error:

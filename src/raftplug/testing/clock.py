@@ -69,7 +69,7 @@ class VirtualClock(Clock):
         self._expected: list[int] = []  # A heap of the times at which clients' sleeps end.
         self._outer: list[Clock] = []  # Of each open `with` block, the clock that its thread had before.
         self._stalled_us = -1  # The time when a waiter last looked.
-        self._report_at = math.inf
+        self._stalled_at = self._report_after = 0.0  # In real time: since when it stands, and the next warning, s.
         self.now_us = lambda: self._now_us
         self.monotonic = self.boottime = lambda: self._now_us / 1e6
         self.wall_ms = lambda: (self._epoch_us + self._now_us) // 1000
@@ -138,17 +138,18 @@ class VirtualClock(Clock):
                 self._report_stall()
 
     def _report_stall(self) -> None:
-        """Warn once of a thread that blocks on something else.  It is no error, since a debugger does that, too."""
+        """Warn, ever more rarely, of a thread that blocks on something else.  It is no error: a debugger does, too."""
         with self._mutex:
             if self._now_us != self._stalled_us:
-                self._stalled_us, self._report_at = self._now_us, time.monotonic() + _STALL_S
-            if time.monotonic() < self._report_at:
+                self._stalled_us, self._stalled_at, self._report_after = self._now_us, time.monotonic(), _STALL_S
+            seconds = self._report_after
+            if time.monotonic() < self._stalled_at + seconds:
                 return
-            self._report_at = math.inf
+            self._report_after *= 4
             frames = sys._current_frames()  # Rarely: before Python 3.12 it can deadlock with a thread that starts.
             running = {each.name: frames[each.ident] for each in self._running if each.ident in frames}
         for name, frame in running.items():
-            _logger.warning(_STALLED, name, _STALL_S, "".join(traceback.format_stack(frame, 8)))
+            _logger.warning(_STALLED, name, seconds, "".join(traceback.format_stack(frame, 8)))
 
     def _enqueue(
         self, is_ready: Callable[[], object], until_us: float, is_routine: bool, thread: threading.Thread | None

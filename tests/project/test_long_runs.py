@@ -1,0 +1,21 @@
+"""The scripts of `.ci/long` run rarely, so a broken import would go unnoticed."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+LONG = ROOT / ".ci" / "long"
+SCRIPTS = re.findall(r"^((?:tests|plugins)/\S+\.py)", LONG.read_text(), re.MULTILINE) if LONG.exists() else []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_script_of_the_long_runs_can_be_imported(script):
+    path = ROOT / script
+    program = f"import sys; sys.path[0] = sys.argv[1]; import {path.stem}"
+    done = subprocess.run([sys.executable, "-c", program, path.parent], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
