@@ -57,6 +57,12 @@ def test_seeds_that_once_failed_pass(seed: int) -> None:
     assert Simulation(seed, nodes=5, events=8_000).run().violation is None
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "nodes", "faults"), [(1, 3, ("slow_disk", "isolate")), (60, 5, ("diverge",))])
+def test_seeds_with_chosen_faults_that_once_failed_pass(seed, nodes, faults):
+    assert Simulation(seed, nodes=nodes, faults=faults).run().violation is None
+
+
 @pytest.mark.parametrize("seed", _seeds(2, 12))
 def test_the_same_seed_gives_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     python, cython = (

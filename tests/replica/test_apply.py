@@ -353,9 +353,10 @@ def test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_
     world.machines[odd].flipped = 1  # type: ignore[attr-defined]
     world.until(lambda: work(world, 1) or odd in named(world))
     driver = world.nodes[odd].drivers[GROUP]
-    before = driver.raft.snapshot_index
+    before, asked, create = driver.raft.snapshot_index, [], world.machines[odd].create_snapshot
+    world.machines[odd].create_snapshot = lambda *place: asked.append(place) or create(*place)
     work(world, 50)
-    assert driver.raft.snapshot_index == before < world.raft(leader).snapshot_index
+    assert not asked and driver.raft.snapshot_index == before < world.raft(leader).snapshot_index
     world.cut.add(odd)
     work(world, 50)
     world.machines[odd].flipped = 0  # type: ignore[attr-defined]

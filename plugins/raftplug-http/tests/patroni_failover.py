@@ -227,4 +227,8 @@ def main(rounds: int, patroni: str, keep: bool) -> None:
 
 
 if __name__ == "__main__":
+    if os.geteuid() == 0 and not Path("/dev/shm").stat().st_mode & 0o002:
+        # Patroni, as the user postgres, needs semaphores for an election: these processes get a /dev/shm of their own.
+        mounted = 'mount -t tmpfs -o size=256m,mode=1777 tmpfs /dev/shm && exec "$@"'
+        os.execvp("unshare", ["unshare", "--mount", "sh", "-c", mounted, "sh", sys.executable, *sys.argv])
     main()

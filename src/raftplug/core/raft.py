@@ -683,10 +683,8 @@ class Raft:
     def _campaign(self) -> None:
         """Ask the voters whether they would vote for this replica, without raising the term (Ongaro 2014 §9.6)."""
         self.draw_election_timer()
-        if not self._may_campaign() or self.term >= HIGHEST:
-            return
-        if self._durable_term != self.term:
-            return  # On a disk that hangs it cannot win, and its rising term would end the campaigns of others.
+        if not self._may_campaign() or self.term >= HIGHEST or self._durable_term != self.term:
+            return  # The last: on a disk that hangs it cannot win, and its rising term would end others' campaigns.
         self.role = PRE_CANDIDATE
         self.leader = None
         self._votes = {self.id}

@@ -370,8 +370,8 @@ MUTANTS = (
         "a replica whose disk hangs campaigns again and again",
         RAFT,
         "Raft._campaign",
-        "if self._durable_term != self.term:",
-        "if False:",
+        " or self._durable_term != self.term",
+        "",
         tests=(_STORY + "[python-hanging_disk_campaigns_once]",),
     ),
     Mutant(
