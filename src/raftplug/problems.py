@@ -134,6 +134,11 @@ CODES: Final = {
         "The state is at or close to its quota, so writes that add data are refused.",
         "Delete data, or raise max_state_bytes on every node.",
     ),
+    "transaction_blocks": _Code(
+        "An SQL transaction has been open for over two seconds, and others wait for it.",
+        "Commit or roll back in the named process, or end it with `raftplug sql kill ID`. Set idle_timeout to prevent "
+        "this.",
+    ),
     "entries_lost": _Code(
         "A member has lost entries that it had acknowledged.", "Replace that member with `raftplug members replace`."
     ),

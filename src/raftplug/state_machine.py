@@ -145,7 +145,8 @@ class StateMachine:
     node calls once, after all other calls.
 
     A machine may define `state_sizes()`, which returns `{"state": bytes, "history": bytes}` for `status`.  The event
-    loop calls it, possibly while another method runs: only read counters there.  It may also define `state_gauges()`,
+    loop calls it, possibly while another method runs: only read counters there.  The same holds for
+    `state_problems()`, which returns `raftplug.problems.Problem`s for `status`.  It may also define `state_gauges()`,
     which yields `raftplug.Gauge`s for the metrics and the status page, and is called like `query`.
     """
 

@@ -44,13 +44,14 @@ class Area(NamedTuple):
     skipped: tuple[str, ...] = ()
 
 
+SQLITE = ("engine", "functions", "loaded", "machine", "operations", "permissions", "turns", "writer")
 AREAS = {
     "queue": Area(
         [f"raftplug_queue/machine/{name}.py" for name in ("holders", "queue", "requests", "routes", "store", "views")],
         ["plugins/raftplug-queue/tests/test_queue_machine*.py"],
     ),
     "sqlite": Area(
-        [f"raftplug_sqlite/{name}.py" for name in ("engine", "machine", "turns", "writer")],
+        [f"raftplug_sqlite/{name}.py" for name in SQLITE],
         ["plugins/raftplug-sqlite/tests/test_sql_machine*.py"],
     ),
     "members": Area(

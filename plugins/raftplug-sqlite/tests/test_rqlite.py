@@ -90,7 +90,7 @@ def test_results_have_rqlites_forms(port):
     assert results(port, "execute", writes) == [{"last_insert_id": id, "rows_affected": 1} for id in (1, 2)]
     head = {"columns": ["id", "v", "b"], "types": ["integer", "text", "blob"]}
     assert results(port, "query", ["select * from t", "select * from t where 0", "select * from no", insert(5)]) == [
-        {**head, "values": [[1, "é", "AP8="], [2, "x'00'", None]]},
+        {**head, "values": [[1, "é", "AP8="], [2, "AA==", None]]},
         head,
         {"error": "no such table: no"},
         {"error": "attempt to change database via query operation"},

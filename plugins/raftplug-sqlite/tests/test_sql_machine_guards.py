@@ -8,6 +8,7 @@ from pathlib import Path
 import apsw
 import pytest
 from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, STRIDE, Engine
+from raftplug_sqlite.functions import Functions
 from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.turns import LEASE_US
 from sql_oracle import COUNT, execute
@@ -21,9 +22,10 @@ CHILD = "create table c(a references t(a) {})"
 class Replica:
     """A machine whose table `t(a unique)` has the row 1."""
 
-    def __init__(self, directory, **options):
+    def __init__(self, directory, version, **options):
         self.directory = Path(tempfile.mkdtemp(dir=directory))
         self.machine, self.at = Machine(self.directory, "n", options), ApplyContext()
+        self.at.version = version
         self("create table t(a unique)", "insert into t values(1)")
 
     def apply(self, op, **fields):
@@ -69,11 +71,11 @@ class Replica:
         return self.apply("stage", ticket=ticket, data=data) or self.apply("replace", ticket=ticket)
 
 
-@pytest.fixture
-def make(tmp_path, monkeypatch):
+@pytest.fixture(params=[1, Machine.version], ids=["revision 1", "revision 2"])
+def make(tmp_path, monkeypatch, request):
     monkeypatch.chdir(tmp_path)
     made = []
-    yield lambda **options: made.append(Replica(tmp_path, **options)) or made[-1]
+    yield lambda **options: made.append(Replica(tmp_path, request.param, **options)) or made[-1]
     for each in made:
         each.machine.close()
 
@@ -108,7 +110,7 @@ def insert(value):
     ],
 )
 def test_a_field_is_accepted_up_to_its_limit_and_in_its_type_only(db, limit, field, good, bad):
-    limit("machine.MAX_STATEMENTS", 2)
+    limit("operations.MAX_STATEMENTS", 2)
     for value in good:
         assert all("error" not in each for each in db.apply(**execute("select 1") | {field: value}))
     for value in bad:
@@ -317,10 +319,11 @@ def test_a_missing_parameter_and_the_limit_of_steps_are_named(db):
     assert "max_state_bytes" in db(insert("zeroblob(50000)"))[0]["message"]
 
 
-def test_the_last_rowid_and_changes_pass_over_reads_and_errors(db):
+def test_the_last_rowid_and_changes_pass_over_reads(db):
     ask = "select last_insert_rowid(), changes()"
     results = db(ask, insert("2), (3"), "select 1", insert(1), ask, ask, atomic=False, last=[7, 8])
-    assert [results[each]["rows"] for each in (0, 4, 5)] == [[[7, 8]], [[3, 2]], [[3, 2]]]
+    changes = 2 if db.at.version == 1 else 0  # In SQLite, a failed statement has changed no row.
+    assert [results[each]["rows"] for each in (0, 4, 5)] == [[[7, 8]], [[3, changes]], [[3, changes]]]
     assert results[2]["changes"] == 0
     assert db(insert("4), (5"), "select 1", ask)[-1]["rows"] == [[5, 2]]
 
@@ -348,7 +351,7 @@ def test_a_transaction_that_a_query_rolled_back_on_one_replica_is_rebuilt(db, mo
     ticket = db.begin()
     db(insert(2), ticket=ticket)
     with monkeypatch.context() as patch:
-        patch.setattr(Engine, "run", lambda engine, *_: engine.rollback())  # As SQLite may, when memory runs out.
+        patch.setattr(Engine, "run", lambda engine, *_: engine.rollback() or {})  # As SQLite may, when memory runs out.
         db.query("select 1", ticket=ticket)
     if snapshot:
         db.reload()
@@ -361,7 +364,7 @@ def test_a_snapshot_has_the_whole_transaction_although_rebuilding_it_failed(db, 
     db(insert(2), ticket=ticket)
     db(insert(3), ticket=ticket)
     with monkeypatch.context() as patch:
-        patch.setattr(Engine, "run", lambda *_: 1 / 0)
+        patch.setattr(Engine, "run", lambda *_, **__: 1 / 0)
         for _ in ("the query", "the rebuilding"):
             with pytest.raises(ZeroDivisionError):
                 db.query("select 1", ticket=ticket)
@@ -420,8 +423,9 @@ def test_equal_columns_of_a_subquery_have_the_same_names_on_every_replica(db):
     assert db("select " + ", ".join(f'1 as "{name}"' for name in chosen))[0]["columns"] == chosen
 
 
+@pytest.mark.parametrize("make", [1], indirect=True)
 def test_every_random_number_has_an_absolute_value(db, monkeypatch):
-    monkeypatch.setattr(Engine, "_random", lambda *_: (-(2**63)).to_bytes(8, signed=True))
+    monkeypatch.setattr(Functions, "_random", lambda *_: (-(2**63)).to_bytes(8, signed=True))
     assert db("select abs(random())")[0]["rows"] == [[2**63 - 1]]
 
 
@@ -521,7 +525,7 @@ def test_the_damage_of_a_file_is_named(db, damage, text):
 
 
 def test_a_file_that_its_check_cannot_finish_is_refused(db, limit):
-    limit("writer.MAX_STEPS", 1)
+    limit("loaded.MAX_STEPS", 1)
     assert "steps" in db.load(f"create table t(a); {COUNT.format(2000)} insert into t select n from r")["message"]
 
 

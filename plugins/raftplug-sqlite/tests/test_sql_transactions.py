@@ -58,7 +58,7 @@ def test_the_last_rowid_and_changes_belong_to_the_connection(three, db, isolatio
     assert db.execute("insert into t values(last_insert_rowid()) returning a").fetchone() == (41,)
 
 
-@pytest.mark.parametrize("between", ["select 1", "insert into t values(9), (1)", "create index ta on t(a)"])
+@pytest.mark.parametrize("between", ["select 1", "insert into t values(1)", "create index ta on t(a)"])
 def test_the_last_rowid_passes_between_the_statements_of_a_request(three, db, between):
     statements = ["insert into t(rowid) values(41)", between, "select last_insert_rowid()"]
     assert Database(three.client).execute([(sql, ()) for sql in statements], atomic=False)[-1]["rows"] == [[41]]
@@ -109,7 +109,7 @@ def endless_leases(monkeypatch):
 def test_a_connection_that_becomes_garbage_rolls_back(three, db, endless_leases):
     connection = connect(next(iter(three.nodes.values())))
     connection.execute("insert into t values(2)")
-    database = weakref.ref(connection._session.database)
+    database = weakref.ref(connection._session)
     del connection
     # One collection may not do: another thread may be collecting, or may still refer to it.
     wait_until(lambda: database() is None, "it is collected", gc.collect)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftplug.constants import LEADER, LIMIT, ROLE_NAMES
 from raftplug.core.error_texts import DIVERGED_REMEDY
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     from raftplug.replica.versions import Versions
     from raftplug.replica.waits import Waits
     from raftplug.settings import Settings
+
+_MOST_OF_MACHINE: Final = 10
 
 
 class _Driver(Protocol):
@@ -158,6 +161,9 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     state, quota = sizes.get("state", 0), sizes["quota"]
     if quota and quota - state <= min(driver.settings.max_transition_bytes, quota // 10):
         yield Problem("quota_reached", f"the state uses {state:,} bytes of its quota of {quota:,}")
+    with suppress(Exception):  # As in `_sizes`.
+        own = islice(driver.applier.machine.state_problems(), _MOST_OF_MACHINE)
+        yield from [each for each in own if isinstance(each, Problem)]
     entries = driver.applied - raft.log.base_index
     if not driver.applier.abilities.snapshots and entries > driver.settings.snapshot_entries > 0:
         yield Problem("no_snapshots", "the state machine makes no snapshots: the log is never compacted")

@@ -9,10 +9,12 @@ from raftplug import hookimpl
 if TYPE_CHECKING:
     from raftplug_sqlite.dbapi import *  # noqa: F403
 
+_LOWER_CASE = ("__all__", "connect", "apilevel", "paramstyle", "threadsafety", "register_adapter", "register_converter")
+
 
 def _public(name: str) -> Any:
     # Every raftplug process imports this module, so the rest is loaded on demand.
-    if name[:1].isupper() or name in ("__all__", "connect", "apilevel", "paramstyle", "threadsafety"):
+    if name[:1].isupper() or name in _LOWER_CASE:
         return getattr(import_module("raftplug_sqlite.dbapi"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

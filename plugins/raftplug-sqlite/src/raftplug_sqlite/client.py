@@ -1,138 +1,123 @@
 """Calls of the sqlite machine, for threads and for asyncio."""
 
+import math
 import os
+import socket
 import sqlite3
-import threading
 import time
-import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import IO, Any
 
+import msgpack
+
 from raftplug import Client, Consistency, Node
-from raftplug.errors import RaftplugError, Unavailable
+from raftplug.errors import OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed, Unavailable
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
-from raftplug.kit.state import unpacked
-from raftplug_sqlite.engine import last_after
-from raftplug_sqlite.turns import LEASE_US
+from raftplug_sqlite import scripts
+from raftplug_sqlite.errors import TransactionEnded, exception_of
+from raftplug_sqlite.errors import checked as checked
+from raftplug_sqlite.foreign_keys import plan
+from raftplug_sqlite.leases import LEASE_S, Lease
+from raftplug_sqlite.pages import Pages, Progress, is_too_new
+from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, failure, last_after, nothing
 
 __all__ = ["AsyncDatabase", "Database", "TransactionEnded"]
 
-Result = dict[str, Any]
-Progress = Callable[[int], object] | None
 STEPS = 100_000_000
-_LEASE = LEASE_US / 1e6
-_EXIT_S = 1.0
-
-
-class TransactionEnded(sqlite3.OperationalError):
-    """The transaction was rolled back.  Call `rollback`, and run it again."""
-
-
-_ERRORS: dict[str, type[sqlite3.Error]] = {
-    **dict.fromkeys(("ConstraintError", "MismatchError"), sqlite3.IntegrityError),
-    **dict.fromkeys(("BindingsError", "TypeError", "ValueError"), sqlite3.ProgrammingError),
-    **dict.fromkeys(("TooBigError", "OverflowError"), sqlite3.DataError),
-    "NotADBError": sqlite3.DatabaseError,
-    "Ended": TransactionEnded,
-}
-
-
-def checked(result: Result) -> Result:
-    """Return a result, or raise its error as an exception of sqlite3."""
-    if "error" in result:
-        raise _ERRORS.get(result["error"], sqlite3.OperationalError)(result["message"])
-    return result
-
-
-class _Cursor(list[Any]):
-    """The "cursor" of a result, with the process that reads it: a forked child must not free its parent's pages."""
-
-    def __init__(self, fields: Iterable[Any]) -> None:
-        super().__init__(fields)
-        self.pid = os.getpid()
-
-
-def _owned(result: Result) -> Result:
-    if "cursor" in result:
-        result["cursor"] = _Cursor(result["cursor"])
-    return result
-
-
-def _is_inherited(result: Result) -> bool:
-    return isinstance(result["cursor"], _Cursor) and result["cursor"].pid != os.getpid()
-
-
-def _renew(client: Client, ids: list[int], timeout: float) -> Steps[Iterable[int]]:
-    expired: list[int] = yield client.propose_async({"op": "renew", "tickets": ids}, timeout)
-    return expired
-
-
-def _drop(client: Client, keeper: Keepalive, hold: Hold) -> None:
-    """Roll back a transaction whose owner has become garbage, or whose process exits."""
-    if hold.is_inherited():
-        return
-    keeper.remove(hold)
-    with suppress(RaftplugError, TimeoutError):
-        future = client.propose_async({"op": "rollback", "ticket": hold.id}, _LEASE)
-        future.when_done(lambda _: client)  # Keeps it open: it may have no other owner.
-        if not threading.main_thread().is_alive():
-            future.exception(_EXIT_S)
+_PIECE_BYTES = 256 << 10
 
 
 def _plain(parameters: Any) -> Any:
     return parameters if isinstance(parameters, dict) else list(parameters or ())
 
 
-class _Calls:
+def _owner() -> str:
+    """This process, for `raftplug status`."""
+    return f"{socket.gethostname()[:100]}:{os.getpid()}"
+
+
+class _Calls(Pages):
     """Args:
     target: a client, which renews a transaction's lease; or a node, where only `execute` renews it.
     group: the group's name, if `target` is a node.
     timeout: seconds for each request, and for the wait behind other transactions.
     steps: the limit on SQLite's virtual machine steps per call.
+    idle_timeout: seconds without a request after which a client rolls back a transaction that others wait for.
 
     Attributes:
     last: set to [0, 0], it carries last_insert_rowid() and changes() from call to call, as a connection does.
-    foreign_keys: whether the open transaction enforces foreign keys; fixed by its first write.
     """
 
     def __init__(
-        self, target: Client | Node, group: str | None = "default", timeout: float = 30, steps: int = STEPS
+        self,
+        target: Client | Node,
+        group: str | None = "default",
+        timeout: float = 30,
+        steps: int = STEPS,
+        *,
+        idle_timeout: float | None = None,
     ) -> None:
         self._target, self._group, self.timeout, self.steps = target, group, timeout, steps
+        self._idle_s = idle_timeout or math.inf
         self._ticket = 0
         self._pid = 0  # Of the process that began the transaction.
         self._failed = False
-        self.foreign_keys = True
+        self._lease: Lease | None = None
+        self._unsaved: Exception | None = None  # What a repetition of the last commit raises, if that has failed.
+        self._setting: bool | None = None  # Of foreign keys …
+        self._inner_setting: bool | None = None  # … and that in the transaction.
+        self._enforced: set[bool] = set()  # The values that its statements had.
         self.last: Sequence[int] = ()
-        self._stop_renewing: Callable[[], object] = bool
 
     @property
     def in_transaction(self) -> bool:
         return bool(self._ticket)
 
-    def _propose(self, transition: Result) -> Any:
-        if isinstance(self._target, Client):
-            return self._target.propose_async(transition, self.timeout)
-        return self._target.propose(transition, timeout=self.timeout, group=self._group)
+    @property
+    def foreign_keys(self) -> bool:
+        """Whether foreign keys are enforced; set in a transaction, it holds until that ends.
 
-    def _read(self, query: Result, consistency: Consistency, at: Any = None) -> Any:
-        if isinstance(self._target, Client):
-            return self._target.read_async(query, self.timeout, consistency=consistency, at=at)
-        return self._target.read_async(query, timeout=self.timeout, group=self._group, consistency=consistency)
+        They are by default, but DROP TABLE cascades only after True was given.
+        """
+        return (self._inner_setting if self._ticket else self._setting) is not False
 
-    def _turn(self, **fields: Any) -> Steps[int]:
-        """Take a ticket, and wait until it is the first."""
-        deadline = time.monotonic() + self.timeout
-        answer = checked((yield self._propose({"op": "begin", **fields})))
+    @foreign_keys.setter
+    def foreign_keys(self, value: bool) -> None:
+        if self._ticket:
+            self._inner_setting = value
+        else:
+            self._setting = value
+
+    # -- tickets -------------------------------------------------------------------------------------------------------
+
+    def _take(self, transition: Result) -> Steps[Result | None]:
+        """Ask for a ticket.  None if the group is too old for the transition."""
+        future = self._propose(transition)
+        try:
+            return checked((yield future))
+        except TransitionFailed as error:
+            if is_too_new(error):
+                return None
+            raise
+        except BaseException:  # Such as a cancellation.
+            future.when_done(lambda done: done.exception(0) or self._abandon(done.result(0).get("ticket", 0)))
+            raise
+
+    def _turn(self, seconds: float = math.inf, **fields: Any) -> Steps[int]:
+        """Take a ticket, and wait until it is the first: at most `seconds`, and `timeout`."""
+        deadline, begin = time.monotonic() + min(seconds, self.timeout), {"op": "begin", **fields}
+        answer = (yield from self._take({**begin, "owner": _owner()})) or (yield from self._take(begin))
+        return (yield from self._await_turn(answer or {}, deadline))
+
+    def _await_turn(self, answer: Result, deadline: float) -> Steps[int]:
         ticket: int = answer["ticket"]
         ready = answer["ready"]
         where: Any = {} if isinstance(self._target, Client) else {"group": self._group}
         try:
             while not ready:
-                if (left := min(deadline - time.monotonic(), _LEASE / 4)) <= 0:
-                    raise sqlite3.OperationalError("database is locked")
+                if (left := min(deadline - time.monotonic(), LEASE_S / 4)) <= 0:
+                    raise exception_of(failure("Busy", "database is locked"))
                 with suppress(Unavailable):
                     ready = yield self._target.wait_async({"op": "turn", "ticket": ticket}, timeout=left, **where)
                 if not ready:
@@ -142,147 +127,235 @@ class _Calls:
             raise
         return ticket
 
-    def _abandon(self, ticket: int) -> None:
+    def _abandon(self, ticket: int) -> Any:
+        """Returns the future of the rollback, or None."""
         with suppress(RaftplugError):
-            self._propose({"op": "rollback", "ticket": ticket})
+            return self._propose({"op": "rollback", "ticket": ticket}) if ticket else None
+        return None
 
-    def _begin(self, foreign_keys: bool = True, patience: float = 0) -> Steps[None]:
+    def _enter(self, ticket: int, setting: bool | None, blocks: bool) -> None:
+        self._ticket, self._pid, self._inner_setting, self._enforced = ticket, os.getpid(), setting, set()
+        if isinstance(self._target, Client):
+            self._lease = Lease(self._target, self, ticket, blocks, self._idle_s)
+
+    def _leave(self) -> None:
+        if self._lease:
+            self._lease.stop()
+        self._ticket, self._failed, self._lease = 0, False, None
+
+    def _begin(self, foreign_keys: bool | None = None, patience: float = 0) -> Steps[None]:
         """Wait for the database, and begin a transaction.
 
-        With `patience`, it ends in favour of a waiting one if it has only queried for so many seconds.
+        With `patience`, it gives way to a waiting one if it has only queried for so many seconds.  It can then go on
+        reading what it saw, but not write.
         """
         if self._ticket:
             raise sqlite3.OperationalError("cannot start a transaction within a transaction")
-        self._ticket = yield from self._turn(patience=int(patience * 1e6))
-        self.foreign_keys, self._pid = foreign_keys, os.getpid()
-        if isinstance(self._target, Client):
-            keeper, hold = keepalive(self._target, _renew), Hold(self._ticket, _LEASE)
-            keeper.add(hold, clock(self._target))
-            dropped = weakref.finalize(self, _drop, self._target, keeper, hold)
-
-            def stop_renewing() -> None:
-                dropped.detach()
-                keeper.remove(hold)
-
-            self._stop_renewing = stop_renewing
+        self._unsaved = None
+        ticket = yield from self._turn(patience=int(patience * 1e6))
+        self._enter(ticket, self._setting if foreign_keys is None else foreign_keys, not patience)
 
     def _require_own_transaction(self) -> None:
         if self._pid != os.getpid():
             raise TransactionEnded("the transaction belongs to the process that this one was forked from: roll back")
+        if self._lease and self._lease.was_idle:
+            raise TransactionEnded(f"the transaction was rolled back, since it was idle for {self._idle_s:g} s")
 
     def _inside(self, transition: Result) -> Steps[Any]:
         self._require_own_transaction()
         if self._failed:
             raise TransactionEnded("the transaction was rolled back, since one of its requests got no answer")
-        future = self._propose({**transition, "ticket": self._ticket})
+        future, lease = self._propose({**transition, "ticket": self._ticket}), self._lease
         try:
-            return (yield future)
-        except BaseException:
-            self._failed = True
-            self._stop_renewing()
-            self._abandon(self._ticket)
+            if lease:
+                lease.use()
+            answer = yield future
+        except BaseException as error:
+            if not (isinstance(error, TooLarge) or (isinstance(error, TransitionFailed) and is_too_new(error))):
+                self._failed = True
+                self._abandon(self._ticket)
+                if lease:
+                    lease.stop()
             raise
-
-    def _leave(self) -> None:
-        self._stop_renewing()
-        self._ticket, self._failed = 0, False
+        finally:
+            if lease:
+                lease.rest()
+        if lease and type(answer) is list:
+            lease.blocks = True
+        return answer
 
     def abandon(self) -> None:
         """As `rollback`, without waiting."""
-        if self._ticket and self._pid == os.getpid():
-            self._abandon(self._ticket)
+        self._release()
+
+    def _release(self) -> Any:
+        """Returns the future of the rollback, or None."""
+        ticket = self._ticket if self._pid == os.getpid() and not self._failed else 0
         self._leave()
+        self._unsaved = None
+        return self._abandon(ticket)
 
     def _commit(self) -> Steps[None]:
-        """Commit the transaction, if there is one.  It has ended even if this raises."""
+        """Commit the transaction, if there is one.  It has ended even if this raises, and a repetition raises too."""
         if self._ticket:
             try:
                 checked((yield from self._inside({"op": "commit"})))
+            except BaseException as error:
+                if isinstance(error, sqlite3.Error):
+                    self._unsaved = TransactionEnded(f"the transaction was rolled back when its commit failed: {error}")
+                else:
+                    self._unsaved = (
+                        error if isinstance(error, Exception) else OutcomeUnknown("a commit was interrupted")
+                    )
+                raise
             finally:
                 self._leave()
+        elif self._unsaved is not None:
+            raise self._unsaved
 
     def _rollback(self) -> Steps[None]:
         """Undo the transaction, if there is one.  During an outage, its lease does so."""
-        ticket, failed = self._ticket, self._failed
-        self._leave()
-        if ticket and not failed and self._pid == os.getpid():
+        if (future := self._release()) is not None:
             with suppress(RaftplugError):
-                yield self._propose({"op": "rollback", "ticket": ticket})
+                yield future
+
+    # -- statements ----------------------------------------------------------------------------------------------------
 
     def _execute(
-        self, statements: Iterable[Any], atomic: bool = True, foreign_keys: bool = True
+        self, statements: Iterable[Any], atomic: bool = True, foreign_keys: bool | None = None
     ) -> Steps[list[Result]]:
         """Run (sql, parameters) pairs through the log.  If `atomic`, the first error ends and undoes the call."""
-        call: Result = {
-            "op": "execute",
-            "statements": [[sql, _plain(each)] for sql, each in statements],
-            "steps": self.steps,
-        }
+        return self._call([[sql, _plain(each)] for sql, each in statements], atomic, foreign_keys)
+
+    def _call(
+        self,
+        statements: list[Any],
+        atomic: bool = True,
+        foreign_keys: bool | None = None,
+        more: Sequence[Any] = (),
+        begins: bool = False,
+    ) -> Steps[list[Result]]:
+        """Args:
+        more: further parameters for the only statement.
+        begins: whether the call is the first of a transaction.
+        """
+        setting = self._inner_setting if self._ticket else self._setting if foreign_keys is None else foreign_keys
+        values, after = plan(statements, setting)
+        wanted = {each for each in values if each is not None}
+        self._unsaved, enforced = None, self._enforced if self._ticket else set()
+        usual = all(enforced or wanted or [after is not False])
+        call: Result = {"op": "execute", "statements": statements, "steps": self.steps}
         if self.last:
             call["last"] = self.last
         if not atomic:
             call["atomic"] = False
-        if not (self.foreign_keys if self._ticket else foreign_keys):
+        if not usual:
             call["foreign_keys"] = False
-        if self._ticket:
-            answer = yield from self._inside(call)
-        elif type(answer := (yield self._propose(call))) is dict:
-            ticket = yield from self._turn(single=True)
-            answer = yield self._propose({**call, "ticket": ticket})
+        newer: Result = {"more": more} if more else {}
+        if len(wanted | enforced) > 1:
+            newer["keys"] = [usual if each is None else each for each in values]
+        try:
+            answer = yield from self._send(call | newer if newer else call, begins, setting)
+        except TransitionFailed as error:
+            if not is_too_new(error):
+                raise
+            if "keys" in newer and (usual or after is not None):
+                raise sqlite3.NotSupportedError(
+                    "foreign keys can change within a transaction once all nodes run raftplug 0.3.0 or later"
+                ) from None
+            wanted, call["statements"] = {usual}, statements + [[statements[0][0], each] for each in more]
+            answer = yield from self._send(call, begins, setting)
         results = answer if type(answer) is list else [checked(answer)]
+        if self._ticket:
+            self._enforced |= wanted or {usual}
+        if after is not setting:
+            self.foreign_keys = bool(after)
         self.last = self.last and last_after(results, self.last)
         return results
 
+    def _send(self, call: Result, begins: bool, setting: bool | None) -> Steps[Any]:
+        """Have a call run, at once or in its turn."""
+        try:
+            if begins and not self._ticket:
+                deadline = time.monotonic() + self.timeout
+                answer = None
+                with suppress(TooLarge):
+                    answer = yield from self._take({**call, "begin": True, "owner": _owner()})
+                ticket = yield from self._await_turn(answer, deadline) if answer else self._turn()
+                self._enter(ticket, setting, True)
+                if answer and "results" in answer:
+                    return answer["results"]
+            if self._ticket:
+                return (yield from self._inside(call))
+            if type(answer := (yield self._propose(call))) is dict:
+                ticket = yield from self._turn(single=True)
+                return (yield self._propose({**call, "ticket": ticket}))
+            return answer
+        except TooLarge as error:
+            if len(data := msgpack.packb(call)) > MAX_STAGED_BYTES:
+                raise
+            return (yield from self._send_in_parts(data, error))
+
+    def _send_in_parts(self, data: bytes, refusal: TooLarge) -> Steps[Any]:
+        staged = {"op": "execute", "statements": [], "steps": 1, "staged": True}
+        try:
+            yield self._propose({**staged, "staged": False})  # Changes nothing, and tells whether the group can.
+        except TransitionFailed:
+            raise refusal from None
+        is_single = not self._ticket
+        if is_single:
+            self._enter((yield from self._turn(single=True)), None, True)
+        try:
+            for start in range(0, len(data), _PIECE_BYTES):
+                checked((yield from self._inside({"op": "stage", "data": data[start : start + _PIECE_BYTES]})))
+            return (yield from self._inside(staged))
+        finally:
+            if is_single:
+                self._release()
+
     def _query(self, sql: str, parameters: Any = (), consistency: Consistency = "linearizable") -> Steps[Result]:
         """Read without a log entry.  If the result has a "cursor", `fetch` gives more rows."""
+        return self._select(sql, parameters, consistency)
+
+    def _own_answer(self, sql: str) -> Result | None:
+        """The answer to a pragma that is about this connection."""
+        name, value = scripts.pragma(sql) or ("", None)
+        rows: Result = {
+            "foreign_keys": {name: int(self.foreign_keys)},
+            "database_list": {"seq": 0, "name": "main", "file": ""},
+        }
+        if value is not None or (row := rows.get(name)) is None:
+            return None
+        table = {"columns": [*row], "types": [None] * len(row), "rows": [[*row.values()]]}
+        return nothing() | table | {"changes": 0, "rowid": 0}
+
+    def _select(self, sql: str, parameters: Any, consistency: Consistency, moment: Any = None) -> Steps[Result]:
         query = {"op": "query", "sql": sql, "parameters": _plain(parameters), "steps": self.steps}
+        if own := isinstance(sql, str) and self._own_answer(sql):
+            return own
+        if isinstance(sql, str) and "foreign_keys" in sql.lower():
+            query["foreign_keys"] = self.foreign_keys
         if self.last:
             query["last"] = self.last
+        if moment:
+            query["moment"] = moment
         if self._ticket:
             self._require_own_transaction()
             query["ticket"], consistency = self._ticket, "linearizable"
-        return _owned((yield self._read(query, consistency)))
-
-    def _page(self, result: Result) -> Steps[Result]:
-        if _is_inherited(result):
-            raise sqlite3.OperationalError("the query belongs to the process that this one was forked from: repeat it")
-        node, id, offset = result["cursor"]
-        page = checked((yield self._read({"op": "fetch", "cursor": id, "offset": offset}, "stale", node)))
-        if "cursor" not in page:
-            yield from self._discard(result)
-        return _owned(page)
-
-    def _fetch(self, result: Result) -> Steps[Result]:
-        """The page after a result that has a "cursor"."""
-        page = yield from self._page(result)
-        page["rows"] = list(unpacked([page.pop("data")]))
-        return page
-
-    def _discard(self, result: Result) -> Steps[None]:
-        """Free the pages after a result, without waiting."""
-        if "cursor" in result and not _is_inherited(result):
-            with suppress(RaftplugError):
-                self._read({"op": "discard", "cursor": result["cursor"][1]}, "stale", result["cursor"][0])
-        yield from ()
-
-    def _export(
-        self, file: IO[bytes], progress: Progress = None, consistency: Consistency = "linearizable"
-    ) -> Steps[None]:
-        """Write the committed state as an ordinary SQLite file."""
-        page, size = checked((yield self._read({"op": "export"}, consistency))), 0
-        while "cursor" in page:
-            page = yield from self._page(page)
-            file.write(page["data"])
-            size += len(page["data"])
-            if progress:
-                progress(size)
+        if not (lease := self._lease):
+            return (yield from self._ask(query, consistency))
+        lease.use()
+        try:
+            return (yield from self._ask(query, consistency))
+        finally:
+            lease.rest()
 
     def _load(self, file: IO[bytes], progress: Progress = None) -> Steps[None]:
         """Replace the database with an SQLite file, all or nothing."""
         yield from self._begin()
         try:
             size = 0
-            while data := file.read(256 << 10):
+            while data := file.read(_PIECE_BYTES):
                 checked((yield from self._inside({"op": "stage", "data": data})))
                 size += len(data)
                 if progress:

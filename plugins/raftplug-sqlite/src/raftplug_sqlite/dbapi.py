@@ -1,14 +1,15 @@
 """DB-API 2.0.  Exceptions, constructors and adapters are those of `sqlite3`."""
 
-import re
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime as Timestamp
 from functools import lru_cache
 from itertools import islice
 from sqlite3 import (
+    PARSE_COLNAMES,
+    PARSE_DECLTYPES,
     Binary,
     DatabaseError,
     DataError,
@@ -26,24 +27,41 @@ from sqlite3 import (
     TimeFromTicks,
     TimestampFromTicks,
     Warning,
+    register_adapter,
+    register_converter,
 )
 from typing import Any, Self
 
 import apsw
 
 from raftplug import Client, Node
-from raftplug.errors import InvalidTransition, OutcomeUnknown, QueryFailed, RaftplugError, TooLarge, TransitionFailed
-from raftplug.facade import sync
+from raftplug.errors import (
+    InvalidArgument,
+    InvalidTransition,
+    OutcomeUnknown,
+    QueryFailed,
+    RaftplugError,
+    TooLarge,
+    TransitionFailed,
+)
+from raftplug.facade import Steps, sync
 from raftplug.kit.groups import require_machine
 from raftplug.kit.state import size_of
-from raftplug_sqlite.client import STEPS, Database, Result, TransactionEnded, checked
-from raftplug_sqlite.scripts import split, tuning
+from raftplug_sqlite import scripts
+from raftplug_sqlite.client import STEPS
+from raftplug_sqlite.errors import TransactionEnded, checked
+from raftplug_sqlite.results import Result
 from raftplug_sqlite.session import Session
+from raftplug_sqlite.sharing import share
+from raftplug_sqlite.syntax import is_blank, is_vacuum, verb_of
+from raftplug_sqlite.values import Converter, adapted, converted, detected
 
 __all__ = [
     "BINARY",
     "DATETIME",
     "NUMBER",
+    "PARSE_COLNAMES",
+    "PARSE_DECLTYPES",
     "ROWID",
     "STRING",
     "Binary",
@@ -71,6 +89,8 @@ __all__ = [
     "apilevel",
     "connect",
     "paramstyle",
+    "register_adapter",
+    "register_converter",
     "threadsafety",
 ]
 
@@ -79,13 +99,10 @@ sqlite_version = apsw.sqlite_lib_version()
 sqlite_version_info = tuple(map(int, sqlite_version.split(".")))
 STRING, BINARY, NUMBER, DATETIME, ROWID = str, bytes, float, Timestamp, int
 
-_COMMENT = r"--[^\n]*|/\*.*?(?:\*/|\Z)"
-_VERB = re.compile(rf"(?:[\s;\ufeff]|{_COMMENT})*+(\w*)", re.S)
-_CONTROL = re.compile(r"(?:begin(?: deferred| immediate| exclusive)?|commit|end|rollback)(?: transaction)?")
-_FOREIGN_KEYS = re.compile(r"pragma foreign_keys(?: ?[=(] ?['\"]?(on|true|yes|1|off|false|no|0)['\"]? ?\)?)?")
 _QUERIES = {"select", "values", "with", "explain", "pragma"}
 _CHANGES = {"insert", "replace", "update", "delete", "with"}
 _CALL_BYTES = 128 << 10
+_CALL_ROWS = 20_000
 
 
 class CommitUnknown(OperationalError):
@@ -93,43 +110,15 @@ class CommitUnknown(OperationalError):
 
 
 @contextmanager
-def _translated(client: Client | None = None) -> Iterator[None]:
+def _translated() -> Iterator[None]:
     try:
         yield
-    except (TransitionFailed, QueryFailed) as error:
-        if client:
-            with _translated():
-                sync(require_machine)(client, "sqlite")
-        raise OperationalError(str(error)) from error
     except (TooLarge, InvalidTransition) as error:
         raise DataError(str(error)) from error
     except OutcomeUnknown as error:
         raise CommitUnknown(str(error)) from error
     except RaftplugError as error:
         raise OperationalError(str(error)) from error
-
-
-def _value(value: Any) -> Any:
-    if value is None or type(value) in (str, int, float, bytes):
-        return value
-    value = sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
-    if isinstance(value, str):
-        return str.__str__(value)
-    plain: Any
-    for kinds, plain in ((int, int), (float, float), (bytes | bytearray | memoryview, bytes)):
-        if isinstance(value, kinds):
-            return plain(value)
-    if value is not None:
-        raise ProgrammingError(f"a parameter of type {type(value).__name__!r} is not supported")
-    return None
-
-
-def _values(parameters: Any) -> Any:
-    if isinstance(parameters, Mapping):
-        return {str.__str__(name): _value(value) for name, value in parameters.items()}
-    if not hasattr(parameters, "__getitem__"):
-        raise ProgrammingError("parameters must be a sequence or a mapping")
-    return [_value(parameters[index]) for index in range(len(parameters))]
 
 
 @lru_cache(256)
@@ -144,15 +133,12 @@ def _makes_rows(factory: object) -> bool:
     return isinstance(factory, type) and issubclass(factory, Row)
 
 
-def _verb(sql: str) -> str:
-    match = _VERB.match(sql)
-    return match[1].lower() if match else ""
+def _is_snapshot(level: object) -> bool:
+    return str(level).upper() == "SNAPSHOT"
 
 
-def _client_of(url: str | list[str] | Client | Node, group: str, options: dict[str, Any]) -> Client:
-    if isinstance(url, Node):
-        return Client(**{**url.client_options(), "group": group, **options})
-    return url if isinstance(url, Client) else Client(url, group, **options)
+def _execute(steps: Steps[Any]) -> Steps[Any]:
+    return (yield from steps)
 
 
 class Connection:
@@ -166,7 +152,10 @@ class Connection:
         foreign_keys: whether to enforce foreign keys; `PRAGMA foreign_keys` sets this too.
         timeout: seconds for each request, and for the wait behind other transactions.
         steps: the limit on SQLite's virtual machine steps per statement.
-        isolation_level: as in `sqlite3`, None means autocommit.
+        isolation_level: as in `sqlite3`, None means autocommit.  With "SNAPSHOT", a transaction waits for no other
+            until its first write, which fails if what it has read has changed.
+        detect_types: as in `sqlite3`.
+        idle_timeout: seconds without a statement after which a transaction that has written is rolled back.
         check_same_thread: ignored; any thread may use the connection.
         options: passed to `Client`, such as `key` and `prefix`.
     """
@@ -174,6 +163,7 @@ class Connection:
     Warning, Error, InterfaceError, DatabaseError, DataError = Warning, Error, InterfaceError, DatabaseError, DataError
     OperationalError, IntegrityError, InternalError = OperationalError, IntegrityError, InternalError
     ProgrammingError, NotSupportedError = ProgrammingError, NotSupportedError
+    _wait = staticmethod(sync(_execute))
 
     def __init__(
         self,
@@ -187,13 +177,19 @@ class Connection:
         steps: int = STEPS,
         isolation_level: str | None = "",
         check_same_thread: bool = False,
+        detect_types: int = 0,
+        idle_timeout: float | None = None,
         **options: Any,
     ) -> None:
-        self._owned = not isinstance(url, Client)
-        with _translated():
-            self._client = _client_of(url, group, options)
-        self._session = Session(Database(self._client, timeout=timeout, steps=steps))
-        self._session.foreign_keys = foreign_keys
+        self._shared = None
+        if not isinstance(url, Client):
+            with _translated():
+                self._shared = share(self, url, group, options)
+            url = self._shared.client
+        self._client, self._detect_types = url, detect_types
+        self._session = Session(url, timeout, steps, idle_timeout)
+        self._session.set_foreign_keys(bool(foreign_keys))
+        self._session.snapshot = _is_snapshot(isolation_level)
         self._autocommit, self._closed = autocommit or isolation_level is None, False
         self.serializable, self.total_changes = serializable, 0
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
@@ -205,18 +201,20 @@ class Connection:
 
     @autocommit.setter
     def autocommit(self, value: bool) -> None:
-        if value:
+        self._check()
+        if value and self.in_transaction:
             self.commit()
         self._autocommit = value
 
     @property
     def isolation_level(self) -> str | None:
-        """As in `sqlite3`, None means autocommit."""
-        return None if self._autocommit else ""
+        """As in `sqlite3`, None means autocommit; "SNAPSHOT" holds from the next transaction on."""
+        return None if self._autocommit else "SNAPSHOT" if self._session.snapshot else ""
 
     @isolation_level.setter
     def isolation_level(self, value: str | None) -> None:
         self.autocommit = value is None
+        self._session.snapshot = _is_snapshot(value)
 
     @property
     def in_transaction(self) -> bool:
@@ -226,46 +224,66 @@ class Connection:
         if self._closed:
             raise ProgrammingError("Cannot operate on a closed database.")
 
-    def _run(self, verb: str, sql: str, parameters: Any) -> Result:
+    @contextmanager
+    def _translated(self) -> Iterator[None]:
+        try:
+            with _translated():
+                yield
+        except OperationalError as error:
+            if isinstance(error.__cause__, TransitionFailed | QueryFailed):
+                with _translated():
+                    self._wait(require_machine(self._client, "sqlite"))
+            elif isinstance(error.__cause__, RaftplugError) and self._shared:
+                self._shared.retire()
+            raise
+
+    def _run(self, verb: str, sql: str, parameters: Any) -> Steps[Result]:
         session = self._session
-        if verb in ("begin", "commit", "end", "rollback", "pragma"):
-            text = " ".join(re.sub(_COMMENT, " ", sql, flags=re.S).lower().split()).strip("; \ufeff")
-            if _CONTROL.fullmatch(text):
-                if verb == "begin":
-                    session.begin("immediate" in text or "exclusive" in text, explicit=True)
-                else:
-                    session.end(verb != "rollback")
+        if control := verb in ("begin", "commit", "end", "rollback") and scripts.control(sql):
+            if control == "BEGIN":
+                yield from session.begin(not {"IMMEDIATE", "EXCLUSIVE"}.isdisjoint(scripts.words(sql)), explicit=True)
+            else:
+                yield from session.commit() if control == "COMMIT" else session.rollback()
+            return {}
+        if verb == "pragma":
+            if (enforced := scripts.foreign_keys(sql)) is not None:
+                session.set_foreign_keys(enforced)
                 return {}
-            if match := _FOREIGN_KEYS.fullmatch(text):
-                if not match[1]:
-                    return {"columns": ["foreign_keys"], "rows": [[int(session.foreign_keys)]]}
-                session.set_foreign_keys(match[1] in ("on", "true", "yes", "1"))
-                return {}
-            if name := tuning(text):
+            if own := session._own_answer(sql):  # It begins no transaction.
+                return own
+            if name := scripts.tuning(sql):
                 return {"columns": [name], "rows": [["wal"]]} if name == "journal_mode" else {}
+        if is_vacuum(sql) and not session.must_wait:  # As in `sqlite3`, it opens no transaction.
+            session.drop()
+            return checked((yield from session.execute(sql, [parameters], False))[0])
         if verb in _QUERIES:
-            if self.serializable and not self._autocommit and not session.is_open:
-                session.begin()
-            result = session.query(sql, parameters)
+            if (self.serializable or session.snapshot) and not self._autocommit and not session.is_open:
+                yield from session.begin()
+            result = yield from session.query(sql, parameters)
             if result.get("error") != "NotReadOnly":
                 return checked(result)
-        return self._write([(sql, parameters)])[0]
+        return (yield from self._write(sql, [parameters], verb in _CHANGES))[0]
 
-    def _write(self, statements: list[Any]) -> list[Result]:
+    def _write(self, sql: str, rows: list[Any], changes_rows: bool = True) -> Steps[list[Result]]:
         if not self._autocommit and not self._session.is_open:
-            self._session.begin()
-        results = [checked(result) for result in self._session.execute(statements)]
+            yield from self._session.begin()
+        results = list(map(checked, (yield from self._session.execute(sql, rows, changes_rows))))
         self.total_changes += sum(result["changes"] for result in results)
         return results
 
     def commit(self) -> None:
         self._check()
-        with _translated():
-            self._session.end(True)
+        with self._translated():
+            self._wait(self._session.commit())
 
     def rollback(self) -> None:
         self._check()
-        self._session.end(False)
+        if self._session.must_wait:
+            with suppress(
+                InvalidArgument
+            ):  # A pool's finalizer may run in one of raftplug's threads, which must not wait.
+                self._wait(self._session.rollback())
+        self._session.drop()
 
     def cursor(self) -> "Cursor":
         self._check()
@@ -285,8 +303,8 @@ class Connection:
         if not self._closed:
             self.rollback()
             self._closed = True
-            if self._owned:
-                self._client.close()
+            if self._shared:
+                self._shared.release(self, self._session.released)
 
     def __enter__(self) -> Self:
         self._check()
@@ -294,7 +312,11 @@ class Connection:
 
     def __exit__(self, kind: object, *_: object) -> None:
         """Commit, or roll back after an exception.  The connection stays open."""
-        (self.commit if kind is None else self.rollback)()
+        try:
+            if kind is None:
+                self.commit()
+        finally:
+            self.rollback()
 
 
 connect = Connection
@@ -308,11 +330,8 @@ class Cursor:
         self.lastrowid: int | None = None
         self._page: Result = {}
         self._rows: deque[Any] = deque()
+        self._converters: list[Converter] = []
         self._closed = False
-
-    @property
-    def _database(self) -> Database:
-        return self.connection._session.database
 
     def _check(self) -> None:
         self.connection._check()
@@ -321,7 +340,7 @@ class Cursor:
 
     def _clear(self) -> None:
         if "cursor" in self._page:
-            self._database.discard(self._page)
+            self.connection._session.discard(self._page)
         self._page = {}
         self._rows.clear()
 
@@ -331,21 +350,26 @@ class Cursor:
         self.description, self.rowcount = None, -1
         if "\0" in sql:
             raise ProgrammingError("the statement contains a null character")
-        if ";" in sql and sum(not _is_blank(each.sql) for each in split(sql)) > 1:
+        if ";" in sql and sum(not is_blank(each.sql) for each in scripts.split(sql)) > 1:
             raise ProgrammingError("You can only execute one statement at a time.")
-        return _verb(sql)
+        return verb_of(sql)
 
     def execute(self, sql: str, parameters: Any = ()) -> Self:
         verb, connection = self._start(sql), self.connection
-        if _is_blank(sql):
+        if is_blank(sql):
             return self
-        with _translated(connection._client):
-            result = self._page = connection._run(verb, str(sql), _values(parameters))
+        with connection._translated():
+            result = self._page = connection._wait(connection._run(verb, str(sql), adapted(parameters)))
         self._rows.extend(result.get("rows", ()))
-        self.description = tuple((name, *[None] * 6) for name in result.get("columns", ())) or None
+        names, self._converters = result.get("columns", ()), []
+        if connection._detect_types and names:
+            types = zip(names, result.get("types") or [None] * len(names), strict=True)
+            names, converters = zip(*(detected(*each, connection._detect_types) for each in types), strict=True)
+            self._converters = list(converters) if any(converters) else []
+        self.description = tuple((name, *[None] * 6) for name in names) or None
         if verb in _CHANGES and not result["readonly"]:
             self.rowcount = result["changes"]
-        self.lastrowid = self._database.last[0]
+        self.lastrowid = connection._session.last[0]
         return self
 
     def executemany(self, sql: str, rows: Iterable[Any]) -> Self:
@@ -353,18 +377,17 @@ class Cursor:
         if self._start(sql) not in _CHANGES:
             raise ProgrammingError("executemany() can only execute DML statements.")
         group: list[Any] = []
-        size, before = 0, self.connection.total_changes
-        with _translated(self.connection._client):
-            for row in rows:
-                statement = [str(sql), _values(row)]
-                size += (more := size_of(statement))
-                if group and size > _CALL_BYTES:
-                    self.connection._write(group)
+        connection, size, before = self.connection, 0, self.connection.total_changes
+        with connection._translated():
+            for row in map(adapted, rows):
+                size += (more := size_of(row))
+                if group and (size > _CALL_BYTES or len(group) == _CALL_ROWS):
+                    connection._wait(connection._write(str(sql), group))
                     group, size = [], more
-                group.append(statement)
+                group.append(row)
             if group:
-                self.connection._write(group)
-        self.rowcount = self.connection.total_changes - before
+                connection._wait(connection._write(str(sql), group))
+        self.rowcount = connection.total_changes - before
         return self
 
     def executescript(self, script: str) -> Self:
@@ -374,11 +397,16 @@ class Cursor:
             raise ValueError("the script contains a null character")
         before, self.connection.autocommit = self.connection.autocommit, True
         try:
-            for statement in split(script):
+            for statement in scripts.split(script):
                 self.execute(statement.sql)
         finally:
             self.connection._autocommit = before
         return self
+
+    def _fetch(self) -> None:
+        with self.connection._translated():
+            self._page = self.connection._wait(self.connection._session.fetch(self._page))
+        self._rows.extend(self._page["rows"])
 
     def __iter__(self) -> Self:
         return self
@@ -388,10 +416,8 @@ class Cursor:
         if not self._rows:
             if "cursor" not in self._page:
                 raise StopIteration
-            with _translated():
-                self._page = self._database.fetch(self._page)
-            self._rows.extend(self._page["rows"])
-        row = tuple(self._rows.popleft())
+            self._fetch()
+        row = converted(self._rows.popleft(), self._converters) if self._converters else tuple(self._rows.popleft())
         if self.row_factory is None:
             return row
         return self.row_factory(_described(self.description) if _makes_rows(self.row_factory) else self, row)
@@ -414,8 +440,3 @@ class Cursor:
     def close(self) -> None:
         self._clear()
         self._closed = True
-
-
-def _is_blank(sql: str) -> bool:
-    match = _VERB.fullmatch(sql)
-    return match is not None and not match[1]

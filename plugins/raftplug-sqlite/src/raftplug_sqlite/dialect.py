@@ -7,7 +7,12 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 from raftplug_sqlite import dbapi
 
-_OPTIONS: dict[str, Any] = {"url": str, "prefix": str, "timeout": float, "steps": int, "foreign_keys": util.asbool}
+_OPTIONS: dict[str, Any] = {
+    **dict.fromkeys(("url", "prefix"), str),
+    **dict.fromkeys(("timeout", "idle_timeout"), float),
+    "steps": int,
+    "foreign_keys": util.asbool,
+}
 
 
 class Dialect(SQLiteDialect):
@@ -18,6 +23,12 @@ class Dialect(SQLiteDialect):
     @classmethod
     def import_dbapi(cls) -> Any:
         return dbapi
+
+    @classmethod
+    def get_async_dialect_cls(cls, url: URL) -> Any:
+        from raftplug_sqlite.async_dialect import AsyncDialect
+
+        return AsyncDialect
 
     def create_connect_args(self, url: URL) -> Any:
         if unknown := url.query.keys() - _OPTIONS.keys():
@@ -33,15 +44,24 @@ class Dialect(SQLiteDialect):
         return ["main"]
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
-        return ["SERIALIZABLE", "READ COMMITTED", "AUTOCOMMIT"]
+        return ["SERIALIZABLE", "SNAPSHOT", "READ COMMITTED", "AUTOCOMMIT"]
 
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
+        if dbapi_connection.isolation_level == "SNAPSHOT":
+            return "SNAPSHOT"
         return "SERIALIZABLE" if dbapi_connection.serializable else "READ COMMITTED"
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
         connection = getattr(dbapi_connection, "dbapi_connection", dbapi_connection)
-        connection.autocommit = level == "AUTOCOMMIT"
+        connection.isolation_level = None if level == "AUTOCOMMIT" else level
         connection.serializable = level != "READ COMMITTED"
+
+    def do_commit(self, dbapi_connection: Any) -> None:
+        try:
+            dbapi_connection.commit()
+        except dbapi.Error:
+            dbapi_connection.rollback()  # SQLAlchemy takes the transaction for ended, and may not do so.
+            raise
 
     def detect_autocommit_setting(self, dbapi_conn: Any) -> bool:
         return bool(dbapi_conn.autocommit)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import shutil
 import sqlite3
 from collections.abc import Callable, Collection, Iterator
@@ -17,6 +18,11 @@ import apsw
 from raftplug import Consistency
 from raftplug.errors import InvalidArgument
 from raftplug_sqlite.client import Database
+from raftplug_sqlite.texts import quoted, tagged, untagged
+
+_UNREADABLE = re.compile("[\0\r\udc80-\udcff]")  # Programs would not read these back; the last are not UTF-8.
+_MODULE = re.compile(r"""\bUSING\s+["'`\[]?(\w+)""", re.IGNORECASE)
+_CONTENT = re.compile(r"""[(,]\s*content\s*=\s*(''|""|(?=[,)]))?""", re.IGNORECASE)
 
 
 def dump(
@@ -59,29 +65,57 @@ def statements(db: apsw.Connection, tables: Collection[str] = ()) -> Iterator[st
     wanted = {name.lower() for name in tables}
     if missing := wanted - names:
         raise InvalidArgument(f"no such table: {min(missing)}")
+    kinds = {name: kind for _, name, kind, *_ in db.execute("PRAGMA main.table_list")}
     schema = [
         (kind, name, sql)
         for kind, name, table, sql in db.execute("SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY rowid")
-        if not name.startswith("sqlite_") and (not wanted or table.lower() in wanted)
+        if not name.startswith("sqlite_") and kinds.get(name) != "shadow" and (not wanted or table.lower() in wanted)
     ]
     own = {name: sql for kind, name, sql in schema if kind == "table"}
     yield from ("PRAGMA foreign_keys=OFF", "BEGIN TRANSACTION")
     for name, sql in own.items():
-        yield sql
-        stored = db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE NOT hidden", (name,))
-        columns = ",".join(_name(column) for (column,) in stored)
-        for row in db.execute(f"SELECT {columns} FROM {_name(name)} NOT INDEXED"):
-            yield f"INSERT INTO {_name(name)} VALUES({','.join(map(_literal, row))})"
+        if kinds[name] != "virtual":
+            yield sql
+            yield from _inserts(db, name, _columns(db, name), False)
     for name, last in db.execute("SELECT name, seq FROM sqlite_sequence") if "sqlite_sequence" in names else ():
         if name in own:
             yield f"DELETE FROM sqlite_sequence WHERE name={_literal(name)}"
             yield f"INSERT INTO sqlite_sequence VALUES({_literal(name)},{_literal(last)})"
-    yield from (sql for kind, _, sql in schema if kind != "table")
+    yield from (sql for kind, _, sql in schema if kind == "view")  # A full-text index may read one.
+    for name, sql in own.items():
+        if kinds[name] == "virtual":
+            yield sql
+            yield from _virtual_rows(db, name, sql)
+    yield from (sql for kind, _, sql in schema if kind not in ("table", "view"))
+    if not wanted and (version := db.pragma("user_version")):
+        yield f"PRAGMA user_version={version}"
     yield "COMMIT"
 
 
-def _name(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+def _columns(db: apsw.Connection, table: str) -> list[str]:
+    return [name for (name,) in db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE NOT hidden", (table,))]
+
+
+def _inserts(db: apsw.Connection, table: str, columns: list[str], names_them: bool) -> Iterator[str]:
+    into = quoted(table) + (f"({','.join(map(quoted, columns))})" if names_them else "")
+    for row in db.execute(f"SELECT {tagged(columns)} FROM {quoted(table)} NOT INDEXED"):
+        yield f"INSERT INTO {into} VALUES({','.join(map(_literal, untagged(row, 'surrogateescape')))})"
+
+
+def _virtual_rows(db: apsw.Connection, table: str, sql: str) -> Iterator[str]:
+    """What fills a virtual table again; its own tables cannot be written."""
+    module, name = "".join(_MODULE.findall(sql)[:1]).lower(), quoted(table)
+    if module.startswith("rtree"):
+        yield from _inserts(db, table, _columns(db, table), False)
+    elif module == "fts5":
+        for key, value in db.execute(f"SELECT k, v FROM {quoted(table + '_config')} WHERE k != 'version'"):
+            yield f"INSERT INTO {name}({name},rank) VALUES({_literal(key)},{_literal(value)})"
+        if (content := _CONTENT.search(sql)) is None:
+            yield from _inserts(db, table, ["rowid", *_columns(db, table)], True)
+        elif content[1] is None:
+            yield f"INSERT INTO {name}({name}) VALUES('rebuild')"
+        else:
+            raise InvalidArgument(f"{table} is a full-text index without its text: dump a SQLite file instead")
 
 
 def _literal(value: Any) -> str:
@@ -90,8 +124,8 @@ def _literal(value: Any) -> str:
             return "NULL"
         case bytes():
             return f"X'{value.hex()}'"
-        case str() if "\0" in value or "\r" in value:  # Other programs would not read these back.
-            return f"CAST(X'{value.encode().hex()}' AS TEXT)"
+        case str() if _UNREADABLE.search(value):
+            return f"CAST(X'{value.encode(errors='surrogateescape').hex()}' AS TEXT)"
         case str():
             return "'" + value.replace("'", "''") + "'"
         case float() if math.isinf(value):

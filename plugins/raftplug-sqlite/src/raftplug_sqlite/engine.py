@@ -1,117 +1,51 @@
-"""An SQLite connection for users' statements: bounded, confined to its file, with given time and randomness."""
+"""An SQLite connection for users' statements: bounded, confined to its file, with given time and randomness.
 
-import enum
+Logged statements keep their meaning, so the rules have a *revision*: 1 is that of release 0.2.0.
+"""
+
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from hashlib import shake_128
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import apsw
 import msgpack
 
 from raftplug.errors import LocalFailure
+from raftplug_sqlite import failures, memory, texts
 from raftplug_sqlite.files import Host
+from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
+from raftplug_sqlite.permissions import Mode, alters
+from raftplug_sqlite.results import NotReadOnly, Refused, Result, failure, nothing
+from raftplug_sqlite.syntax import verb_of
 
-Result = dict[str, Any]
 Collect = Callable[[Iterable[Any], Result], None]
 
+REVISION = 2
 MAX_ROW_BYTES = 2 << 20
 MAX_RESULT_BYTES = 4 << 20
-MAX_ROWID = 2**63 - 1
 MAX_STEPS = 2_000_000_000
 STRIDE = 1000
 """Steps between two calls of the progress handler."""
 _MAX_RESULT_ROW_BYTES = 64 << 20  # In memory, before its size can be checked.
 _PREPARE_STEPS = 1_000_000
-_MAX_ARGUMENTS = 127
-_STATEMENT_ERRORS = (
-    apsw.SQLError,
-    apsw.ConstraintError,
-    apsw.MismatchError,
-    apsw.TooBigError,
-    apsw.AuthError,
-    apsw.InterruptError,
-    apsw.FullError,
-    apsw.LockedError,
-    apsw.AbortError,
-    apsw.RangeError,
-    apsw.BindingsError,
-    ValueError,
-    TypeError,
-    KeyError,
-    OverflowError,
-)
-_READS = {apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_FUNCTION, apsw.SQLITE_RECURSIVE}
-_WRITES = {apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
-_REFUSED = {
-    apsw.SQLITE_ATTACH: "ATTACH",
-    apsw.SQLITE_DETACH: "DETACH",
-    apsw.SQLITE_TRANSACTION: "BEGIN, COMMIT or ROLLBACK as a statement",
-    apsw.SQLITE_CREATE_VTABLE: "a virtual table",
-}
-_LOCAL_FUNCTIONS = {
-    "load_extension": (1, 2),
-    "fts3_tokenizer": (1, 2),
-    "fts5_locale": (2,),  # Its result begins with random bytes of the connection.
-    "total_changes": (0,),
-    "sqlite_log": (2,),
-    "sqlite_compileoption_get": (1,),
-    "sqlite_compileoption_used": (1,),
-    "rtreecheck": (-1,),
-}
-_FIRST_MODIFIER = {"date": 1, "time": 1, "datetime": 1, "julianday": 1, "unixepoch": 1, "strftime": 2}
-_LISTS = {
-    "table_info",
-    "table_xinfo",
-    "table_list",
-    "index_list",
-    "index_info",
-    "index_xinfo",
-    "foreign_key_list",
-    "foreign_key_check",
-    "integrity_check",
-    "quick_check",
-}
-_WRITABLE = {"user_version", "application_id", "defer_foreign_keys"}
-_READABLE = {*_WRITABLE, "foreign_keys", "page_size", "page_count", "freelist_count", "encoding", "read_uncommitted"}
-
-
-class Mode(enum.Enum):
-    """What a statement may do."""
-
-    OWN = enum.auto()
-    READ = enum.auto()
-    ROWS = enum.auto()
-    """Read and change rows.  Only these statements of users are cached."""
-    SCHEMA = enum.auto()
-    SAVEPOINTS = enum.auto()
-
-
+_STRIDES_PER_TABLE = 64  # More than a virtual table has statements of its own, each of which may be one stride off.
+_MODULES = {1: ["json_each", "json_tree"], 2: ["json_each", "json_tree", "fts5", "fts5vocab", "rtree", "rtree_i32"]}
+_CHANGING = {"insert", "replace", "update", "delete", "with"}
+_SELECTING = {"select", "values", "with"}
 _OWN, _READ, _ROWS = Mode.OWN, Mode.READ, Mode.ROWS
 
 
-class NotReadOnly(ValueError):
-    def __init__(self) -> None:
-        super().__init__("attempt to change the database in a query")
+class Budget(NamedTuple):
+    """What is left to a call: the arguments of `Engine.allow`."""
 
-
-class Refused(ValueError):
-    """The statement was not started."""
-
-
-def failure(kind: str, message: str) -> Result:
-    return {"error": kind, "message": message[:1000]}
-
-
-def last_after(results: list[Result], last: Sequence[int]) -> Sequence[int]:
-    """last_insert_rowid() and changes() after some statements, from their values before."""
-    for result in reversed(results):
-        if "error" not in result and not result["readonly"]:
-            return [result["rowid"], result["changes"]]
-    return last
+    steps: int
+    wall_us: int
+    seed: Callable[[], bytes]
+    room: int
+    draws: int
 
 
 def _copies(description: Iterable[Sequence[Any]]) -> int:
@@ -135,77 +69,55 @@ def _renumbered(name: str, repeats: dict[str, int]) -> str:
     return name
 
 
-def _unsupported(what: str, *_: Any) -> Any:
-    raise Refused(f"{what} is not supported in a replicated database")
+def _drop(rows: Iterable[Any], result: Result) -> None:
+    for _ in rows:
+        pass
 
 
 class Engine:
     """Attributes:
     steps, room: what the following statements may still spend, and return in bytes.
-    seed: gives the entropy of the following statements, if they ask for any.
     digest: a running checksum of the changed rows.
-    altered: whether a statement may have changed the schema, statistics or settings that the connection caches.
+    altered: whether a statement may have changed the schema, statistics, settings or functions that it caches.
+    starved: whether a statement of the present call ran out of memory.
+    virtual: the number of virtual tables.
     """
 
-    def __init__(self, path: Path, flags: int = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE) -> None:
-        self.path, self.host = path, Host()
-        self.steps = self.room = self.digest = self._changes = self._draws = self._preparing = 0
-        self.seed: Callable[[], bytes] = bytes
-        self.altered = self._exhausted = False
-        self._entropy = b""
+    def __init__(self, path: Path, revision: int = REVISION, *, writes: bool = True) -> None:
+        self.path, self.revision, self.host = path, revision, Host()
+        self.steps = self.room = self.digest = self.virtual = self._preparing = self._runs = 0
+        self.altered = self.starved = self._exhausted = False
         self.given_up: Callable[[], bool] = bool
         self._mode = _OWN
         self._result: Result = {}
+        self._created = ""  # The table that the running statement makes.
+        self._schema = None
         self._pack = msgpack.Packer().pack
-        self._builtins = apsw.Connection(":memory:", vfs=self.host.name)
-        db = self.db = apsw.Connection(str(path), flags, self.host.name)
+        flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE if writes else apsw.SQLITE_OPEN_READONLY
+        try:
+            db = self.db = apsw.Connection(str(path), flags, self.host.name)
+        except BaseException:
+            self.host.unregister()
+            raise
+        self._cache_bytes = (16 if writes else 2) << 20
+        memory.reserve(self._cache_bytes)
         db.set_busy_timeout(10_000)
         db.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
         db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # No plan depends on the parameters of an earlier run.
-        db.drop_modules(["json_each", "json_tree"])
+        db.drop_modules(_MODULES[revision])
         self._limit_values(MAX_ROW_BYTES)
         db.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 1000)
-        db.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, _MAX_ARGUMENTS)
-        db.limit(apsw.SQLITE_LIMIT_VDBE_OP, 1_000_000)
-        self._replace_functions()
-        db.preupdate_hook(self._changed)
+        db.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, MAX_ARGUMENTS)
+        self.functions = Functions(db, self.host.name, revision, self._spend)
+        if writes:
+            db.preupdate_hook(self._changed)
         db.authorizer = self._authorize
         db.set_progress_handler(self._progress, STRIDE)
         self._cursor = db.cursor()
         self._cursor.exec_trace = self._prepared
 
-    def _replace_functions(self) -> None:
-        define: Any = self.db.create_scalar_function
-        define("random", lambda: max(int.from_bytes(self._random(8), signed=True), -MAX_ROWID), 0)
-        define("randomblob", self._random, 1)
-        define("changes", lambda: self._changes, 0)
-        for name, counts in _LOCAL_FUNCTIONS.items():
-            for count in counts:
-                define(name, partial(_unsupported, f"{name}()"), count)
-        # Not declared deterministic: unlike the built-ins, these could not keep 'now' out of an index.
-        for name, first in _FIRST_MODIFIER.items():
-            for count in range(first + 1, _MAX_ARGUMENTS + 1):
-                define(name, partial(self._modified_time, name), count)
-
-    def _modified_time(self, name: str, *arguments: Any) -> Any:
-        for each in arguments[_FIRST_MODIFIER[name] :]:
-            text = each.decode("latin-1") if isinstance(each, bytes) else str(each)
-            if text.lower().startswith(("localtime", "utc")):
-                _unsupported("the node's time zone ('localtime', 'utc')")
-        self.steps -= 100
-        return self._builtins.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).get
-
-    def _random(self, size: Any) -> bytes:
-        if type(size) is not int:
-            size = self._builtins.execute("SELECT CAST(? AS INTEGER)", (size,)).get or 1
-        if size > self._value_bytes:
-            raise apsw.TooBigError("string or blob too big")
-        if not self._draws:
-            self._entropy = self.seed()
-        size = max(size, 1)
-        self._draws += 1
-        self.steps -= size // 8
-        return shake_128(self._entropy + self._draws.to_bytes(8)).digest(size)
+    def _spend(self, steps: int) -> None:
+        self.steps -= steps
 
     def _changed(self, change: Any) -> None:
         rowid = change.rowid_new
@@ -215,31 +127,17 @@ class Engine:
             row = change.new or change.old
         except (UnicodeDecodeError, apsw.RangeError):
             row = None
-        self.digest = crc32(self._pack((change.table_name, rowid, row)), self.digest)
+        digest = self.digest if self.revision == 1 else self.digest ^ change.opcode
+        self.digest = crc32(self._pack((change.table_name, rowid, row)), digest)
 
     def _authorize(self, action: int, first: Any, second: Any, database: Any, trigger: Any) -> int:
-        mode = self._mode
-        if mode is _OWN or action in _READS:
-            return apsw.SQLITE_OK
-        if action in _REFUSED:
-            _unsupported(_REFUSED[action])
-        if action == apsw.SQLITE_INSERT and database == "temp":
-            _unsupported("a temporary table, view or trigger")
-        if action in _WRITES and (mode is _READ or not first.startswith("sqlite_")):
-            return apsw.SQLITE_OK  # `_prepared` refuses a write in a query, but not its EXPLAIN.
-        if action == apsw.SQLITE_PRAGMA:
-            name = first.lower()
-            if name in _LISTS or (second is None and name in _READABLE):
-                if mode is not _ROWS:
-                    return apsw.SQLITE_OK
-            elif name not in _WRITABLE:
-                _unsupported(f"this form of PRAGMA {name}")
-        if mode is _READ or mode is _ROWS:
-            raise NotReadOnly
-        if action != apsw.SQLITE_SAVEPOINT:
+        if self.virtual and self._result and (action, first) == (apsw.SQLITE_PRAGMA, "data_version") and database:
+            return apsw.SQLITE_OK  # FTS5 asks, while the user's statement runs.
+        if alters(self._mode, self.revision, action, first, second, database):
             self.altered = True
-        elif mode is not Mode.SAVEPOINTS:
-            raise Refused("a savepoint needs an open transaction, and a call of its own")
+            self.virtual += action == apsw.SQLITE_CREATE_VTABLE
+            if action == apsw.SQLITE_CREATE_TABLE and not self._result:
+                self._created = first
         return apsw.SQLITE_OK
 
     def _progress(self) -> bool:
@@ -261,9 +159,12 @@ class Engine:
                     raise Refused("EXPLAIN must be sent as a query")
             elif self._mode is _READ and not readonly:
                 raise NotReadOnly
+            if not (description := cursor.get_description()) and self.room >= 0:
+                self._result = {"columns": [], "types": [], "rows": [], "readonly": readonly}
+                return True
             columns, types = [], []
             repeats: dict[str, int] = {}
-            for name, declared in cursor.get_description():
+            for name, declared in description:
                 if ":" in name and self._mode is not _READ:
                     name = _renumbered(name, repeats)
                 columns.append(name)
@@ -284,52 +185,135 @@ class Engine:
         """Run a statement of our own.  The comment keeps users' statements from finding it in the cache."""
         return self.db.execute(f"/*{self.host.name}*/{sql}").get
 
+    def rows(self, sql: str) -> list[Any]:
+        """As `control`, for a statement with any number of rows."""
+        return self.db.execute(f"/*{self.host.name}*/{sql}").fetchall()
+
     def load_schema(self) -> None:
         """Keeps the steps of reading the schema out of the next statement's count."""
         self.control("SELECT 1 FROM sqlite_schema LIMIT 1")
 
+    def study_schema(self) -> None:
+        """Prepare for the schema's virtual tables and functions.  In a transaction, this fixes what it sees."""
+        if self._schema == (schema := self.control("PRAGMA schema_version")):
+            return
+        self._schema, self.virtual = schema, 0
+        listed = "SELECT CAST(name AS BLOB), type = 'table' AND NOT rootpage, CAST(sql AS BLOB) FROM sqlite_schema"
+        for name, is_virtual, sql in self.rows(f"{listed} WHERE sql NOT NULL"):
+            self.functions.learn(sql.decode(errors="replace"))
+            if is_virtual:
+                self.virtual += 1
+                with suppress(apsw.SQLError, apsw.CorruptError):  # Its users get the error.
+                    self.control(f"SELECT 1 FROM {texts.quoted(name.decode(errors='replace'))} LIMIT 0")
+
+    def is_near_limit(self) -> bool:
+        """Whether the connection's past may have decided if the call had enough steps."""
+        return self.steps < self.virtual * _STRIDES_PER_TABLE * STRIDE and self.virtual > 0
+
     def resume(self, last: Sequence[int]) -> None:
         """Give last_insert_rowid() and changes() the caller's values, in place of what others left."""
-        rowid, self._changes = last
+        rowid, self.functions.changes = last
         self.db.set_last_insert_rowid(rowid)
 
-    def allow(self, steps: int, wall_us: int, seed: Callable[[], bytes]) -> None:
-        """Begin a call of one or more statements."""
-        self.steps, self.room, self.host.wall_us = steps, MAX_RESULT_BYTES, wall_us
-        self.seed, self._draws = seed, 0
+    def allow(
+        self, steps: int, wall_us: int, seed: Callable[[], bytes], room: int | None = None, draws: int = 0
+    ) -> None:
+        """Begin a call of one or more statements, or continue it with its `budget`."""
+        self.steps, self.host.wall_us, self.starved = steps, wall_us, False
+        self.room = MAX_RESULT_BYTES if room is None else room
+        self.functions.begin_call(seed, draws)
 
-    def take_over(self, other: "Engine") -> None:
-        """Continue the call of another connection, and close that."""
-        self.allow(other.steps, other.host.wall_us, other.seed)
-        self.room, self._draws, self._entropy = other.room, other._draws, other._entropy
-        other.close()
+    def budget(self) -> Budget:
+        return Budget(self.steps, self.host.wall_us, self.functions.seed, self.room, self.functions.draws)
 
     def rollback(self) -> None:
         if self.db.in_transaction:
             self.control("ROLLBACK")
 
-    def run(self, sql: str, parameters: Any, mode: Mode, collect: Collect | None = None) -> Result:
-        """Run a user's statement in the open transaction, which an error may end."""
-        db = self.db
-        before, self._result, self._preparing, self._mode = db.total_changes(), {}, 0, mode
+    def run(
+        self, sql: str, parameters: Any, mode: Mode, collect: Collect | None = None, more: Sequence[Any] = ()
+    ) -> Result:
+        """Run a user's statement in the open transaction, which an error may end; then again for each of `more`."""
+        db, functions = self.db, self.functions
+        is_changing = self.revision > 1 and mode is not _READ and verb_of(sql) in _CHANGING
+        replaced, room = len(functions.replaced), self.room
+        self._result, self._preparing, self._created = {}, 0, ""
         try:
-            rows = self._cursor.execute(sql, parameters, can_cache=mode is _ROWS)
-            result = self._result or {"columns": [], "types": [], "rows": [], "readonly": True}
+            if mode is not _READ and mode is not _ROWS and not is_changing:
+                functions.learn(sql)
+            functions.begin_statement(sql, (parameters, *more))
+            if len(functions.replaced) != replaced:
+                self.altered = True
+                if mode is _ROWS:
+                    raise NotReadOnly
+            if is_changing and functions.needs_priming:
+                functions.prime(self.control)
+            before, self._mode = db.total_changes(), mode
+            if more:  # The comment makes this the first run of the statement in the cache, on every replica.
+                self._runs += 1
+                sql = f"/*{self.host.name} {self._runs}*/{sql}"
+            rows = self._cursor.execute(sql, parameters, can_cache=mode is _ROWS or bool(more))
+            result = self._result or nothing()
             if result["columns"]:
-                (collect or self._collect)(rows, result)
+                (collect or (_drop if more else self._collect))(rows, result)
+            counted = db.total_changes() != before
+            changes = last = db.changes() if counted else 0
+            if more and not result["readonly"]:
+                changes, last = self._repeat(sql, more, changes)
             if self._exhausted:
                 raise OverflowError
-        except (apsw.Error, *_STATEMENT_ERRORS) as error:
-            return self._failed(error, mode)
+            if self._created and self.revision > 1:
+                self._check_columns(sql)
+        except Exception as error:
+            started = self._result
+            result = self._failed(error, mode)
+            is_select = started.get("readonly") and verb_of(sql) in _SELECTING and not texts.has_tags(sql)
+            if isinstance(error, UnicodeDecodeError) and mode is _READ and is_select:
+                self.room = room
+                return self._read_any_text(sql, parameters, collect or self._collect, started)
+            if is_changing and started and not started["readonly"] and isinstance(error, apsw.ConstraintError):
+                functions.changes = db.changes()
+                result["last"] = [db.last_insert_rowid(), functions.changes]
+            return result
         finally:
             self._mode = _OWN
             if self._value_bytes != MAX_ROW_BYTES:
                 self._limit_values(MAX_ROW_BYTES)
-        result["changes"] = changes = db.changes() if db.total_changes() != before else 0
-        result["rowid"] = db.last_insert_rowid()
+        result["changes"], result["rowid"] = changes, db.last_insert_rowid()
         if not result["readonly"] and mode is not _READ:
-            self._changes = changes
+            if is_changing or counted or self.revision == 1:
+                functions.changes = last
+            if functions.changes != changes:
+                result["last"] = [result["rowid"], functions.changes]
         return result
+
+    def _repeat(self, sql: str, more: Sequence[Any], changes: int) -> tuple[int, int]:
+        """The changes of all runs, and of the last one."""
+        execute, count, functions = self.db.cursor().execute, self.db.changes, self.functions
+        functions.changes, primes = changes, functions.needs_priming
+        for parameters in more:
+            if primes:
+                mode, self._mode = self._mode, _OWN
+                functions.prime(self.control)
+                self._mode = mode
+            for _ in execute(sql, parameters):
+                pass
+            functions.changes = last = count()
+            changes += last
+        return changes, functions.changes
+
+    def _check_columns(self, sql: str) -> None:
+        """Refuse a new table for which SQLite has made up a random name."""
+        self._mode, repeats = _OWN, dict[str, int]()
+        columns = self.rows(f"PRAGMA table_xinfo({texts.quoted(self._created)})")
+        if any(_renumbered(name, repeats) != name and name not in sql for _, name, *_ in columns):
+            raise ValueError("six columns of the new table have the same name: give them distinct names with AS")
+
+    def _read_any_text(self, sql: str, parameters: Any, collect: Collect, described: Result) -> Result:
+        """Repeat a query that has met text that is not UTF-8."""
+        tagged = texts.with_tags(sql, len(described["columns"]))
+        result = self.run(tagged, parameters, _READ, lambda rows, found: collect(map(texts.untagged, rows), found))
+        return result if "error" in result else result | {name: described[name] for name in ("columns", "types")}
 
     def _collect(self, rows: Iterable[Any], result: Result) -> None:
         for row in rows:
@@ -343,23 +327,28 @@ class Engine:
         self._cursor.close(True)
         self._cursor = self.db.cursor()
         self._cursor.exec_trace = self._prepared
-        if not isinstance(error, _STATEMENT_ERRORS):
-            raise LocalFailure(f"SQLite failed on {self.path}: {error}") from error
+        result = self.result_of(error)
         if self._exhausted:
-            self._exhausted, self.steps, self.room, self._draws = False, 0, 0, 0
+            self._exhausted, self.steps, self.room, self.functions.draws = False, 0, 0, 0
             self.rollback()
             return failure("Refused", "a rowid must be below 2^63 - 1")
-        if self._result and mode is not _READ and not isinstance(error, apsw.Error):
+        if mode is not _READ and (self.starved or (self._result and not isinstance(error, apsw.Error))):
             self.rollback()  # SQLite does not know of the error, and would keep what was written.
-        if isinstance(error, apsw.InterruptError):
-            return failure("InterruptError", "the statement exceeded its limit of steps")
-        if isinstance(error, apsw.FullError):
-            return failure("FullError", "database is full: it reached max_state_bytes, or a limit of SQLite")
-        if isinstance(error, KeyError):
-            return failure("BindingsError", f"no value was given for the parameter {error}")
-        return failure(type(error).__name__, str(error))
+        return result
+
+    def result_of(self, error: BaseException) -> Result:
+        """The result for an error of this connection.  Raises LocalFailure if other replicas would not have it."""
+        if failures.is_local(error, self.path):
+            raise LocalFailure(f"SQLite failed on {self.path}: {error}") from error
+        self.starved |= isinstance(error, failures.OUT_OF_MEMORY)
+        result = failures.result_of(error)
+        if self.revision > 1 and not self.starved and (code := failures.code_of(error)):
+            result["code"] = code
+        return result
 
     def close(self) -> None:
         self.db.close(True)
-        self._builtins.close()
+        self.functions.close()
         self.host.unregister()
+        memory.reserve(-self._cache_bytes)
+        self._cache_bytes = 0

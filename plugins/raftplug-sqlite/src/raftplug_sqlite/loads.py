@@ -16,7 +16,8 @@ import apsw
 
 from raftplug.errors import InvalidArgument, TooLarge
 from raftplug_sqlite import scripts
-from raftplug_sqlite.client import Database, checked
+from raftplug_sqlite.client import Database
+from raftplug_sqlite.errors import checked
 
 MAGIC: Final = b"SQLite format 3\0"
 _GZIP: Final = b"\x1f\x8b"
@@ -27,6 +28,12 @@ _SKIPPED: Final = re.compile(  # What dumps say about the local file and the pla
     |ANALYZE|VACUUM(?=\s*;?\s*\Z)|INSERT\s+INTO\s+"?sqlite_stat\d
     |CREATE\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?"?sqlite_(?:sequence|stat\d))\b""",
     re.IGNORECASE | re.VERBOSE,
+)
+_ANY_TABLE: Final = "SELECT 1 FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1"
+_INTERNAL: Final = re.compile(r"""(?:DELETE\s+FROM|INSERT\s+INTO)\s+["'`\[]?sqlite_(sequence|master|schema)\b""", re.I)
+_SEQUENCE: Final = (  # Makes sqlite_sequence, which a database keeps after its last AUTOINCREMENT table is dropped.
+    'CREATE TABLE "raftplug load"(id INTEGER PRIMARY KEY AUTOINCREMENT)',
+    'DROP TABLE "raftplug load"',
 )
 Progress = Callable[[int, int], None]
 
@@ -50,7 +57,7 @@ def load(
             size = path.stat().st_size
             with path.open("rb") as file:
                 return {"bytes": size, "statements": _run(database, file, lambda: progress(file.tell(), size))}
-        if not replace and checked(database.query("SELECT 1 FROM sqlite_schema LIMIT 1"))["rows"]:
+        if not replace and checked(database.query(_ANY_TABLE))["rows"]:
             raise InvalidArgument("a SQLite file replaces the whole database, which is not empty: add --replace")
         path = _copy(path, Path(directory, "copy.db"))
         size = path.stat().st_size
@@ -94,13 +101,8 @@ def _copy(path: Path, target: Path) -> Path:
 
 
 def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int:
-    enforced, count = False, 0
-    for _, sql in scripts.read(file):
-        if scripts.keyword(sql) != "PRAGMA":
-            break
-        enforced = enforced if (value := scripts.foreign_keys(sql)) is None else value
-    file.seek(0)
-    database.begin(foreign_keys=enforced)
+    count = 0
+    database.begin(foreign_keys=False)
     try:
         for batch in _batches(_effective(scripts.read(file))):
             try:
@@ -110,7 +112,7 @@ def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int
             if "error" in results[-1]:
                 line = batch[len(results) - 1].line
                 raise sqlite3.DatabaseError(f"line {line}: {results[-1]['message']}; nothing was loaded")
-            count += len(batch)
+            count += sum(sql not in _SEQUENCE and scripts.foreign_keys(sql) is None for _, sql in batch)
             report()
     except BaseException:
         database.rollback()
@@ -121,7 +123,7 @@ def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int
 
 def _effective(statements: Iterable[scripts.Statement]) -> Iterator[scripts.Statement]:
     """The statements to run inside the load's own transaction."""
-    begun_at, each = 0, None
+    begun_at, has_sequence, each = 0, False, None
     for each in statements:
         match scripts.control(each.sql):
             case "BEGIN":
@@ -130,9 +132,18 @@ def _effective(statements: Iterable[scripts.Statement]) -> Iterator[scripts.Stat
                 begun_at = 0
             case "ROLLBACK":
                 raise InvalidArgument(f"line {each.line}: ROLLBACK; nothing was loaded")
-            case _ if scripts.foreign_keys(each.sql) is None and not (
-                scripts.tuning(each.sql) or _SKIPPED.match(each.sql)
-            ):
+            case _ if scripts.foreign_keys(each.sql) is not None:
+                if not begun_at:  # As in SQLite.
+                    yield each
+            case _ if not (scripts.tuning(each.sql) or _SKIPPED.match(each.sql)):
+                if (internal := _INTERNAL.match(each.sql)) and internal[1].lower() != "sequence":
+                    raise InvalidArgument(
+                        f"line {each.line}: the dump writes to sqlite_schema, as those of virtual tables do: load the "
+                        "SQLite file instead; nothing was loaded"
+                    )
+                if internal and not has_sequence:
+                    has_sequence = True
+                    yield from (scripts.Statement(each.line, sql) for sql in _SEQUENCE)
                 yield each
     if each is None:
         raise InvalidArgument("the file has no statements")

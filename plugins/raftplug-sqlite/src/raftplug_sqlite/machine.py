@@ -7,6 +7,7 @@ survives a failover.  A snapshot has the committed pages and the calls of the op
 import errno
 import shutil
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import astuple
 from functools import partial
 from itertools import chain, takewhile
@@ -18,65 +19,18 @@ import apsw
 
 from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
-from raftplug.kit.ops import Ops, int64, list_of, of_type, optional, whole
-from raftplug.kit.state import digest_of, read_stream, write_stream
-from raftplug_sqlite.engine import MAX_STEPS, Result, failure
+from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
+from raftplug.problems import Problem
+from raftplug_sqlite import operations
+from raftplug_sqlite.engine import REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
+from raftplug_sqlite.loaded import fault_of, written
 from raftplug_sqlite.readers import Readers
+from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, ended, failure
 from raftplug_sqlite.turns import LEASE_US, MAX_TICKETS, Ticket, Turns
-from raftplug_sqlite.writer import Call, Writer, fault_of, written
+from raftplug_sqlite.writer import Call, Writer
 
-MAX_STATEMENTS = 50_000
-
-
-def _parameters(value: Any, what: str) -> Any:
-    if type(value) not in (list, dict):
-        raise ValueError(f"{what} must be a list or a dict")
-    return value
-
-
-def _statements(value: Any, what: str) -> Any:
-    if type(value) is not list or len(value) > MAX_STATEMENTS:
-        raise ValueError(f"{what} must be a list of at most {MAX_STATEMENTS}")
-    for each in value:
-        if type(each) is not list or len(each) != 2 or type(each[0]) is not str or type(each[1]) not in (list, dict):
-            raise ValueError("a statement must be [sql, parameters]")
-    return value
-
-
-def _steps(value: Any, what: str) -> Any:
-    if type(value) is not int or not 0 < value <= MAX_STEPS:
-        raise ValueError(f"{what} must be from 1 to {MAX_STEPS}")
-    return value
-
-
-def _last(value: Any, what: str) -> None:
-    if type(value) is not list or len(value) != 2:
-        raise ValueError(f"{what} must be [rowid, changes]")
-    for each in value:
-        int64(each, what)
-
-
-_YES, _ZERO = optional(of_type(bool), True), optional(whole, 0)
-_CALL: dict[str, Any] = {"steps": _steps, "ticket": _ZERO, "last": optional(_last, (0, 0))}
-OPS = Ops(
-    {
-        "execute": {"statements": _statements, "atomic": _YES, "foreign_keys": _YES, **_CALL},
-        "begin": {"single": optional(of_type(bool), False), "patience": _ZERO},
-        "renew": {"tickets": list_of(whole)},
-        "stage": {"ticket": whole, "data": of_type(bytes)},
-        **{op: {"ticket": whole} for op in ("commit", "rollback", "replace")},
-    }
-)
-QUERIES = Ops(
-    {
-        "query": {"sql": of_type(str), "parameters": _parameters, **_CALL},
-        "turn": {"ticket": whole},
-        "export": {},
-        "fetch": {"cursor": of_type(str), "offset": whole},
-        "discard": {"cursor": of_type(str)},
-    }
-)
+_BLOCKS_S = 2.0
 
 
 def _seed(at: ApplyContext, position: int | None) -> bytes:
@@ -90,7 +44,7 @@ def _sqlite_of(version: int) -> str:
 class Machine:
     """An SQLite database.  The option `accept_sqlite` names another SQLite whose log entries this node may apply."""
 
-    version = apsw.SQLITE_VERSION_NUMBER * 100 + 1  # So the log records the group's SQLite.
+    version = apsw.SQLITE_VERSION_NUMBER * 100 + REVISION  # So the log records the group's SQLite, too.
 
     @staticmethod
     def check_options(options: dict[str, Any]) -> None:
@@ -104,8 +58,10 @@ class Machine:
         self._directory, self._node_id = directory, node_id
         for file in directory.glob("state-*"):
             file.unlink()
-        self._writer = Writer(new_path(directory))
+        self._revision = 1
         self._readers = Readers(directory, node_id)
+        self._writer = Writer(new_path(directory), 0, REVISION, self._before_change)
+        self._readers.pool.follow(self._writer.path)
         self._turns = Turns()
         self._staged: Spool | None = None
         self._lost: Spool | None = None  # The journal of a transaction that a failed query has rolled back here.
@@ -128,16 +84,18 @@ class Machine:
             )
         results: list[Any] = []
         calls: list[Call] = []
+        revision = self._revision = max(self._revision, min(at.version % 100, REVISION))
         try:
             self._recover()
+            self._readers.views.expire(at.time_us)
             for position, transition in transitions:
                 try:
-                    fields = OPS.parse(transition)
+                    fields = operations.parse(transition, revision)
                 except ValueError as error:
                     results += [*self._flush(calls), error]
                     continue
                 op = transition["op"]
-                if op == "execute" and not fields["ticket"] and self._turns.is_free():
+                if op == "execute" and not fields["ticket"] and not fields.get("begin") and self._turns.is_free():
                     if calls and calls[0].foreign_keys != fields["foreign_keys"]:
                         results += self._flush(calls)
                     calls.append(self._call(fields, at, position))
@@ -149,6 +107,11 @@ class Machine:
             if isinstance(error, apsw.Error):
                 raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
             raise
+        finally:
+            self._readers.pool.follow(self._writer.path)
+
+    def _before_change(self, path: Path) -> None:
+        self._readers.views.before_change(path)
 
     def _require_space(self, error: BaseException, has_changed: bool = True) -> None:
         """Raises OutOfSpace if a full disk caused the error.  `has_changed`: whether the writer was at work."""
@@ -174,12 +137,15 @@ class Machine:
             if not file.name.startswith(self._writer.path.name):
                 file.unlink(missing_ok=True)
         self._readers = Readers(self._directory, self._node_id)
-        self._turns, self._staged, self._lost, self._is_halted = Turns(), None, None, False
+        self._readers.pool.follow(self._writer.path)
+        self._turns, self._staged, self._lost, self._is_halted, self._revision = Turns(), None, None, False, 1
         return True
 
     def _call(self, fields: Result, at: ApplyContext, position: int | None) -> Call:
         settings = fields["atomic"], fields["foreign_keys"], fields["steps"], fields["last"]
-        return Call(fields["statements"], *settings, at.wall_us, at.max_state_bytes, partial(_seed, at, position))
+        newer = self._revision, fields.get("keys", ()), fields.get("more", ())
+        seed = partial(_seed, at, position)
+        return Call(fields["statements"], *settings, at.wall_us, at.max_state_bytes, seed, *newer)
 
     def _flush(self, calls: list[Call]) -> list[Any]:
         if not calls:
@@ -189,23 +155,22 @@ class Machine:
         return results
 
     def _apply(self, op: str, fields: Result, at: ApplyContext, position: int | None) -> Any:
-        turns, now = self._turns, at.time_us
+        turns, views, now = self._turns, self._readers.views, at.time_us
         if op == "renew":
+            for id in fields["tickets"]:
+                views.renew(id, now)
             return [id for id in fields["tickets"] if not turns.renew(id, now)]
-        if op == "begin":
-            if len(turns.tickets) >= MAX_TICKETS:
-                return failure("Busy", "database is locked: too many transactions are waiting")
-            id = at.epoch + (at.index if position is None else at.indexes[position])
-            turns.add(id, Ticket(now + LEASE_US, fields["single"], fields["patience"]), now)
-            return {"ticket": id, "ready": id == turns.holder}
+        if op == "begin" or fields.get("begin"):
+            return self._begin(op, fields, at, position)
         id = fields["ticket"]
         if op == "rollback":
+            views.remove(id)
             self._end(id, at)
             return {}
         if not id:
             return failure("Busy", "database is locked")
-        if refusal := self._refusal(id):
-            return refusal
+        if id != turns.holder:
+            return ended()
         turns.renew(id, now)
         turns.tickets[id].patience = 0
         result: Any
@@ -219,6 +184,8 @@ class Machine:
             if not 0 < at.max_state_bytes < self._staged.size:
                 return {}
             result = failure("FullError", "the file is larger than max_state_bytes")
+        elif fields.get("staged") and not (fields := self._staged_call()):
+            result = failure("TooBigError", f"the call is invalid, or exceeds {MAX_STAGED_BYTES} bytes")
         elif turns.tickets[id].single:
             (result,) = self._flush([self._call(fields, at, position)])
         else:
@@ -228,10 +195,30 @@ class Machine:
         self._end(id, at)
         return result
 
-    def _refusal(self, ticket: int) -> Result:
-        if ticket in (0, self._turns.holder):
-            return {}
-        return failure("Ended", "the transaction was rolled back, after an error or because its lease expired")
+    def _begin(self, op: str, fields: Result, at: ApplyContext, position: int | None) -> Result:
+        """Give out a ticket; if it is the first, and the transition is a call, run that."""
+        turns, now = self._turns, at.time_us
+        id = at.epoch + (at.index if position is None else at.indexes[position])
+        if fields.get("view"):
+            self._readers.views.add(id, now)
+            return {"ticket": id, "ready": True}
+        if len(turns.tickets) >= MAX_TICKETS:
+            return failure("Busy", "database is locked: too many transactions are waiting")
+        ticket = Ticket(now + LEASE_US, fields.get("single", False), fields.get("patience", 0))
+        turns.add(id, ticket, now, fields.get("owner", ""))
+        answer: Result = {"ticket": id, "ready": id == turns.holder}
+        if op == "execute" and answer["ready"]:
+            answer["results"] = self._apply(op, fields | {"ticket": id, "begin": False}, at, position)
+        return answer
+
+    def _staged_call(self) -> Result:
+        """The fields of the call that was staged in parts; none if it is invalid."""
+        staged, self._staged = self._staged, None
+        if staged is not None and staged.size <= MAX_STAGED_BYTES:
+            with suppress(ValueError, TypeError):
+                fields = operations.parse(next(unpacked(staged.pieces()), None), self._revision)
+                return fields if fields["op"] == "execute" else {}
+        return {}
 
     def _end(self, ticket: int, at: ApplyContext) -> None:
         if ticket in self._turns.tickets:
@@ -245,14 +232,16 @@ class Machine:
         if self._staged is None or self._staged.read(0, 16) != b"SQLite format 3\0":
             return failure("NotADBError", "the file is not an SQLite database")
         path = written(self._directory, self._staged.pieces())
-        if fault := fault_of(path):
+        if fault := fault_of(path, self._revision):
             remove(path)
             return failure("NotADBError", f"the file cannot be loaded: {fault}")
+        self._before_change(self._writer.path)
         self._switch(path, crc32(self._staged.read(0, 100)))
         return {}
 
     def _switch(self, path: Path, digest: int) -> None:
-        old, self._writer = self._writer, Writer(path, digest)
+        old, self._writer = self._writer, Writer(path, digest, REVISION, self._before_change)
+        self._readers.pool.follow(path)
         old.close()
 
     def _recover(self) -> None:
@@ -265,19 +254,23 @@ class Machine:
 
     def tick(self, at: ApplyContext) -> None:
         if (due := self.due()) is not None and due <= at.time_us:
+            holder = self._turns.holder
+            if self._turns.tickets[holder].deadline > at.time_us:  # It has only read, and gives way.
+                self._readers.views.add(holder, at.time_us)
             try:
-                self._end(self._turns.holder, at)
+                self._end(holder, at)
             except apsw.Error as error:
                 self._require_space(error)
                 raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
 
     def restored(self, at: ApplyContext) -> None:
         """A transaction from a backup may lack statements that its client has seen succeed."""
+        self._readers.views.clear()
         for ticket in list(self._turns.tickets):
             self._end(ticket, at)
 
     def query(self, request: Any) -> Any:
-        fields, op = QUERIES.parse(request), request["op"]
+        fields, op = operations.QUERIES.parse(request), request["op"]
         self._readers.discard(fields["cursor"] if op == "discard" else None)
         if op == "discard":
             return {}
@@ -285,25 +278,34 @@ class Machine:
             return self._readers.fetch(fields["cursor"], fields["offset"])
         if op == "export":
             return self._readers.export(lambda: self._writer.path)
+        if op == "transactions":
+            return [self._turns.described(id) for id in self._turns.tickets]
         ticket = fields["ticket"]
+        if op == "current":
+            return self._readers.views.is_current(ticket)
         if op == "turn":
             return ticket == self._turns.holder or ticket not in self._turns.tickets or Wait(str(ticket))
         if self._is_halted:
             if ticket:
                 raise LocalFailure("the disk is full, so this replica has lost the open transaction")
-            return self._readers.query(lambda: self._writer.path, fields, dict)
+            return self._readers.query(lambda: self._writer.path, fields, int)
         self._recover()
         writer = self._writer
         if ticket != self._turns.holder or writer.journal is None:
-            return self._readers.query(lambda: self._writer.path, fields, partial(self._refusal, ticket))
-        try:
-            return self._readers.read(writer.engine, fields)
-        except BaseException:
-            self._lost = writer.journal
-            raise
-        finally:
-            if not writer.engine.db.in_transaction:
-                self._lost = writer.journal
+            return self._readers.query(lambda: self._writer.path, fields, lambda: self._turns.holder)
+        self._lost = writer.journal
+        result, is_intact = writer.lend(partial(self._readers.read, fields=fields))
+        if is_intact:
+            self._lost = None
+        return result
+
+    def state_problems(self) -> list[Problem]:
+        holder, waiting = self._turns.described(self._turns.holder), len(self._turns.tickets) - 1
+        if waiting < 1 or (holder["seconds"] or 0) < _BLOCKS_S:
+            return []
+        owner = f" of {holder['owner']}" if holder["owner"] else ""
+        text = f"transaction {holder['id']}{owner} has been open for {holder['seconds']:.0f} s; waiting: {waiting}"
+        return [Problem("transaction_blocks", text)]
 
     def state_sizes(self) -> dict[str, int]:
         return {"state": self._writer.size, "history": 0}
@@ -316,7 +318,7 @@ class Machine:
         records: Iterable[Any] = [[self._writer.digest, self._turns.since, tickets]]
         for spool in (self._lost or self._writer.journal, self._staged):
             records = chain(records, spool.pieces() if spool else (), [None])
-        copy = Copy(self._writer.path)
+        copy, layout = Copy(self._writer.path), self._revision
 
         def parts() -> Iterator[bytes]:
             try:
@@ -324,7 +326,7 @@ class Machine:
             except (apsw.Error, OSError) as error:
                 self._require_space(error, has_changed=False)
                 raise OSError(errno.EIO, f"cannot copy the database: {error}") from error
-            yield from write_stream(1, chain(records, copy.spool.pieces()))
+            yield from write_stream(layout, chain(records, copy.spool.pieces()))
 
         return parts()
 
@@ -336,13 +338,14 @@ class Machine:
             raise
 
     def _load(self, pieces: Iterable[bytes]) -> None:
-        _, records = read_stream(pieces, "sqlite", newest=1)
+        self._revision, records = read_stream(pieces, "sqlite", newest=REVISION)
         digest, since, tickets = next(records)
         journal, staged = Spool(self._directory), Spool(self._directory)
         for spool in (journal, staged):
             for piece in takewhile(bool, records):
                 spool.append(piece)
         path = written(self._directory, records)
+        self._before_change(self._writer.path)
         self._turns, self._staged, self._lost = Turns(), staged, None
         self._switch(path, digest)
         for id, *ticket in tickets:

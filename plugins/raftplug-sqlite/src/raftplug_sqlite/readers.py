@@ -15,8 +15,12 @@ from zlib import crc32
 import apsw
 import msgpack
 
-from raftplug_sqlite.engine import MAX_RESULT_BYTES, Engine, Mode, Result, failure
+from raftplug_sqlite.engine import MAX_RESULT_BYTES, Engine
 from raftplug_sqlite.files import Copy, Spool
+from raftplug_sqlite.permissions import Mode
+from raftplug_sqlite.pool import Pool
+from raftplug_sqlite.results import Result, ended, failure
+from raftplug_sqlite.views import Views
 
 PAGE_BYTES = 256 << 10
 MAX_ANSWER_BYTES = 1 << 30
@@ -28,8 +32,9 @@ IDLE_SECONDS = 600
 class Readers:
     def __init__(self, directory: Path, node_id: Any) -> None:
         self._directory, self._node_id = directory, node_id
-        self._pool = ThreadPoolExecutor(8, "raftplug-sqlite")
-        self._engines: dict[int, Engine] = {}  # By thread.
+        self._threads = ThreadPoolExecutor(8, "raftplug-sqlite")
+        self.pool = Pool()
+        self.views = Views(self.pool)
         self._cursors: dict[str, tuple[Spool, bool, float]] = {}  # Least recently used first.
         self._mutex = threading.Lock()
         self._closed = False
@@ -48,33 +53,51 @@ class Readers:
                 except Exception as error:
                     future.set_exception(error)
 
-        self._pool.submit(run)
+        self._threads.submit(run)
         return future
 
-    def query(self, path: Callable[[], Path], fields: Result, refusal: Callable[[], Result]) -> Future[Result]:
-        """Read committed data.  `refusal` is asked once the view of the database is fixed."""
+    def query(self, path: Callable[[], Path], fields: Result, holder: Callable[[], int]) -> Future[Result]:
+        """Read what is committed, or what was committed for the query's ticket.  `holder` has the turn."""
+        ticket = fields["ticket"]
 
         def work(given_up: Callable[[], bool]) -> Result:
-            thread = threading.get_ident()
-            if thread in self._engines and self._engines[thread].path != path():
-                self._engines.pop(thread).close()
-            if thread not in self._engines:
-                self._engines[thread] = Engine(path(), apsw.SQLITE_OPEN_READONLY)
-            engine = self._engines[thread]
-            engine.control("BEGIN")
+            engine = self._take(path)
             try:
-                engine.load_schema()
-                engine.resume(fields["last"])
-                engine.given_up = given_up
-                return refusal() or self.read(engine, fields)
+                # The connection's view is fixed by now, so it is the ticket's if nothing was committed until now.
+                if not ticket or ticket == holder():
+                    return self._read_beside(engine, fields, given_up)
+                if self.views.is_current(ticket):
+                    return self._read_beside(engine, fields, given_up) | {"view": True}
             finally:
-                engine.rollback()
+                self.pool.put(engine)
+            if snapshot := self.views.snapshot_of(ticket):
+                with snapshot.engine() as engine:
+                    if engine.db.in_transaction:
+                        return self._read_beside(engine, fields, given_up) | {"view": True}
+            return ended()
 
         return self._submit(work)
 
+    def _take(self, path: Callable[[], Path]) -> Engine:
+        while True:
+            tried = path()
+            try:
+                return self.pool.take(tried)
+            except apsw.Error:
+                if tried == path():  # Else the file was replaced meanwhile.
+                    raise
+
+    def _read_beside(self, engine: Engine, fields: Result, given_up: Callable[[], bool]) -> Result:
+        engine.resume(fields["last"])
+        engine.given_up = given_up
+        engine.db.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(fields["foreign_keys"]))
+        return self.read(engine, fields)
+
     def read(self, engine: Engine, fields: Result) -> Result:
-        engine.allow(fields["steps"], time.time_ns() // 1000, partial(os.urandom, 16))
-        return engine.run(fields["sql"], fields["parameters"], Mode.READ, self._collect)
+        """The result has the "moment" with which a repetition gets the same time and random values."""
+        wall_us, seed = fields["moment"] or (time.time_ns() // 1000, os.urandom(16))
+        engine.allow(fields["steps"], wall_us, partial(bytes, seed))
+        return engine.run(fields["sql"], fields["parameters"], Mode.READ, self._collect) | {"moment": [wall_us, seed]}
 
     def _collect(self, rows: Iterable[Any], result: Result) -> None:
         """The first page goes into the result; the others into a file, so that a slow client pins nothing."""
@@ -140,7 +163,7 @@ class Readers:
 
     def close(self) -> None:
         self._closed = True
-        self._pool.shutdown(cancel_futures=True)
+        self._threads.shutdown(cancel_futures=True)
         self._cursors.clear()
-        while self._engines:
-            self._engines.popitem()[1].close()
+        self.pool.follow(None)
+        self.views.clear()

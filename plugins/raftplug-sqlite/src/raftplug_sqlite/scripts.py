@@ -6,12 +6,14 @@ import codecs
 import re
 from collections.abc import Iterator
 from io import BytesIO
+from itertools import islice
 from typing import IO, Final, NamedTuple
 
 import apsw
 
 from raftplug import reading
 from raftplug.errors import InvalidArgument
+from raftplug_sqlite import syntax
 
 MAX_STATEMENT: Final = 8 << 20  # Characters.
 _READ_BYTES: Final = 256 << 10
@@ -24,12 +26,11 @@ _WORD: Final = re.compile(rf"{_QUOTED}|{_COMMENT}|(\w+)", re.DOTALL)
 _LONG_BLOB: Final = 4096
 _BLOB: Final = re.compile(rf"\b[xX]'([0-9a-fA-F]{{{_LONG_BLOB},}})'|{_QUOTED}|{_COMMENT}", re.DOTALL)
 _CONTROL: Final = re.compile(r"(BEGIN( DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END|ROLLBACK)( TRANSACTION)?")
-_FOREIGN_KEYS: Final = re.compile(r"""PRAGMA\s+foreign_keys\s*[=(]\s*['"]?(\w+)""", re.IGNORECASE)
-_TUNING: Final = re.compile(
-    r"""PRAGMA\s+(?:main\.)?(?:optimize\b|(journal_mode|synchronous|cache_size|page_size|temp_store|locking_mode
-    |auto_vacuum|busy_timeout|mmap_size|journal_size_limit|wal_autocheckpoint)\s*[=(])""",
-    re.IGNORECASE | re.VERBOSE,
-)
+_TUNING: Final = {  # These concern a local file or connection.
+    *("journal_mode", "synchronous", "cache_size", "cache_spill", "page_size", "temp_store", "locking_mode"),
+    *("auto_vacuum", "busy_timeout", "mmap_size", "journal_size_limit", "wal_autocheckpoint", "analysis_limit"),
+}
+_UPKEEP: Final = {"optimize", "wal_checkpoint", "shrink_memory"}
 
 
 class Statement(NamedTuple):
@@ -138,16 +139,31 @@ def is_select(sql: str) -> bool:
     return first in ("SELECT", "VALUES") or (first == "WITH" and {"INTO", "UPDATE", "DELETE"}.isdisjoint(words(sql)))
 
 
+def pragma(sql: str) -> tuple[str, str | None] | None:
+    """The name and the value of a pragma, in lower case and without quotes; None for another statement."""
+    if syntax.verb_of(sql) != "pragma":
+        return None
+    parts = [match[0].strip("'\"`[]").lower() for match in islice(syntax.tokens(sql), 20) if match[0] != ";"][1:]
+    match parts[2:] if parts[:2] == ["main", "."] else parts:
+        case [name]:
+            return name, None
+        case [name, "=", *value] | [name, "(", *value, ")"] if len(value) == 1 or value[:-1] in (["-"], ["+"]):
+            return name, "".join(value)
+    return None
+
+
 def foreign_keys(sql: str) -> bool | None:
     """The value that the statement gives to PRAGMA foreign_keys, if it does so."""
-    match = _FOREIGN_KEYS.match(sql)
-    return reading.boolean(match[1]) if match else None
+    match pragma(sql):
+        case "foreign_keys", str(value):
+            return bool(int(value[:9])) if value.isdecimal() else reading.boolean(value)
+    return None
 
 
 def tuning(sql: str) -> str:
     """The name of the pragma, if the statement only tunes a local file; else empty."""
-    match = _TUNING.match(sql)
-    return (match[1] or "optimize").lower() if match else ""
+    name, value = pragma(sql) or ("", None)
+    return name if name in _UPKEEP or (name in _TUNING and value is not None) else ""
 
 
 def with_bound_blobs(sql: str) -> tuple[str, list[bytes]]:

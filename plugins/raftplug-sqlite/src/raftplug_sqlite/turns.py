@@ -1,6 +1,8 @@
 """The queue of transactions: the first ticket has the database."""
 
+import time
 from dataclasses import dataclass
+from typing import Any
 
 LEASE_US = 10_000_000
 MAX_TICKETS = 10_000
@@ -23,16 +25,24 @@ class Turns:
     def __init__(self) -> None:
         self.tickets: dict[int, Ticket] = {}
         self.holder = self.since = 0
+        self._owners: dict[int, str] = {}  # These two are not replicated.
+        self._seen_at = 0.0
 
-    def add(self, id: int, ticket: Ticket, now: int) -> None:
-        self.tickets[id] = ticket
+    def add(self, id: int, ticket: Ticket, now: int, owner: str = "") -> None:
+        self.tickets[id], self._owners[id] = ticket, owner
         if not self.holder:
-            self.holder, self.since = id, now
+            self.holder, self.since, self._seen_at = id, now, time.monotonic()
 
     def remove(self, id: int, now: int) -> None:
-        del self.tickets[id]
+        del self.tickets[id], self._owners[id]
         if id == self.holder:
-            self.holder, self.since = next(iter(self.tickets), 0), now
+            self.holder, self.since, self._seen_at = next(iter(self.tickets), 0), now, time.monotonic()
+
+    def described(self, id: int) -> dict[str, Any]:
+        """A ticket, for people.  Any thread may ask."""
+        seconds = round(time.monotonic() - self._seen_at, 1) if id == self.holder else None
+        state = "open" if id == self.holder else "waiting"
+        return {"id": id, "state": state, "seconds": seconds, "owner": self._owners.get(id) or None}
 
     def renew(self, id: int, now: int) -> bool:
         if id in self.tickets:

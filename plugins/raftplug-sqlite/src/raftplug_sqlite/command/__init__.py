@@ -12,7 +12,7 @@ from raftplug.errors import QueryFailed, TransitionFailed
 
 
 @click.command("sql")
-@click.argument("arguments", nargs=-1, metavar="[SQL... | load FILE | dump [FILE]]")
+@click.argument("arguments", nargs=-1, metavar="[SQL... | load FILE | dump [FILE] | transactions | kill ID]")
 @click.option("-f", "--file", type=click.File("rb"), help="Run the statements of a file, and stop at the first error.")
 @click.option(
     "--consistency",
@@ -46,11 +46,13 @@ def sql(
     Without arguments it reads statements from standard input; on a terminal that is a shell.
 
     `load FILE` loads SQL text or a SQLite file, all or nothing. `dump FILE` writes either. FILE may be - or end in .gz.
+
+    `transactions` lists the open transaction and those that wait for it. `kill ID` rolls one back.
     """
     import sqlite3
 
     from raftplug_sqlite.client import Database
-    from raftplug_sqlite.command import files, shell
+    from raftplug_sqlite.command import files, shell, transactions
     from raftplug_sqlite.command.output import printable
     from raftplug_sqlite.command.session import Session
 
@@ -59,6 +61,8 @@ def sql(
         raise click.UsageError("give either --file or arguments")
     if (action == "load" and len(names) != 1) or (action == "dump" and len(names) > 1):
         raise click.UsageError(f"{action} takes one FILE")
+    if (action == "kill" and len(names) != 1) or (action == "transactions" and names):
+        raise click.UsageError("kill takes one ID, and transactions no argument")
     if ((kind or tables) and action != "dump") or (replace and action not in ("load", "dump")):
         raise click.UsageError("--format and --table apply to dump, and --replace to load and dump")
     name = names[0] if names else "-"
@@ -69,6 +73,11 @@ def sql(
             database = Database(client, timeout=timeout)
             if action == "load":
                 emit(files.load(database, name, replace), as_json)
+            elif action == "kill":
+                emit(transactions.kill(client, name, timeout), as_json)
+            elif action == "transactions":
+                rows = transactions.listed(client, timeout)
+                emit(rows, as_json) if rows or as_json else click.echo("no transaction is open")
             elif action == "dump":
                 if summary := files.dump(database, name, kind, replace, tables, consistency):
                     emit(summary, as_json)
@@ -76,7 +85,7 @@ def sql(
                 with Session(database, consistency, as_json) as session:
                     shell.run(session, arguments, file)
     except (QueryFailed, TransitionFailed) as error:
-        if not error.message.startswith("op must be"):
+        if not error.message.startswith(("op must be", 'a dict like {"op"')):
             raise
         raise click.UsageError(f"group {target.group} does not run the sqlite machine: give --group") from None
     except BrokenPipeError:

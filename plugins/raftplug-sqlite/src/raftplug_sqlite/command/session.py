@@ -11,8 +11,9 @@ import click
 from raftplug import Consistency
 from raftplug.cli import emit
 from raftplug_sqlite import scripts
-from raftplug_sqlite.client import Database, checked
+from raftplug_sqlite.client import Database
 from raftplug_sqlite.command.output import print_json, print_table
+from raftplug_sqlite.errors import checked
 
 
 class Session:
@@ -20,7 +21,7 @@ class Session:
 
     def __init__(self, database: Database, consistency: Consistency, as_json: bool) -> None:
         self._database, self._consistency, self.as_json = database, consistency, as_json
-        self._foreign_keys, database.last = True, [0, 0]
+        database.last = [0, 0]
 
     @property
     def in_transaction(self) -> bool:
@@ -51,7 +52,10 @@ class Session:
         if control := scripts.control(sql):
             self._control(control)
         elif (enforced := scripts.foreign_keys(sql)) is not None:
-            self._foreign_keys = self._foreign_keys if self.in_transaction else enforced
+            if self.in_transaction:
+                click.echo("warning: PRAGMA foreign_keys has no effect within a transaction", err=True)
+            else:
+                self._database.foreign_keys = enforced
         elif (result := self.ask(sql))["columns"]:
             (print_json if self.as_json else print_table)(result["columns"], self.rows(result))
         elif self.as_json:
@@ -65,7 +69,7 @@ class Session:
             result = self._database.query(sql, parameters, consistency=self._consistency)
             if result.get("error") != "NotReadOnly":
                 return checked(result)
-        return checked(self._database.execute([(sql, parameters)], foreign_keys=self._foreign_keys)[0])
+        return checked(self._database.execute([(sql, parameters)])[0])
 
     def rows(self, result: dict[str, Any]) -> Iterator[Any]:
         """All rows of a result."""
@@ -83,7 +87,7 @@ class Session:
                 f"cannot {control}: {'a' if self.in_transaction else 'no'} transaction is open"
             )
         if control == "BEGIN":
-            self._database.begin(foreign_keys=self._foreign_keys)
+            self._database.begin()
         elif control == "COMMIT":
             self._database.commit()
         else:

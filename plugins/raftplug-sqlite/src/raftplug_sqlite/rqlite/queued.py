@@ -7,11 +7,13 @@ import logging
 import sqlite3
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftplug.errors import NotLeader, Overloaded, RaftplugError, Unavailable
 from raftplug.kit.state import size_of
+from raftplug_sqlite import scripts
 from raftplug_sqlite.client import AsyncDatabase
 from raftplug_sqlite.rqlite.requests import Statement
 
@@ -27,6 +29,7 @@ _logger = logging.getLogger("raftplug.rqlite")
 class _Write(NamedTuple):
     statements: list[Statement]
     atomic: bool
+    is_alone: bool  # Not merged with other requests: it is atomic, or has a pragma that must not concern them.
     size: int
     errors: asyncio.Future[list[str]]
 
@@ -34,7 +37,7 @@ class _Write(NamedTuple):
 class Queue:
     """The queued writes of one node, in its memory."""
 
-    def __init__(self, database: AsyncDatabase) -> None:
+    def __init__(self, database: Callable[[], AsyncDatabase]) -> None:
         self._database = database
         self._writes: deque[_Write] = deque()
         self._bytes = 0
@@ -46,7 +49,9 @@ class Queue:
         size = size_of(statements)
         if len(self._writes) >= _CAPACITY or self._bytes + size > _CAPACITY_BYTES:
             raise Overloaded("the queue is full")
-        self._writes.append(_Write(statements, atomic and len(statements) > 1, size, asyncio.Future()))
+        atomic = atomic and len(statements) > 1
+        is_alone = atomic or any(scripts.pragma(sql) for sql, _ in statements)
+        self._writes.append(_Write(statements, atomic, is_alone, size, asyncio.Future()))
         self._bytes += size
         self._sequence += 1
         if self._task is None or self._task.done():
@@ -77,7 +82,7 @@ class Queue:
     def _take(self) -> list[_Write]:
         batch = [self._writes.popleft()]
         size, count = batch[0].size, len(batch[0].statements)
-        while self._writes and not (batch[0].atomic or self._writes[0].atomic):
+        while self._writes and not (batch[0].is_alone or self._writes[0].is_alone):
             size, count = size + self._writes[0].size, count + len(self._writes[0].statements)
             if size > _BATCH_BYTES or count > _BATCH:
                 break
@@ -88,7 +93,7 @@ class Queue:
     async def _write(self, statements: list[Statement], atomic: bool) -> list[str]:
         while True:
             try:
-                return [each.get("message", "") for each in await self._database.execute(statements, atomic=atomic)]
+                return [each.get("message", "") for each in await self._database().execute(statements, atomic=atomic)]
             except (NotLeader, Overloaded, Unavailable):  # Certainly not executed.
                 await asyncio.sleep(_RETRY_S)
             except (RaftplugError, sqlite3.Error) as error:

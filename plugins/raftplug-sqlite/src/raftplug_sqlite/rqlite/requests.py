@@ -6,7 +6,7 @@ import asyncio
 import json
 import math
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any, Final
@@ -16,6 +16,7 @@ from starlette.requests import Request
 from raftplug import reading
 from raftplug.errors import InvalidArgument, TooLarge
 from raftplug_sqlite import scripts
+from raftplug_sqlite.rqlite.forms import parameter_of
 
 MAX_BODY: Final = 1 << 20
 MAX_STATEMENTS: Final = 10_000
@@ -100,21 +101,22 @@ async def statements_of(request: Request) -> list[list[Statement]]:
     is_plain = request.headers.get("content-type", "").lower().startswith("text/plain")
 
     def parsed() -> list[list[Statement]]:
-        return parse([scripts.decode(data)] if is_plain and not data.lstrip().startswith(b"[") else json_in(data))
+        items = [scripts.decode(data)] if is_plain and not data.lstrip().startswith(b"[") else json_in(data)
+        return parse(items, "verbatim" in request.query_params)
 
     if len(data) <= _SMALL_BODY:
         return parsed()
     return await asyncio.wrap_future(_parser.submit(parsed))
 
 
-def parse(items: Any) -> list[list[Statement]]:
+def parse(items: Any, is_verbatim: bool = False) -> list[list[Statement]]:
     """As `statements_of`, from JSON.  Items without a statement are left out."""
     if type(items) is not list:
         raise InvalidArgument("invalid request: expected a JSON array of statements")
     found, count = [], 0
     for number, item in enumerate(items, 1):
         try:
-            statements = _statements(item)
+            statements = _statements(item, _value if is_verbatim else _parameter)
         except (ValueError, TypeError, OverflowError, InvalidArgument) as error:
             raise InvalidArgument(f"invalid request: statement {number}: {error}") from None
         count += len(statements) or 1
@@ -127,16 +129,20 @@ def parse(items: Any) -> list[list[Statement]]:
     return found
 
 
-def _statements(item: Any) -> list[Statement]:
+def _statements(item: Any, taken: Callable[[Any], Any]) -> list[Statement]:
     match item:
         case str(sql) | [str(sql)]:
             parts = islice(scripts.split(_value(sql)), MAX_STATEMENTS + 1)
             return [[each.sql, []] for each in parts]
         case [str(sql), *maps] if all(type(each) is dict for each in maps):
-            return [[_value(sql), {_value(name): _value(value) for each in maps for name, value in each.items()}]]
+            return [[_value(sql), {_value(name): taken(value) for each in maps for name, value in each.items()}]]
         case [str(sql), *values]:
-            return [[_value(sql), list(map(_value, values))]]
+            return [[_value(sql), list(map(taken, values))]]
     raise ValueError('expected "SQL" or ["SQL", parameters...]')
+
+
+def _parameter(value: Any) -> Any:
+    return parameter_of(_value(value)) if type(value) is str else _value(value)
 
 
 def _value(value: Any) -> Any:

@@ -33,7 +33,7 @@ class Statements:
 
     def __init__(self, node: Node, group: str, buffers: Buffers) -> None:
         self._node, self._group, self._buffers = node, group, buffers
-        self._queue = Queue(AsyncDatabase(node, group, timeout=3600))
+        self._queue = Queue(lambda: AsyncDatabase(node, group, timeout=3600))
         self._weak: Consistency = "linearizable"
         with suppress(InvalidArgument):  # A node on an open transport has no client options.
             if node.client_options()["settings"].lease_ms:
@@ -60,7 +60,8 @@ class Statements:
     async def request(self, request: Request, options: Options) -> Response:
         """Read if all statements are SELECTs, and otherwise write."""
         items = await statements_of(request)
-        return await (self._read if _are_selects(items) else self._write)(items, options)
+        reads = _are_selects(items) or ("transaction" not in options and _are_queries(items))
+        return await (self._read if reads else self._write)(items, options)
 
     async def _write(self, items: list[list[Statement]], options: Options) -> Response:
         statements, is_enclosed = _unwrapped(items)
@@ -170,6 +171,11 @@ def _timed(options: Options) -> Json:
 
 def _are_selects(items: list[list[Statement]]) -> bool:
     return all(scripts.is_select(sql) for item in items for sql, _ in item)
+
+
+def _are_queries(items: list[list[Statement]]) -> bool:
+    """Whether each is a SELECT, or a pragma without a value."""
+    return all(scripts.is_select(sql) or (scripts.pragma(sql) or "--")[1] is None for item in items for sql, _ in item)
 
 
 def _unwrapped(items: list[list[Statement]]) -> tuple[list[Statement], bool]:

@@ -1,0 +1,28 @@
+"""`raftplug sql transactions` and `raftplug sql kill`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftplug import Client
+from raftplug.errors import InvalidArgument, QueryFailed
+from raftplug_sqlite.pages import is_too_new
+
+
+def listed(client: Client, timeout: float) -> list[dict[str, Any]]:
+    """The open transaction, and those that wait for it."""
+    try:
+        return list(client.read({"op": "transactions"}, timeout))
+    except QueryFailed as error:
+        if is_too_new(error):
+            raise InvalidArgument("this command needs a leader with raftplug 0.3.0 or later") from None
+        raise
+
+
+def kill(client: Client, name: str, timeout: float) -> dict[str, Any]:
+    """Roll back a transaction, and return its row."""
+    for row in listed(client, timeout):
+        if str(row["id"]) == name:
+            client.propose({"op": "rollback", "ticket": row["id"]}, timeout)
+            return row | {"state": "rolled back"}
+    raise InvalidArgument(f"there is no transaction {name!r}: see `raftplug sql transactions`")

@@ -1,0 +1,105 @@
+"""Finds the calls of date functions that might use the node's time zone.
+
+SQLite's own functions cannot be told to refuse 'localtime' and 'utc', and a replacement in Python is ten times slower.
+So only those are replaced whose modifiers are not evident from the text.  The result is part of the replicated rules.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from raftplug_sqlite.syntax import tokens
+
+FIRST_MODIFIER: Final = {"date": 1, "time": 1, "datetime": 1, "julianday": 1, "unixepoch": 1, "strftime": 2}
+_ZONES: Final = ("localtime", "utc")
+_MENTION: Final = re.compile(r"""(?:date|time|julianday|unixepoch)["\]`]?[\s\ufeff]*(?:\(|/\*|--)""", re.IGNORECASE)
+_CACHED_CHARACTERS: Final = 4096
+
+Function = tuple[str, int]
+"""A name, and a number of arguments."""
+
+
+class Calls(NamedTuple):
+    """The functions with modifiers in a text.
+
+    Attributes:
+        computed: a modifier may be a time zone.
+        bound: a modifier is a parameter.
+        stored: the result is part of an index or of a generated column.
+    """
+
+    computed: frozenset[Function] = frozenset()
+    bound: frozenset[Function] = frozenset()
+    stored: frozenset[Function] = frozenset()
+
+
+NONE: Final = Calls()
+
+
+@dataclass(slots=True)
+class _Parenthesis:
+    name: str
+    is_stored: bool
+    is_checked: bool
+    arguments: list[list[str]] = field(default_factory=lambda: [[]])
+
+
+def is_zone(value: Any) -> bool:
+    """Whether SQLite may take a value for 'localtime' or 'utc'."""
+    if isinstance(value, bytes):
+        value = value[:9].decode("latin-1")
+    return isinstance(value, str) and value[:9].lower().startswith(_ZONES)
+
+
+def calls_in(sql: str) -> Calls:
+    """The calls in a statement."""
+    return _cached(sql) if len(sql) <= _CACHED_CHARACTERS else _calls_in(sql)
+
+
+def _calls_in(sql: str) -> Calls:
+    if not _MENTION.search(sql):
+        return NONE
+    computed, bound, stored = set[Function](), set[Function](), set[Function]()
+    words = [match[1].lower() for match in tokens(sql)]
+    is_index = words[:1] == ["create"] and "index" in words[1:3]
+    is_table = words[:2] in (["create", "table"], ["alter", "table"])
+    stack, previous = [_Parenthesis("", is_index, False)], ""
+    for word in words:
+        top = stack[-1]
+        if word == ",":
+            top.arguments.append([])
+        elif word == ")" and len(stack) > 1:
+            stack.pop()
+            if modifiers := top.arguments[FIRST_MODIFIER.get(top.name, len(top.arguments)) :]:
+                function = top.name, len(top.arguments)
+                if top.is_stored:
+                    stored.add(function)
+                if top.is_checked and ["'now'"] in top.arguments:
+                    computed.add(function)  # SQLite's own function would refuse it, and release 0.2.0 did not.
+                for modifier in modifiers:
+                    if len(modifier) == 1 and modifier[0][0] in "?:@$":
+                        bound.add(function)
+                    elif not _is_harmless(modifier):
+                        computed.add(function)
+        else:
+            top.arguments[-1].append(word)
+            if word == "(":
+                is_stored = top.is_stored or (is_table and previous == "as")
+                stack.append(_Parenthesis(previous.strip('"`[]'), is_stored, top.is_checked or previous == "check"))
+        previous = word
+    return Calls(frozenset(computed), frozenset(bound), frozenset(stored))
+
+
+_cached = lru_cache(256)(_calls_in)
+
+
+def _is_harmless(modifier: list[str]) -> bool:
+    """Whether it is a text other than a time zone, or begins with one, as `'+' || n || ' days'` does."""
+    if not modifier or modifier[0][0] != "'" or is_zone(text := modifier[0][1:-1]):
+        return False
+    if len(modifier) == 1:
+        return True
+    return modifier[1] == "||" and "->" not in modifier and not any(zone.startswith(text) for zone in _ZONES)

@@ -1,0 +1,54 @@
+"""Turns the error of a result into an exception of `sqlite3`."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+import apsw
+
+from raftplug_sqlite.results import Result
+
+
+class TransactionEnded(sqlite3.OperationalError):
+    """The transaction was rolled back.  Call `rollback`, and run it again."""
+
+    sqlite_errorcode, sqlite_errorname = apsw.SQLITE_ABORT_ROLLBACK, "SQLITE_ABORT_ROLLBACK"
+
+
+_CLASSES: Final[dict[str, type[sqlite3.Error]]] = {
+    **dict.fromkeys(("ConstraintError", "MismatchError"), sqlite3.IntegrityError),
+    **dict.fromkeys(("BindingsError", "TypeError", "ValueError"), sqlite3.ProgrammingError),
+    **dict.fromkeys(("TooBigError", "OverflowError"), sqlite3.DataError),
+    **dict.fromkeys(("NotADBError", "CorruptError"), sqlite3.DatabaseError),
+    **dict.fromkeys(("Ended", "Conflict"), TransactionEnded),
+}
+_CODES: Final = {  # Of results that have none.
+    "Busy": apsw.SQLITE_BUSY,
+    "Conflict": apsw.SQLITE_BUSY_SNAPSHOT,
+    "ConstraintError": apsw.SQLITE_CONSTRAINT,
+    "Ended": apsw.SQLITE_ABORT_ROLLBACK,
+    "FullError": apsw.SQLITE_FULL,
+    "InterruptError": apsw.SQLITE_INTERRUPT,
+    "MismatchError": apsw.SQLITE_MISMATCH,
+    "NotADBError": apsw.SQLITE_NOTADB,
+    "NotReadOnly": apsw.SQLITE_READONLY,
+    "Refused": apsw.SQLITE_AUTH,
+    "TooBigError": apsw.SQLITE_TOOBIG,
+}
+_NAMES: Final = {**apsw.mapping_result_codes, **apsw.mapping_extended_result_codes}
+
+
+def exception_of(result: Result) -> sqlite3.Error:
+    """The exception for a result with an error."""
+    error = _CLASSES.get(result["error"], sqlite3.OperationalError)(result["message"])
+    error.sqlite_errorcode = result.get("code") or _CODES.get(result["error"], apsw.SQLITE_ERROR)
+    error.sqlite_errorname = str(_NAMES.get(error.sqlite_errorcode, "unknown"))
+    return error
+
+
+def checked(result: Result) -> Result:
+    """Return a result, or raise its error as an exception of sqlite3."""
+    if "error" in result:
+        raise exception_of(result)
+    return result

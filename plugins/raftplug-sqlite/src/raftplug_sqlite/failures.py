@@ -1,0 +1,66 @@
+"""Tells the errors that a statement causes on every replica from those of one node."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from raftplug_sqlite.results import Result, failure
+
+OUT_OF_MEMORY: Final = (apsw.NoMemError, MemoryError)
+_LOCAL: Final = (
+    apsw.IOError,
+    apsw.CantOpenError,
+    apsw.BusyError,
+    apsw.ProtocolError,
+    apsw.PermissionsError,
+    apsw.NoLFSError,
+    apsw.NotADBError,
+    apsw.ThreadingViolationError,
+    apsw.ConnectionClosedError,
+    OSError,
+    RecursionError,
+)
+
+
+def code_of(error: BaseException) -> int:
+    """SQLite's extended result code; 0 for another error."""
+    return max(0, getattr(error, "extendedresult", 0))
+
+
+def is_local(error: BaseException, path: Path) -> bool:
+    """Whether the node, and not the statement, has caused an error in the database at `path`."""
+    if isinstance(error, apsw.ReadOnlyError):
+        return code_of(error) > apsw.SQLITE_READONLY  # The extended codes are about files.
+    if isinstance(error, apsw.CorruptError):
+        # The extended codes are about contents, such as a full-text index that does not match its table.
+        return code_of(error) <= apsw.SQLITE_CORRUPT and _has_damaged_pages(path)
+    return isinstance(error, _LOCAL)
+
+
+def _has_damaged_pages(path: Path) -> bool:
+    try:
+        with closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)) as db:
+            db.drop_modules(None)
+            db.pragma("ignore_check_constraints", True)
+            return bool(db.execute("PRAGMA quick_check(1)").get != "ok")
+    except apsw.SQLError:
+        return False
+    except apsw.Error:
+        return True
+
+
+def result_of(error: BaseException) -> Result:
+    """The result of a statement that has caused an error."""
+    if isinstance(error, OUT_OF_MEMORY):
+        return failure("TooBigError", "the statement exceeded its limit of memory")
+    if isinstance(error, apsw.InterruptError):
+        return failure("InterruptError", "the statement exceeded its limit of steps")
+    if isinstance(error, apsw.FullError):
+        return failure("FullError", "database is full: it reached max_state_bytes, or a limit of SQLite")
+    if isinstance(error, KeyError):
+        return failure("BindingsError", f"no value was given for the parameter {error}")
+    return failure(type(error).__name__, str(error))

@@ -1,0 +1,169 @@
+"""The SQL functions that stand in for SQLite's own, whose results would differ between replicas."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from functools import cached_property, partial
+from hashlib import shake_128
+from itertools import chain, product
+from struct import unpack
+from typing import Any, Final
+
+import apsw
+
+from raftplug_sqlite import dates
+from raftplug_sqlite.results import unsupported
+
+MAX_ROWID: Final = 2**63 - 1
+MAX_ARGUMENTS: Final = 127
+_LOCAL: Final = {
+    "load_extension": (1, 2),
+    "fts3_tokenizer": (1, 2),
+    "fts5_locale": (2,),  # Its result begins with random bytes of the connection.
+    "total_changes": (0,),
+    "sqlite_log": (2,),
+    "sqlite_compileoption_get": (1,),
+    "sqlite_compileoption_used": (1,),
+    "rtreecheck": (-1,),
+}
+_CHANGES: Final = re.compile(r"""\bchanges["\]`]?\s*(?:\(\s*[)*/-]|/\*|--)""", re.IGNORECASE)
+_MOST_PRIMED: Final = 1009
+_MOST_DRAWN: Final = 512
+
+
+class _Sink:
+    """A virtual table that drops its rows.  Inserting into it is the only way to set SQLite's count of changes."""
+
+    def Connect(self, *_: Any) -> tuple[str, _Sink]:
+        return "CREATE TABLE x(n)", self
+
+    def UpdateInsertRow(self, *_: Any) -> int:
+        return 0
+
+
+class Functions:
+    """Those of one connection.
+
+    Args:
+        vfs: the name of the connection's file system, which has its clock.
+        revision: of the machine's rules.
+        spend: charges steps to the running statement.
+
+    Attributes:
+        changes: the value of changes() outside triggers.
+        seed: gives the entropy of the present call, if it asks for any.
+        draws: how often it has asked.
+        replaced: the date functions that are ours.
+    """
+
+    def __init__(self, db: apsw.Connection, vfs: str, revision: int, spend: Callable[[int], None]) -> None:
+        self._db, self._vfs, self._revision, self._spend = db, vfs, revision, spend
+        self.changes = self.draws = 0
+        self.seed: Callable[[], bytes] = bytes
+        self.replaced: set[dates.Function] = set()
+        self._stored: set[dates.Function] = set()
+        self._entropy = b""
+        self._numbers: list[int] = []
+        self._sink = ""  # Its name, once a trigger may call changes().
+        self._primed: int | None = None
+        define: Any = db.create_scalar_function
+        define("random", chain.from_iterable(iter(self._more_numbers, None)).__next__, 0)
+        define("randomblob", self._random, 1)
+        define("changes", self._changes, 0)
+        for name, counts in _LOCAL.items():
+            for count in counts:
+                define(name, partial(unsupported, f"{name}()"), count)
+        if revision == 1:
+            self._replace(product(dates.FIRST_MODIFIER, range(MAX_ARGUMENTS + 1)))
+
+    @cached_property
+    def _builtins(self) -> apsw.Connection:
+        return apsw.Connection(":memory:", vfs=self._vfs)
+
+    def begin_call(self, seed: Callable[[], bytes], draws: int) -> None:
+        self.seed, self.draws, self._entropy = seed, draws, b""
+
+    def learn(self, definition: str) -> None:
+        """Take note of a part of the schema."""
+        self.begin_statement(definition, ())
+        if not self._sink and self._revision > 1 and _CHANGES.search(definition):
+            self._sink = f"sink{self._vfs}"
+            module: Any = _Sink()
+            self._db.create_module(self._sink, module, eponymous_only=True)
+
+    def begin_statement(self, sql: str, rows: Iterable[Any]) -> None:
+        """Replace the date functions that could see a time zone, with any of these parameters."""
+        self._numbers.clear()
+        self._primed = None
+        if self._revision > 1 and (calls := dates.calls_in(sql)) is not dates.NONE:
+            self._stored |= calls.stored
+            self._replace(calls.computed)
+            values = chain.from_iterable(row.values() if type(row) is dict else row for row in rows)
+            if calls.bound and any(map(dates.is_zone, values)):
+                self._replace(calls.bound)
+
+    @property
+    def needs_priming(self) -> bool:
+        return bool(self._sink)
+
+    def prime(self, control: Callable[[str], Any]) -> None:
+        """Give SQLite's own count a known value, so that `_changes` can tell when a trigger's statement has set it."""
+        rowid, self._primed = self._db.last_insert_rowid(), max(0, min(self.changes, _MOST_PRIMED))
+        rows = f"WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT 1 FROM r) SELECT n FROM r LIMIT {self._primed}"
+        control(f"INSERT INTO {self._sink} {rows}")
+        self._db.set_last_insert_rowid(rowid)
+
+    def _changes(self) -> int:
+        if self._primed is None or self._primed == (own := self._db.changes()):
+            return self.changes
+        return own
+
+    def _replace(self, functions: Iterable[dates.Function]) -> None:
+        for name, count in functions:
+            if dates.FIRST_MODIFIER[name] < count <= MAX_ARGUMENTS and (name, count) not in self.replaced:
+                self.replaced.add((name, count))
+                function = partial(self._modified_time, name)
+                self._db.create_scalar_function(name, function, count, deterministic=self._revision > 1)
+
+    def _modified_time(self, name: str, *arguments: Any) -> Any:
+        first = dates.FIRST_MODIFIER[name]
+        if any(map(dates.is_zone, arguments[first:])):
+            unsupported("the node's time zone ('localtime', 'utc')")
+        if (name, len(arguments)) in self._stored and _is_now(arguments[first - 1]):
+            # Unlike SQLite's own function, this one cannot tell whether its result is stored.
+            unsupported(f"'now' in {name}(), which has both a computed modifier and a place in an index or column,")
+        self._spend(100 if self._revision == 1 else 10)
+        return self._builtins.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).get
+
+    def _more_numbers(self) -> list[int]:
+        """The next values of random(), which then needs no call of Python code."""
+        if self._revision == 1:
+            self._numbers = [max(int.from_bytes(self._random(8), signed=True), -MAX_ROWID)]
+        else:
+            count = min(2 * len(self._numbers) or 2, _MOST_DRAWN)
+            self._numbers = list(unpack(f"<{count}q", self._drawn(8 * count)))
+        return self._numbers
+
+    def _random(self, size: Any) -> bytes:
+        if type(size) is not int:
+            size = self._builtins.execute("SELECT CAST(? AS INTEGER)", (size,)).get or 1
+        if size > self._db.limit(apsw.SQLITE_LIMIT_LENGTH):
+            raise apsw.TooBigError("string or blob too big")
+        size = max(size, 1)
+        self._spend(size // 8)
+        return self._drawn(size)
+
+    def _drawn(self, size: int) -> bytes:
+        self._entropy = self._entropy or self.seed()
+        self.draws += 1
+        return shake_128(self._entropy + self.draws.to_bytes(8)).digest(size)
+
+    def close(self) -> None:
+        if "_builtins" in vars(self):
+            self._builtins.close()
+
+
+def _is_now(value: Any) -> bool:
+    text = value.decode("latin-1") if isinstance(value, bytes) else str(value)
+    return text.lower().startswith(("now", "subsec"))

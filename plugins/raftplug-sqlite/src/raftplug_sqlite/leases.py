@@ -1,0 +1,73 @@
+"""Renews the ticket of a client's transaction, and gives it up when its owner is gone or idle."""
+
+from __future__ import annotations
+
+import math
+import threading
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from raftplug import Client
+from raftplug.errors import RaftplugError
+from raftplug.facade import Steps
+from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
+from raftplug_sqlite.turns import LEASE_US
+
+LEASE_S: Final = LEASE_US / 1e6
+EXIT_S: Final = 1.0
+_LEAST_S: Final = 0.3
+
+
+class Lease(Hold):
+    """Args:
+    owner: the ticket is rolled back when this becomes garbage.
+    idle_s: for how long a transaction that `blocks` may go without a request.
+
+    Attributes:
+    blocks: whether others wait for the transaction until it ends; if not, it has only read.
+    used_at: when its last request ended; infinity during one.
+    was_idle: whether it was rolled back for that reason.
+    """
+
+    def __init__(self, client: Client, owner: object, id: int, blocks: bool, idle_s: float) -> None:
+        super().__init__(id, max(_LEAST_S, min(LEASE_S, idle_s)))
+        self.blocks, self.idle_s, self.used_at, self.was_idle = blocks, idle_s, clock(client), False
+        self._keeper = keepalive(client, _renew)
+        self._keeper.add(self, self.used_at)
+        self._dropped = weakref.finalize(owner, _drop, client, self._keeper, self)
+
+    def stop(self) -> None:
+        self._dropped.detach()
+        self._keeper.remove(self)
+
+    def use(self) -> None:
+        self.used_at = math.inf
+
+    def rest(self) -> None:
+        self.used_at = self._clock()
+
+
+def _renew(client: Client, ids: list[int], timeout: float) -> Steps[Iterable[int]]:
+    """A ticket that has only read lives on without its turn, as a view."""
+    found = map(keepalive(client, _renew).find, ids)
+    blocking = {each.id: each for each in found if isinstance(each, Lease) and each.blocks}
+    for id, lease in blocking.items():
+        if clock(client) - lease.used_at >= lease.idle_s:
+            lease.was_idle = True
+            client.propose_async({"op": "rollback", "ticket": id}, LEASE_S)
+    expired = yield client.propose_async({"op": "renew", "tickets": ids}, max(timeout, LEASE_S / 3))
+    return blocking.keys() & set(expired)
+
+
+def _drop(client: Client, keeper: Keepalive, hold: Hold) -> None:
+    """Roll back a transaction whose owner has become garbage, or whose process exits."""
+    if hold.is_inherited():
+        return
+    keeper.remove(hold)
+    with suppress(RaftplugError, TimeoutError):
+        future = client.propose_async({"op": "rollback", "ticket": hold.id}, LEASE_S)
+        future.when_done(lambda _: client)  # Keeps it open: it may have no other owner.
+        if not threading.main_thread().is_alive():
+            future.exception(EXIT_S)

@@ -1,0 +1,85 @@
+"""A user's SQLite file, before it becomes the database."""
+
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+
+from raftplug.errors import LocalFailure
+from raftplug_sqlite import failures, memory
+from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, Engine
+from raftplug_sqlite.files import new_path, remove
+from raftplug_sqlite.functions import MAX_ROWID
+from raftplug_sqlite.permissions import Mode
+from raftplug_sqlite.texts import quoted
+
+
+def written(directory: Path, pieces: Iterable[bytes]) -> Path:
+    path = new_path(directory)
+    try:
+        with path.open("wb") as file:
+            for piece in pieces:
+                file.write(piece)
+    except BaseException:
+        remove(path)
+        raise
+    return path
+
+
+def fault_of(path: Path, revision: int) -> str | None:
+    """Why a user's file cannot become the database."""
+    strikes = 0
+    while strikes < 2:
+        engine = Engine(path, revision)
+        try:
+            fault = _fault_in(engine)
+            if not engine.starved:
+                return fault
+        except (apsw.Error, LocalFailure, ValueError, MemoryError) as error:
+            cause = error.__cause__ or error
+            if isinstance(cause, apsw.IOError | apsw.CantOpenError | apsw.BusyError):
+                raise
+            if not isinstance(cause, failures.OUT_OF_MEMORY):
+                return str(cause)
+        finally:
+            engine.close()
+        strikes += memory.is_calm()
+        memory.await_calm()
+    return "checking it exceeded the limit of memory"
+
+
+def _fault_in(engine: Engine) -> str | None:
+    engine.control("PRAGMA synchronous=OFF")
+    engine.control("PRAGMA journal_mode=WAL")
+    engine.control("BEGIN IMMEDIATE")
+    if engine.control("PRAGMA encoding") != "UTF-8":
+        return "its encoding is not UTF-8"
+    if engine.revision > 1 and (fault := _beyond_limits(engine.path)):
+        return fault
+    for schema, name, kind, _, without_rowid, _ in engine.rows("PRAGMA table_list"):
+        if kind == "virtual" and engine.revision == 1:
+            return f"{name} is a virtual table"
+        if kind == "virtual":
+            engine.control(f"SELECT 1 FROM {quoted(name)} LIMIT 0")  # Raises unless it is of a supported kind.
+        has_rowid = schema == "main" and kind in ("table", "shadow") and not without_rowid
+        if has_rowid and engine.control(f"SELECT max(_rowid_) FROM {quoted(name)}") == MAX_ROWID:
+            return f"{name} has the rowid 2^63 - 1"
+    engine.study_schema()
+    engine.allow(MAX_STEPS, 0, bytes)
+    result = engine.run("PRAGMA integrity_check(1)", (), Mode.READ)
+    verdict: str = result.get("message") or result["rows"][0][0]
+    return None if verdict == "ok" else verdict
+
+
+def _beyond_limits(path: Path) -> str | None:
+    """What could be loaded, but not read, changed or dumped afterwards."""
+    with closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)) as db:
+        try:
+            db.execute("SELECT name, sql FROM sqlite_schema").fetchall()
+        except UnicodeDecodeError:
+            return "its schema has text that is not UTF-8"
+        large = "SELECT name, mx_payload FROM dbstat WHERE aggregate = TRUE AND mx_payload > ?"
+        for name, size in db.execute(large, (MAX_ROW_BYTES,)):
+            return f"{name} has a row of {size} bytes, and the limit is {MAX_ROW_BYTES}"
+    return None

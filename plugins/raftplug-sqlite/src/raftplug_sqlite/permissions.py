@@ -1,0 +1,82 @@
+"""What a user's statement may do: SQLite asks for each action while it prepares one."""
+
+from __future__ import annotations
+
+import enum
+from typing import Any, Final
+
+import apsw
+
+from raftplug_sqlite.results import NotReadOnly, Refused, unsupported
+
+_READS: Final = {apsw.SQLITE_SELECT, apsw.SQLITE_READ, apsw.SQLITE_FUNCTION, apsw.SQLITE_RECURSIVE}
+_WRITES: Final = {apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
+_REFUSED: Final = {
+    apsw.SQLITE_ATTACH: "ATTACH",
+    apsw.SQLITE_DETACH: "DETACH",
+    apsw.SQLITE_TRANSACTION: "BEGIN, COMMIT or ROLLBACK as a statement",
+}
+_LISTS: Final = {
+    "table_info",
+    "table_xinfo",
+    "table_list",
+    "index_list",
+    "index_info",
+    "index_xinfo",
+    "foreign_key_list",
+    "foreign_key_check",
+    "integrity_check",
+    "quick_check",
+}
+_WRITABLE: Final = {"user_version", "application_id", "defer_foreign_keys"}
+_READABLE: Final = {
+    *_WRITABLE,
+    *("foreign_keys", "page_size", "page_count", "freelist_count", "encoding", "read_uncommitted"),
+}
+_READABLE_2: Final = {*_READABLE, "auto_vacuum", "journal_mode", "recursive_triggers", "legacy_alter_table"}
+_UNREADABLE: Final = {  # These act also without a value, or show the node's paths.
+    *("optimize", "shrink_memory", "wal_checkpoint", "incremental_vacuum"),
+    *("database_list", "temp_store_directory", "data_store_directory"),
+}
+
+
+class Mode(enum.Enum):
+    """What a statement may do."""
+
+    OWN = enum.auto()
+    READ = enum.auto()
+    ROWS = enum.auto()
+    """Read and change rows.  Only these statements of users are cached."""
+    SCHEMA = enum.auto()
+    SAVEPOINTS = enum.auto()
+
+
+def alters(mode: Mode, revision: int, action: int, first: Any, second: Any, database: Any) -> bool:
+    """Whether an action may change the schema, statistics or settings.  Raises a ValueError if it is not allowed."""
+    if mode is Mode.OWN or action in _READS:
+        return False
+    if action in _REFUSED:
+        unsupported(_REFUSED[action])
+    if action == apsw.SQLITE_CREATE_VTABLE and revision == 1:
+        unsupported("a virtual table")
+    if action == apsw.SQLITE_INSERT and database == "temp":
+        unsupported("a temporary table, view or trigger")
+    if action in _WRITES and (mode is Mode.READ or not first.startswith("sqlite_")):
+        return False  # The engine refuses a write in a query, but not its EXPLAIN.
+    if action == apsw.SQLITE_PRAGMA:
+        name = first.lower()
+        if name in _LISTS or (second is None and _is_readable(name, mode, revision)):
+            if mode is not Mode.ROWS:
+                return False
+        elif name not in _WRITABLE:
+            unsupported(f"this form of PRAGMA {name}")
+    if mode is Mode.READ or mode is Mode.ROWS:
+        raise NotReadOnly
+    if action == apsw.SQLITE_SAVEPOINT and mode is not Mode.SAVEPOINTS:
+        raise Refused("a savepoint needs an open transaction, and a call of its own")
+    return action != apsw.SQLITE_SAVEPOINT
+
+
+def _is_readable(name: str, mode: Mode, revision: int) -> bool:
+    """A query may read what belongs to its node, since its answer is not replicated."""
+    return name not in _UNREADABLE if mode is Mode.READ else name in (_READABLE if revision == 1 else _READABLE_2)

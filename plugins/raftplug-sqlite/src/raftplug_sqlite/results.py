@@ -1,0 +1,46 @@
+"""The result of a statement, as plain data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+Result = dict[str, Any]
+MAX_STAGED_BYTES = 16 << 20
+"""Of a call that is too large for one entry, and travels in parts."""
+
+
+class NotReadOnly(ValueError):
+    def __init__(self) -> None:
+        super().__init__("attempt to change the database in a query")
+
+
+class Refused(ValueError):
+    """The statement was not started."""
+
+
+def unsupported(what: str, *_: Any) -> Any:
+    raise Refused(f"{what} is not supported in a replicated database")
+
+
+def failure(kind: str, message: str) -> Result:
+    return {"error": kind, "message": message[:1000]}
+
+
+def ended() -> Result:
+    return failure("Ended", "the transaction was rolled back, after an error or because its lease expired")
+
+
+def nothing() -> Result:
+    """The result of an empty statement."""
+    return {"columns": [], "types": [], "rows": [], "readonly": True}
+
+
+def last_after(results: list[Result], last: Sequence[int]) -> Sequence[int]:
+    """last_insert_rowid() and changes() after some statements, from their values before."""
+    for result in reversed(results):
+        if "last" in result:
+            return list(result["last"])
+        if "error" not in result and not result["readonly"]:
+            return [result["rowid"], result["changes"]]
+    return last

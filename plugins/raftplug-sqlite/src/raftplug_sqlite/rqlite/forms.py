@@ -1,0 +1,46 @@
+"""The forms that rqlite gives to values, by the declared type of their column, and its form of a blob parameter."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+_TIME: Final = re.compile(
+    r"(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d)(?::(\d\d)(\.\d+)?([+-]\d\d:\d\d)?)?)?Z?",
+    re.ASCII,
+)
+_BLOB: Final = re.compile(r"\s*[xX]'([0-9a-fA-F]*)'\s*")
+_EPOCH: Final = datetime(1970, 1, 1)
+_MOST_SECONDS: Final = 10**12  # A larger number counts milliseconds.
+
+
+def as_time(value: Any) -> Any:
+    """A time in the form of RFC 3339; any other value as it is."""
+    with suppress(ValueError, OverflowError):
+        if type(value) is int:
+            since = timedelta(seconds=value) if abs(value) <= _MOST_SECONDS else timedelta(milliseconds=value)
+            value = (_EPOCH + since).isoformat()
+        if type(value) is str and (match := _TIME.fullmatch(value)):
+            day, minute, second, fraction, zone = match.groups("")
+            whole = datetime.fromisoformat(f"{day}T{minute or '00:00'}:{second or '00'}").isoformat()
+            return whole + fraction[:10].rstrip("0").rstrip(".") + ("Z" if zone[1:] in ("", "00:00") else zone)
+    return value
+
+
+def _as_boolean(value: Any) -> Any:
+    return value > 0 if type(value) is int else value
+
+
+FORMS: Final[dict[str, Callable[[Any], Any]]] = {
+    **dict.fromkeys(("date", "datetime", "timestamp"), as_time),
+    "boolean": _as_boolean,
+}
+
+
+def parameter_of(text: str) -> str | bytes:
+    """The bytes of a text such as x'0aff'; any other text as it is."""
+    match = _BLOB.fullmatch(text)
+    return bytes.fromhex(match[1]) if match and len(match[1]) % 2 == 0 else text

@@ -1,0 +1,38 @@
+"""The tokens of a statement, as SQLite sees them.  The replicated rules depend on these functions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+_TOKEN: Final = re.compile(
+    r"""--[^\n]*|/\*.*?(?:\*/|\Z)|[ \t-\r\ufeff]+
+    |((?:'[^']*')+|(?:"[^"]*")+|(?:`[^`]*`)+|\[[^\]]*\]|[?:@$]?[\w$\x80-\U0010ffff]+|\|\||->|.)""",
+    re.DOTALL | re.VERBOSE,
+)
+_VERB: Final = re.compile(r"(?:[\s;\ufeff]|--[^\n]*|/\*.*?(?:\*/|\Z))*+(\w*)", re.DOTALL)
+
+
+def tokens(sql: str) -> Iterator[re.Match[str]]:
+    """The tokens of a text, without spaces and comments."""
+    return (match for match in _TOKEN.finditer(sql) if match[1])
+
+
+def verb_of(sql: str) -> str:
+    """The first word, in lower case."""
+    match = _VERB.match(sql)
+    return match[1].lower() if match else ""
+
+
+def is_blank(sql: str) -> bool:
+    """Whether there are only spaces, comments and semicolons."""
+    match = _VERB.fullmatch(sql)
+    return match is not None and not match[1]
+
+
+def is_vacuum(sql: str) -> bool:
+    """Whether the statement is VACUUM, without INTO."""
+    if verb_of(sql) != "vacuum":
+        return False
+    return [match[0].lower() for match in tokens(sql) if match[0] != ";"][1:] in ([], ["main"])

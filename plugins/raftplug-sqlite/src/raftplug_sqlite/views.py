@@ -1,0 +1,105 @@
+"""The snapshots of transactions that only read.  Every replica keeps them, so that they outlive a leader.
+
+They are not part of the replicated state: a replica that has lost one says so, and the client takes a new one.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Final
+
+import apsw
+
+from raftplug_sqlite.engine import Engine
+from raftplug_sqlite.pool import Pool
+from raftplug_sqlite.turns import LEASE_US, MAX_TICKETS
+
+MAX_SNAPSHOTS = 32
+MAX_LOG_BYTES = 256 << 20  # Of the write-ahead log, which cannot shrink while a snapshot is kept.
+_MOST_CONNECTIONS: Final = 4  # Of one snapshot.
+
+
+def _put_back(pool: Pool, engines: list[Engine]) -> None:
+    for engine in engines:
+        pool.put(engine)
+
+
+class Snapshot:
+    """Connections that see one earlier state, for as long as a ticket or a query refers to them."""
+
+    def __init__(self, pool: Pool, path: Path, count: int) -> None:
+        self._idle: SimpleQueue[Engine] = SimpleQueue()
+        engines: list[Engine] = []
+        weakref.finalize(self, _put_back, pool, engines).atexit = False
+        for _ in range(count):
+            engines.append(pool.take(path))
+            self._idle.put(engines[-1])
+
+    @contextmanager
+    def engine(self) -> Iterator[Engine]:
+        engine = self._idle.get()
+        try:
+            yield engine
+        finally:
+            self._idle.put(engine)
+
+
+class Views:
+    """The machine's thread changes them; any thread may call `is_current` and `snapshot_of`."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._deadlines: dict[int, int] = {}  # By ticket; the first to expire comes first.
+        self._current: set[int] = set()  # These need no connection until the next commit.
+        self._earlier: dict[int, Snapshot] = {}  # The oldest comes first.
+
+    def add(self, ticket: int, now: int) -> None:
+        """Keep the committed state for a ticket, for the time of a lease."""
+        self._current.add(ticket)
+        self._deadlines[ticket] = now + LEASE_US
+        self.expire(now)
+
+    def renew(self, ticket: int, now: int) -> None:
+        if self._deadlines.pop(ticket, None):
+            self._deadlines[ticket] = now + LEASE_US
+
+    def remove(self, ticket: int) -> None:
+        self._deadlines.pop(ticket, None)
+        self._current.discard(ticket)
+        self._earlier.pop(ticket, None)
+
+    def expire(self, now: int) -> None:
+        while self._deadlines:
+            ticket, deadline = next(iter(self._deadlines.items()))
+            if deadline > now and len(self._deadlines) <= MAX_TICKETS:
+                return
+            self.remove(ticket)
+
+    def is_current(self, ticket: int) -> bool:
+        """Whether nothing was committed since the ticket was added."""
+        return ticket in self._current
+
+    def snapshot_of(self, ticket: int) -> Snapshot | None:
+        return self._earlier.get(ticket)
+
+    def before_change(self, path: Path) -> None:
+        """Hold on to the committed state of this file, which is about to change."""
+        if self._current:
+            with suppress(apsw.Error, OSError):  # No query is worth a replica.
+                snapshot = Snapshot(self._pool, path, min(len(self._current), _MOST_CONNECTIONS))
+                self._earlier.update(dict.fromkeys(self._current, snapshot))
+            self._current.clear()
+            if len(kept := list(dict.fromkeys(self._earlier.values()))) > MAX_SNAPSHOTS:
+                self._earlier = {ticket: each for ticket, each in self._earlier.items() if each is not kept[0]}
+        with suppress(OSError):
+            if self._earlier and os.stat(f"{path}-wal").st_size > MAX_LOG_BYTES:
+                self._earlier.clear()
+
+    def clear(self) -> None:
+        for ticket in list(self._deadlines):
+            self.remove(ticket)
