@@ -265,6 +265,9 @@ def sql(smoke: bool) -> Section:
         "inserts per second, 256 in flight; a local SQLite": ("inserts", "local"),
         "p50 of a lone insert, µs; a kv put": ("insert_us", "put_us"),
         "µs per statement in a transaction of 5,000; of 500": ("of_5000_us", "of_500_us"),
+        "ms for 20 read-only pages of 200 ms, four workers; a local SQLite": ("pages_ms", "local_pages_ms"),
+        "µs for `executemany` of 10,000 rows; a local SQLite": ("many_us", "local_many_us"),
+        "µs of CPU for a scan of 500,000 rows with a date modifier; with a literal": ("modifier_us", "literal_us"),
     }
     rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
     return Section(

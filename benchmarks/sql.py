@@ -2,7 +2,8 @@
 
 python benchmarks/sql.py [--megabytes 2000]
 
-Inserts per second with 256 in flight, the latency of a lone insert, the cost per statement of a transaction, and the
+Inserts per second with 256 in flight, the latency of a lone insert, the cost per statement of a transaction, read-only
+pages from four workers, `executemany`, a scan with a date modifier, and the
 nodes' peak memory while a large database is written and then reaches a new node under load.
 """
 
@@ -17,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +74,53 @@ def speed(cluster: NodeProcesses, kv: KV, found: Figures, scale: float) -> None:
         found[f"of_{count}_us"].append(statistics.mean(times))
 
 
+def pages(open_one: Callable[[], Any]) -> float:
+    """Seconds in which four workers serve five pages each: a transaction that reads twice, and takes 200 ms."""
+
+    def work(_: int) -> None:
+        with closing(open_one()) as db:
+            for _ in range(5):
+                db.execute("BEGIN")
+                db.execute("SELECT v FROM t WHERE id = 1").fetchall()
+                time.sleep(0.2)
+                db.execute("SELECT v FROM t WHERE id = 2").fetchall()
+                db.rollback()
+
+    with ThreadPoolExecutor(4) as pool:
+        return timed(lambda: list(pool.map(work, range(4))), 1)[0] / 1e6
+
+
+def cpu_s(cluster: NodeProcesses) -> float:
+    """The CPU time that the nodes' threads have used."""
+    files = (file for node in cluster.nodes.values() for file in Path(f"/proc/{node.process.pid}/task").iterdir())
+    return sum(int((file / "schedstat").read_text().split()[0]) for file in files) / 1e9
+
+
+def application(cluster: NodeProcesses, found: Figures, scale: float) -> None:
+    path, rows = cluster.directory / "local.db", [(f"{number:020}",) for number in range(int(10_000 * scale))]
+    with closing(sqlite3.connect(path)) as local, closing(connect(cluster.client)) as db:
+        local.execute("PRAGMA synchronous=FULL")
+        for _ in range(3 if scale >= 1 else 1):
+            found["local_pages_ms"].append(1000 * pages(lambda: sqlite3.connect(path)))
+            found["pages_ms"].append(1000 * pages(lambda: connect(cluster.client, isolation_level="SNAPSHOT")))
+        for _ in range(9):
+            for name, each in (("local_many_us", local), ("many_us", db)):
+                found[name] += timed(partial(insert_all, each, rows), 1)
+    db, count = connect(cluster.client, autocommit=True), int(500_000 * scale)
+    numbers = f"WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < {count})"
+    db.execute(f"CREATE TABLE events AS {numbers} SELECT datetime(n, 'unixepoch') at FROM r")
+    for _ in range(7):
+        for name, limit in (("literal_us", "'2020-01-01 00:00:00'"), ("modifier_us", "datetime('now', '-1 day')")):
+            before = cpu_s(cluster)
+            db.execute(f"SELECT count(*) FROM events WHERE at > {limit}").fetchall()
+            found[name].append(1e6 * (cpu_s(cluster) - before))
+
+
+def insert_all(db: Any, rows: list[Any]) -> None:
+    with db:
+        db.executemany(INSERT, rows)
+
+
 def large(cluster: NodeProcesses, found: Figures, megabytes: int) -> None:
     client, db = cluster.client, connect(cluster.client, autocommit=True)
     term = client.status()["term"]
@@ -111,6 +160,7 @@ def main(scale: float, megabytes: int, file: Path | None) -> None:
         connect(cluster.client, autocommit=True).execute(TABLE)
         with NodeProcesses("kv") as other:
             speed(cluster, KV(other.client), found, scale)
+        application(cluster, found, scale)
         if megabytes:
             large(cluster, found, megabytes)
     click.echo(json.dumps({name: list(map(round, runs)) for name, runs in found.items()}))

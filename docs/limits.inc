@@ -116,14 +116,16 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | value or stored row; LIKE pattern | 2 MiB; 1,000 bytes | an error |
 | value in a result with N > 32 computed or repeated columns | 64 MiB / N | `DataError` |
 | steps of a call | `steps`, at most 2,000,000,000 | it is stopped and undone |
-| statements of a call | 50,000, `max_transition_bytes` | refused |
+| memory of a statement, with those that run beside it | 1 GiB | `DataError`; its transaction is rolled back |
+| statements of a call | 50,000, 16 MiB | refused |
 | statements of a transaction | 1 GiB | it is rolled back |
 | rows that a call returns through the log | 4 MiB | its transaction is rolled back |
 | answer to a query; one of its rows | 1 GiB, in pages of 256 KiB; 4 MiB | `DataError` |
 | unfinished answers per node | 64, 4 GiB plus the newest, 10 min idle | the least recently read is dropped |
 | temporary file of a statement | 4 GiB | "database is full" |
 | waiting transactions | 10,000 | "database is locked" |
-| reads that a transaction repeats after giving way | 1,000 | `TransactionEnded` |
+| reads that a transaction repeats before its first write | 1,000 | `TransactionEnded`, if another has committed since |
+| snapshots that transactions keep while others commit | about 1,000, and 256 MiB of changes since | [the oldest are lost](../sqlite.md#isolation-levels) |
 
 ## rqlite's HTTP API
 

@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-EXCLUDED = {}
+EXCLUDED = {"CheckBinaryInputForConverter": "is marked as failing with rqlite, and passes here"}
 RQLITED = """#!{python}
 import os, sys
 address, directory = sys.argv[2].replace("localhost", "127.0.0.1"), sys.argv[-1]
@@ -24,7 +24,7 @@ if __name__ == "__main__":
         program.write_text(RQLITED.format(python=sys.executable))
         program.chmod(0o700)
         path = os.pathsep.join(filter(None, [str(source), os.environ.get("PYTHONPATH")]))
-        chosen = ["-k", f"not ({' or '.join(EXCLUDED)})"] if EXCLUDED else []
+        chosen = ["-k", f"not ({' or '.join(EXCLUDED)})"]
         command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-o", "addopts=", *chosen, *sys.argv[2:], "test"]
         sys.exit(
             subprocess.call(command, cwd=source, env={**os.environ, "RQLITED_PATH": str(program), "PYTHONPATH": path})

@@ -1,6 +1,8 @@
 """Random SQL on three machines with different batch cuts, restarts and snapshots, and on a local SQLite.
 
 python plugins/raftplug-sqlite/tests/sql_oracle.py [SEEDS]
+
+One seed in four runs at the machine's first revision, and two have virtual tables.
 """
 
 import random
@@ -11,44 +13,11 @@ from pathlib import Path
 
 import apsw
 from raftplug_sqlite.machine import Machine
+from sql_statements import COUNT, SCHEMA, SECOND_SCHEMA, VIRTUAL, limits, second_statement, statement, tables
 
 from raftplug import ApplyContext
 
-SCHEMA = [
-    "create table a(id integer primary key autoincrement, n unique check(n != 13), t, g as (n * 2))",
-    "create table b(k primary key, v) without rowid",
-    "create table c(p references a on delete cascade, v)",
-    "create trigger veto before insert on b when new.v = 7 begin select raise(rollback, 'no'); end",
-    "create table noise(r default (random()), at default current_timestamp)",
-    "create trigger noted after insert on a begin insert into noise(at) values(datetime('now', '+1 day')); end",
-]
-COUNT = "with recursive r(n) as (select 1 union all select n + 1 from r where n < {}) "
-
-
-def statement(chance):
-    x, y = chance.randrange(30), chance.randrange(30)
-    conflict = chance.choice(["abort", "fail", "rollback", *["ignore", "replace"] * 5])
-    common = [
-        [f"insert or {conflict} into a(n, t) values(?, 'é'), (?, zeroblob(900)) returning *", [x, y]],
-        [f"insert or {conflict} into b values(:x, :y)", {"x": x, "y": y}],
-        ["insert into c(p, v) select id, ? from a order by id limit 2", [x]],
-        [f"update or {conflict} a set n = n + 1 where n between ? and ?", [x, y]],
-        ["delete from a where n % 7 = ?", [x]],
-        ["select * from c order by rowid limit 5", []],
-    ]
-    rare = [
-        f"alter table c add column x{x} default {y}",
-        f"alter table c drop column x{x}",
-        "analyze",
-        f"create index i{x % 3} on c(v, p)",
-        f"drop index i{x % 3}",
-        "delete from b",
-        "nonsense",
-        "create table d(p references a deferrable initially deferred)",
-        f"insert into d values({x})",
-        "drop table d",
-    ]
-    return chance.choice(common) if chance.random() < 0.88 else [chance.choice(rare), []]
+QUERIES = ["select * from f('saw')", "select date(at, n || ' years', 'floor') from e", "pragma integrity_check"]
 
 
 def execute(*statements, steps=10**6, **fields):
@@ -56,9 +25,13 @@ def execute(*statements, steps=10**6, **fields):
     return {"op": "execute", "statements": statements, "steps": steps, **fields}
 
 
-def history(chance, length):
+def history(chance, length, kind_of_seed):
     """Transitions, and the rows or error text of a local SQLite for each statement; None where it cannot know."""
-    log = []
+    log, is_first, is_virtual = [], kind_of_seed == 0, kind_of_seed > 1
+    schema = SCHEMA if is_first else SCHEMA + SECOND_SCHEMA + VIRTUAL * is_virtual
+
+    def any_statement():
+        return statement(chance) if is_first or chance.random() < 0.5 else second_statement(chance, is_virtual)
 
     def local(sql, parameters=()):
         try:
@@ -66,7 +39,10 @@ def history(chance, length):
         except apsw.Error as error:
             return str(error)
 
-    def call(statements):
+    def call(statements, is_first=True):
+        if is_first:  # A call begins with last_insert_rowid() and changes() at 0.
+            local("delete from noise where 0")
+            db.set_last_insert_rowid(0)
         local("begin")
         answers = []
         for each in statements:
@@ -80,13 +56,25 @@ def history(chance, length):
 
     with closing(apsw.Connection("")) as db:
         local("pragma foreign_keys=on")
-        log.append((execute(*SCHEMA), call([[sql] for sql in SCHEMA])))
+        log.append((execute(*schema), call([[sql] for sql in schema])))
         while len(log) < length:
-            kind, some = chance.random(), [statement(chance) for _ in range(chance.randint(1, 3))]
+            kind, some = chance.random(), [any_statement() for _ in range(chance.randint(1, 3))]
             if kind < 0.6:
                 log.append((execute(*some), call(some)))
             elif kind < 0.7:
-                log.append((execute(*some, atomic=False), [call([each])[0] for each in some]))
+                log.append((execute(*some, atomic=False), [call([each], each is some[0])[0] for each in some]))
+            elif kind < 0.71 and not is_first:
+                within, beyond = chance.choice(limits())
+                log += [(execute(within), call([[within]])), (execute(beyond), "error")]
+            elif kind < 0.75 and not is_first:
+                rows = [[chance.randrange(60), chance.randrange(8, 40)] for _ in range(chance.randint(2, 9))]
+                sql = "insert or replace into b values(?, ? + changes())"
+                log.append((execute([sql, rows[0]], more=rows[1:]), call([[sql, row] for row in rows])[-1:]))
+            elif kind < 0.76 and not is_first:
+                log.append((execute("vacuum"), [local("vacuum into ''")]))
+            elif kind < 0.8 and is_virtual:  # Near the limit of steps, with the statements of FTS5's own.
+                sql = "select count(*) from f('saw OR child') where length(body)"
+                log.append((execute(sql, steps=chance.randrange(1, 3000)), None))
             elif kind < 0.85:  # On either side of the limit of steps.
                 sql = COUNT.format("?") + "insert into noise(at) select max(n) from r returning *"
                 log.append((execute([sql, [chance.randrange(100, 400)]], steps=4000), None))
@@ -96,14 +84,15 @@ def history(chance, length):
             else:
                 log.append(({"op": "begin"}, None))
                 ticket = len(log)
+                call([["select 1"]])
                 local("begin")
-                for each in [*some, ["savepoint s", []], statement(chance), ["rollback to s", []], statement(chance)]:
+                for each in [*some, ["savepoint s", []], any_statement(), ["rollback to s", []], any_statement()]:
                     if db.in_transaction:
                         log.append((execute(each, ticket=ticket), [local(*each)]))
                 log.append(({"op": (end := chance.choice(["commit", "rollback"])), "ticket": ticket}, None))
                 local(end)
                 local("rollback")
-        last = [[f"select * from {table} order by 1, 2", []] for table in "abc"]
+        last = [[f"select * from {table} order by 1, 2", []] for table in ("abc" if is_first else tables(is_virtual))]
         return [
             *log,
             (execute(*last), call(last)),
@@ -111,16 +100,20 @@ def history(chance, length):
         ]
 
 
-def replica(log, chance, widest, faults):
+def replica(log, chance, version, widest, faults):
     with tempfile.TemporaryDirectory() as directory:
         machine, at, results, index = Machine(Path(directory), "n", {}), ApplyContext(), {}, 0
-        saved = 0, list(machine.stream_snapshot(0, 1))
+        at.version, saved = version, (0, list(machine.stream_snapshot(0, 1)))
         while index < len(log):
             captured = (index, machine.stream_snapshot(index, 1)) if chance.random() < 2 * faults else None
             batch = log[index : index + chance.randint(1, widest)]
             at.indexes = range(index + 1, index + 1 + len(batch))
             for index, result in zip(at.indexes, machine.apply_batch_at(batch, at), strict=True):
                 assert results.setdefault(index, result) == result, (log[index - 1], result, results[index])
+            if version > 1 and chance.random() < faults:  # Only this replica's open transaction gets queries.
+                for ticket in machine.query({"op": "transactions"})[:1]:
+                    query = {"op": "query", "sql": chance.choice(QUERIES), "parameters": [], "steps": 10**6}
+                    machine.query({**query, "ticket": ticket["id"]})
             if captured:
                 saved = captured[0], list(captured[1])
             if chance.random() < faults:
@@ -135,11 +128,16 @@ def replica(log, chance, widest, faults):
 
 def run(seed, length=300):
     chance = random.Random(seed)
-    log, expected = map(list, zip(*history(chance, length), strict=True))
-    results, digests = zip(*(replica(log, chance, *each) for each in ((1, 0), (4, 0.1), (40, 0.2))), strict=True)
+    log, expected = map(list, zip(*history(chance, length, seed % 4), strict=True))
+    version = Machine.version if seed % 4 else 1
+    results, digests = zip(
+        *(replica(log, chance, version, *each) for each in ((1, 0), (4, 0.1), (40, 0.2))), strict=True
+    )
     for transition, wanted, first, *others in zip(log, expected, *results, strict=True):
         assert others == [first, first], (seed, transition, first, others)
-        if wanted is not None:
+        if wanted == "error":
+            assert "error" in first[0], (seed, transition)
+        elif wanted is not None:
             assert [each.get("message", each.get("rows")) for each in first] == wanted, (
                 seed,
                 transition,

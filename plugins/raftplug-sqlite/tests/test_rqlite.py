@@ -142,7 +142,7 @@ def test_queued_writes_are_executed_in_the_order_of_their_numbers(port):
 
 
 def test_an_invalid_request_executes_nothing(port):
-    for bad in (5, [], ["?", [256]], ["?", 1, {}], ["?", "\ud800"], ["?", 10**400], "a\0"):
+    for bad in (5, [], ["?", [256]], ["?", 1, {}], ["?", "\ud800"], ["?", 10**400]):
         status, text = request(port, "/db/execute", [insert(1), bad])
         assert status == 400 and b"statement 2" in text
     for body in (b"", b"[", b"\xff", b"[" * 9999, {}, [], [" "]):
@@ -253,3 +253,26 @@ def test_the_examples_run_as_printed(tmp_path):
         assert shown and set(shown) <= set(printed.splitlines()) and '"error"' not in printed, printed
         program = re.search(r"(?s)```python\n(.*?)```", text)[1]
         assert subprocess.check_output([sys.executable, "-c", program], text=True) == "bolt\n"
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "shown"),
+    [
+        ("TIMESTAMP", "2024-01-02 03:04:05", "2024-01-02T03:04:05Z"),
+        ("datetime", "2024-01-02T03:04:05.120+02:00", "2024-01-02T03:04:05.12+02:00"),
+        ("date", "2024-01-02", "2024-01-02T00:00:00Z"),
+        ("date", 86_400, "1970-01-02T00:00:00Z"),
+        ("date", 1_700_000_000_500, "2023-11-14T22:13:20.5Z"),
+        ("date", "2024-13-02", "2024-13-02"),
+        ("boolean", 0, False),
+        ("text", "2024-01-02", "2024-01-02"),
+    ],
+)
+def test_a_value_has_the_form_of_its_declared_type(port, kind, stored, shown):
+    results(port, "execute", ["drop table t", f"create table t(v {kind})", ["insert into t values(?)", stored]])
+    for option, value in (("", shown), ("?verbatim", stored)):
+        assert json.dumps(results(port, f"query{option}", ["select v from t"])[0]["values"]) == json.dumps([[value]])
+
+
+def test_a_nul_character_fails_only_its_statement(port):
+    assert ["error" in each for each in results(port, "execute", ["select 'a\0'", insert(1)])] == [True, False]

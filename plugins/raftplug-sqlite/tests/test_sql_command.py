@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -134,3 +135,52 @@ def test_a_load_is_all_or_nothing(sql):
     ]:
         assert error in sql("load", "-", "--replace", input=data, fails=True)
         assert sql(".tables") == "kept\n"
+
+
+def test_what_can_be_stored_is_dumped_and_loaded_again(sql):
+    sql(
+        "create table t(v); insert into t values(cast(x'61ff' as text)), (randomblob(2000000))",
+        "create virtual table f using fts5(v); insert into f(rowid, v) values(7, 'a saw')",
+        "create table s(v); insert into s values('glue'); create virtual table e using fts5(v, content=s)",
+        "insert into e(e) values('rebuild'); insert into f(f, rank) values('rank', 'bm25(2.0)')",
+        "create virtual table r using rtree(id, x, y); insert into r values(3, 0.1, 2); pragma user_version=4",
+        "pragma application_id=5",
+    )
+    questions = [
+        "select typeof(v), cast(v as blob) from t",
+        "select rowid, rank from f('saw')",
+        "select * from e('glue')",
+    ]
+    questions += ["select * from r", "pragma user_version", "pragma application_id"]
+    before = sql("--json", *questions)
+    sql("dump", "all.sql")
+    sql("load", "empty.db", "--replace")
+    sql("load", "all.sql")
+    assert sql("--json", *questions) == before
+
+
+def test_a_leftover_sqlite_sequence_is_no_obstacle(sql):
+    Path("old.sql").write_text(
+        "BEGIN; DELETE FROM sqlite_sequence; INSERT INTO sqlite_sequence VALUES('a', 3); COMMIT;"
+    )
+    assert json.loads(sql("--json", "load", "old.sql"))["statements"] == 2
+    sql("load", "empty.db")
+
+
+def test_a_loaded_script_switches_foreign_keys_off_for_a_rebuild(sql):
+    Path("up.sql").write_text(
+        "pragma foreign_keys=on; create table p(id primary key); create table c(p references p on delete cascade);"
+        "insert into p values(1); insert into c values(1); pragma foreign_keys=off; begin; drop table p; commit;"
+    )
+    sql("load", "up.sql")
+    assert json.loads(sql("--json", "select * from c"))["rows"] == [[1]]
+
+
+def test_a_transaction_is_listed_and_killed(sql, three):
+    database = Database(three.client)
+    database.begin()
+    (row,) = json.loads(sql("--json", "transactions"))["result"]
+    assert row["owner"].endswith(f":{os.getpid()}") and "rolled back" in sql("kill", str(row["id"]))
+    assert "no transaction" in sql("transactions") and "no transaction" in sql("kill", "1", fails=True)
+    with pytest.raises(sqlite3.OperationalError, match="rolled back"):
+        database.commit()

@@ -7,7 +7,8 @@ import apsw
 import pytest
 import sql_oracle
 from raftplug_sqlite.machine import Machine
-from sql_oracle import COUNT, execute
+from sql_oracle import execute
+from sql_statements import COUNT
 
 from raftplug import ApplyContext
 from raftplug.errors import LocalFailure
@@ -45,7 +46,7 @@ def db(tmp_path, monkeypatch):
     driven.machine.close()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 2))])
 def test_replicas_agree_with_a_local_sqlite(seed):
     assert sql_oracle.run(seed) > 300
 

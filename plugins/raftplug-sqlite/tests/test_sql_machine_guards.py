@@ -11,7 +11,8 @@ from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, STRIDE, Engine
 from raftplug_sqlite.functions import Functions
 from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.turns import LEASE_US
-from sql_oracle import COUNT, execute
+from sql_oracle import execute
+from sql_statements import COUNT
 
 from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure

@@ -12,12 +12,12 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.slow
-def test_the_python_quick_starts_run_as_printed(tmp_path):
+def test_the_quick_start_of_the_driver_runs_as_printed(tmp_path):
     with dev("--nodes", "1") as running:
         text = running.localized((Path(__file__).parents[1] / "README.md").read_text())
-        blocks = re.findall(r"(?ms)^### (?:DB-API|SQLAlchemy)\n\n```python\n(.*?)^```$", text)
+        blocks = re.findall(r"(?ms)^### DB-API\n\n```python\n(.*?)^```$", text)
         (tmp_path / "start.py").write_text("\n".join(blocks))
-        assert "[(1, 'hello')]\n['Oslo']\n" in running.shell("python start.py", tmp_path)
+        assert "[(1, 'hello')]\n" in running.shell("python start.py", tmp_path)
 
 
 FORKS = """

@@ -1,11 +1,14 @@
 """DB-API 2.0.  Exceptions, constructors and adapters are those of `sqlite3`."""
 
 import sqlite3
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime as Timestamp
+from difflib import get_close_matches
 from functools import lru_cache
+from inspect import signature
 from itertools import islice
 from sqlite3 import (
     PARSE_COLNAMES,
@@ -34,7 +37,7 @@ from typing import Any, Self
 
 import apsw
 
-from raftplug import Client, Node
+from raftplug import Client, Node, reading
 from raftplug.errors import (
     InvalidArgument,
     InvalidTransition,
@@ -101,6 +104,8 @@ STRING, BINARY, NUMBER, DATETIME, ROWID = str, bytes, float, Timestamp, int
 
 _QUERIES = {"select", "values", "with", "explain", "pragma"}
 _CHANGES = {"insert", "replace", "update", "delete", "with"}
+_LEVELS = ("SNAPSHOT", "SERIALIZABLE", "READ COMMITTED", "AUTOCOMMIT")
+_OF_CLIENT = set(signature(Client).parameters)
 _CALL_BYTES = 128 << 10
 _CALL_ROWS = 20_000
 
@@ -133,8 +138,13 @@ def _makes_rows(factory: object) -> bool:
     return isinstance(factory, type) and issubclass(factory, Row)
 
 
-def _is_snapshot(level: object) -> bool:
-    return str(level).upper() == "SNAPSHOT"
+def _check_options(timeout: object, options: dict[str, Any]) -> None:
+    if isinstance(timeout, str) or timeout == 0:
+        raise ProgrammingError("timeout must be a number of seconds above 0: it also limits each request")
+    if unknown := options.keys() - _OF_CLIENT:
+        known = [*signature(Connection).parameters, *_OF_CLIENT]
+        hint = "".join(f"; did you mean {each!r}?" for each in get_close_matches(min(unknown), known, 1))
+        raise TypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}{hint}")
 
 
 def _execute(steps: Steps[Any]) -> Steps[Any]:
@@ -156,7 +166,7 @@ class Connection:
             until its first write, which fails if what it has read has changed.
         detect_types: as in `sqlite3`.
         idle_timeout: seconds without a statement after which a transaction that has written is rolled back.
-        check_same_thread: ignored; any thread may use the connection.
+        check_same_thread, cached_statements: ignored; any thread may use the connection.
         options: passed to `Client`, such as `key` and `prefix`.
     """
 
@@ -177,21 +187,26 @@ class Connection:
         steps: int = STEPS,
         isolation_level: str | None = "",
         check_same_thread: bool = False,
+        cached_statements: int = 0,
         detect_types: int = 0,
         idle_timeout: float | None = None,
         **options: Any,
     ) -> None:
         self._shared = None
         if not isinstance(url, Client):
+            _check_options(timeout, options)
             with _translated():
                 self._shared = share(self, url, group, options)
             url = self._shared.client
         self._client, self._detect_types = url, detect_types
         self._session = Session(url, timeout, steps, idle_timeout)
-        self._session.set_foreign_keys(bool(foreign_keys))
-        self._session.snapshot = _is_snapshot(isolation_level)
-        self._autocommit, self._closed = autocommit or isolation_level is None, False
+        self._session.set_foreign_keys(
+            reading.boolean(foreign_keys) if isinstance(foreign_keys, str) else bool(foreign_keys)
+        )
+        self._autocommit = self._closed = False
         self.serializable, self.total_changes = serializable, 0
+        self.isolation_level = isolation_level
+        self._autocommit |= bool(autocommit)
         self.row_factory: Callable[[Any, tuple[Any, ...]], Any] | None = None
 
     @property
@@ -213,8 +228,11 @@ class Connection:
 
     @isolation_level.setter
     def isolation_level(self, value: str | None) -> None:
-        self.autocommit = value is None
-        self._session.snapshot = _is_snapshot(value)
+        level = "AUTOCOMMIT" if value is None else str(value).upper().replace("_", " ")
+        if level not in (*_LEVELS, "", "DEFERRED", "IMMEDIATE", "EXCLUSIVE"):
+            warnings.warn(f"unknown isolation_level {value!r} is ignored: use {', '.join(_LEVELS)}", stacklevel=3)
+        self.autocommit, self._session.snapshot = level == "AUTOCOMMIT", level == "SNAPSHOT"
+        self.serializable = {"SERIALIZABLE": True, "READ COMMITTED": False}.get(level, self.serializable)
 
     @property
     def in_transaction(self) -> bool:

@@ -34,7 +34,12 @@ class Dialect(SQLiteDialect):
         if unknown := url.query.keys() - _OPTIONS.keys():
             raise exc.ArgumentError(f"unknown option {min(unknown)!r} in the URL: use {', '.join(_OPTIONS)}")
         redis = URL.create("redis", url.username, url.password, url.host or "127.0.0.1", url.port)
-        options = {name: _OPTIONS[name](value) for name, value in url.query.items()}
+        options = {}
+        for name, value in url.query.items():
+            try:
+                options[name] = _OPTIONS[name](value)
+            except ValueError as error:
+                raise ValueError(f"option {name} in the URL: {error}") from None
         return [], {"url": redis.render_as_string(hide_password=False), "group": url.database or "default", **options}
 
     def _get_server_version_info(self, connection: Any) -> Any:
@@ -53,7 +58,7 @@ class Dialect(SQLiteDialect):
 
     def set_isolation_level(self, dbapi_connection: Any, level: str) -> None:
         connection = getattr(dbapi_connection, "dbapi_connection", dbapi_connection)
-        connection.isolation_level = None if level == "AUTOCOMMIT" else level
+        connection.isolation_level = level
         connection.serializable = level != "READ COMMITTED"
 
     def do_commit(self, dbapi_connection: Any) -> None:

@@ -87,8 +87,9 @@ def statements(db: apsw.Connection, tables: Collection[str] = ()) -> Iterator[st
             yield sql
             yield from _virtual_rows(db, name, sql)
     yield from (sql for kind, _, sql in schema if kind not in ("table", "view"))
-    if not wanted and (version := db.pragma("user_version")):
-        yield f"PRAGMA user_version={version}"
+    for name in () if wanted else ("user_version", "application_id"):
+        if value := db.pragma(name):
+            yield f"PRAGMA {name}={value}"
     yield "COMMIT"
 
 

@@ -153,7 +153,7 @@ class Engine:
         if cursor.has_vdbe:
             if self._result:
                 raise ValueError("only one statement can be executed at a time")
-            readonly = cursor.is_readonly
+            readonly = cursor.is_readonly or (self._mode is _READ and verb_of(sql) == "pragma")  # Such as journal_mode.
             if cursor.is_explain:
                 if self._mode is not _READ:
                     raise Refused("EXPLAIN must be sent as a query")
@@ -271,7 +271,7 @@ class Engine:
             if isinstance(error, UnicodeDecodeError) and mode is _READ and is_select:
                 self.room = room
                 return self._read_any_text(sql, parameters, collect or self._collect, started)
-            if is_changing and started and not started["readonly"] and isinstance(error, apsw.ConstraintError):
+            if is_changing and started and not started["readonly"] and "code" in result:
                 functions.changes = db.changes()
                 result["last"] = [db.last_insert_rowid(), functions.changes]
             return result

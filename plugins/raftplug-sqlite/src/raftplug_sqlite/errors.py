@@ -36,6 +36,10 @@ _CODES: Final = {  # Of results that have none.
     "Refused": apsw.SQLITE_AUTH,
     "TooBigError": apsw.SQLITE_TOOBIG,
 }
+_NOTES: Final = {  # Not in the messages, which programs compare.
+    "Busy": "`raftplug sql transactions` names the transaction that has the database.",
+    "Ended": "It may also have been ended by `raftplug sql kill`.",
+}
 _NAMES: Final = {**apsw.mapping_result_codes, **apsw.mapping_extended_result_codes}
 
 
@@ -44,6 +48,8 @@ def exception_of(result: Result) -> sqlite3.Error:
     error = _CLASSES.get(result["error"], sqlite3.OperationalError)(result["message"])
     error.sqlite_errorcode = result.get("code") or _CODES.get(result["error"], apsw.SQLITE_ERROR)
     error.sqlite_errorname = str(_NAMES.get(error.sqlite_errorcode, "unknown"))
+    if note := _NOTES.get(result["error"]):
+        error.add_note(note)
     return error
 
 

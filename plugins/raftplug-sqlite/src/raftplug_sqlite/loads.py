@@ -107,11 +107,14 @@ def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int
         for batch in _batches(_effective(scripts.read(file))):
             try:
                 results = database.execute([scripts.with_bound_blobs(each.sql) for each in batch])
-            except TooLarge as error:
-                raise TooLarge(f"line {batch[0].line}: {error}; nothing was loaded") from None
+            except TooLarge as large:
+                raise TooLarge(f"line {batch[0].line}: {large}; nothing was loaded") from None
             if "error" in results[-1]:
                 line = batch[len(results) - 1].line
-                raise sqlite3.DatabaseError(f"line {line}: {results[-1]['message']}; nothing was loaded")
+                error = sqlite3.DatabaseError(f"line {line}: {results[-1]['message']}; nothing was loaded")
+                if "already exists" in results[-1]["message"]:
+                    error.add_note("SQL text runs on the existing database; only a SQLite file replaces it.")
+                raise error
             count += sum(sql not in _SEQUENCE and scripts.foreign_keys(sql) is None for _, sql in batch)
             report()
     except BaseException:

@@ -102,6 +102,8 @@ def decode(data: bytes) -> str:
 
 def _texts(stream: IO[bytes]) -> Iterator[str]:
     data, offset = stream.read(_READ_BYTES), 0
+    if data.startswith(b"SQLite format 3\0"):
+        raise InvalidArgument("this is a SQLite file, not SQL text: use `raftplug sql load`")
     encoding = "UTF-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "UTF-8"
     decoder = codecs.getincrementaldecoder(encoding)()
     try:

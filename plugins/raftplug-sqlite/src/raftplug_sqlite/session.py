@@ -8,6 +8,7 @@ answers are the same, it is as if it had begun only now.
 import logging
 import sqlite3
 import time
+import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
@@ -24,6 +25,10 @@ PATIENCE = 1.0
 MAX_READS = 1000
 _MOVES = 3
 _READER_WAITS_S = 5.0
+_LOST = (
+    "a transaction has lost its snapshot, by a restart of nodes or at a limit, and what it had read has changed: "
+    "it goes on with newer data, and cannot write"
+)
 _logger = logging.getLogger("raftplug.sqlite")
 
 
@@ -93,7 +98,7 @@ class Session(_Calls):
 
     def query(self, sql: str, parameters: Any) -> Steps[Result]:
         if self._conflict:
-            raise _conflict()
+            raise self._conflict_error()
         if not self.is_open or self.must_wait or self._is_lost:
             return (yield from self._query(sql, parameters))
         if not self._ticket and not self._reads:
@@ -148,7 +153,8 @@ class Session(_Calls):
             self._enter_reading(*(yield from self._reading_ticket(self._is_view)))
             self._is_outdated = was_outdated or not (yield from self._reads_hold())
         if self._is_outdated and not was_outdated:
-            _logger.warning("a transaction has lost its snapshot: it goes on with newer data, and cannot write")
+            _logger.warning(_LOST)
+            warnings.warn(_LOST, RuntimeWarning, stacklevel=1)
 
     def _reads_hold(self) -> Steps[bool]:
         if len(self._reads) > MAX_READS:
@@ -165,7 +171,7 @@ class Session(_Calls):
         if self._is_lost and self._unsaved is not None:
             raise self._unsaved
         if self._conflict:
-            raise _conflict()
+            raise self._conflict_error()
         statements, more, results = [[sql, rows[0]]], rows[1:], None
         try:
             if self._reads and not self.must_wait:
@@ -202,7 +208,7 @@ class Session(_Calls):
         if self._conflict or self._is_outdated:
             self._conflict = True
             self._release()
-            raise _conflict()
+            raise self._conflict_error()
 
     def fetch(self, result: Result) -> Steps[Result]:
         if self._lease:
@@ -213,7 +219,10 @@ class Session(_Calls):
         for _ in self._discard(result):  # It waits for nothing.
             pass
 
-
-def _conflict() -> sqlite3.Error:
-    text = "could not serialize: another transaction changed what this one read; roll back and retry"
-    return exception_of(failure("Conflict", text))
+    def _conflict_error(self) -> sqlite3.Error:
+        cause = "another transaction changed what this one read; roll back and retry"
+        if len(self._reads) > MAX_READS:
+            cause = (
+                f"another transaction has committed, and over {MAX_READS} reads cannot be checked; use BEGIN IMMEDIATE"
+            )
+        return exception_of(failure("Conflict", f"could not serialize: {cause}"))

@@ -19,7 +19,7 @@ from raftplug_sqlite.engine import Engine
 from raftplug_sqlite.pool import Pool
 from raftplug_sqlite.turns import LEASE_US, MAX_TICKETS
 
-MAX_SNAPSHOTS = 32
+MAX_CONNECTIONS = 1000
 MAX_LOG_BYTES = 256 << 20  # Of the write-ahead log, which cannot shrink while a snapshot is kept.
 _MOST_CONNECTIONS: Final = 4  # Of one snapshot.
 
@@ -33,6 +33,7 @@ class Snapshot:
     """Connections that see one earlier state, for as long as a ticket or a query refers to them."""
 
     def __init__(self, pool: Pool, path: Path, count: int) -> None:
+        self.count = count
         self._idle: SimpleQueue[Engine] = SimpleQueue()
         engines: list[Engine] = []
         weakref.finalize(self, _put_back, pool, engines).atexit = False
@@ -91,10 +92,12 @@ class Views:
         """Hold on to the committed state of this file, which is about to change."""
         if self._current:
             with suppress(apsw.Error, OSError):  # No query is worth a replica.
-                snapshot = Snapshot(self._pool, path, min(len(self._current), _MOST_CONNECTIONS))
+                is_crowded = len(self._earlier) > MAX_CONNECTIONS // 10
+                snapshot = Snapshot(self._pool, path, 1 if is_crowded else min(len(self._current), _MOST_CONNECTIONS))
                 self._earlier.update(dict.fromkeys(self._current, snapshot))
             self._current.clear()
-            if len(kept := list(dict.fromkeys(self._earlier.values()))) > MAX_SNAPSHOTS:
+            kept = list(dict.fromkeys(self._earlier.values()))
+            if sum(each.count for each in kept) > MAX_CONNECTIONS:
                 self._earlier = {ticket: each for ticket, each in self._earlier.items() if each is not kept[0]}
         with suppress(OSError):
             if self._earlier and os.stat(f"{path}-wal").st_size > MAX_LOG_BYTES:

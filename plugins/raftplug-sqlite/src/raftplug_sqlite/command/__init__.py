@@ -91,4 +91,4 @@ def sql(
     except BrokenPipeError:
         raise
     except (sqlite3.Error, OSError, UnicodeError) as error:
-        raise click.ClickException(printable(str(error))) from None
+        raise click.ClickException(printable(". ".join([str(error), *getattr(error, "__notes__", ())]))) from None

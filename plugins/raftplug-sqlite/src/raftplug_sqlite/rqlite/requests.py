@@ -131,6 +131,8 @@ def parse(items: Any, is_verbatim: bool = False) -> list[list[Statement]]:
 
 def _statements(item: Any, taken: Callable[[Any], Any]) -> list[Statement]:
     match item:
+        case str(sql) | [str(sql)] if "\0" in sql:  # As in rqlite, only this statement fails.
+            return [[_value(sql), []]]
         case str(sql) | [str(sql)]:
             parts = islice(scripts.split(_value(sql)), MAX_STATEMENTS + 1)
             return [[each.sql, []] for each in parts]
