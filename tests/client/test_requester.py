@@ -83,9 +83,9 @@ class Wire:
 
     def open_session(self, session: int = SESSION) -> None:
         """Answer the opening that the first write needs; that write is then sent."""
-        ((target, counter, op, _),) = self.take()
-        assert op == "open"
-        self.requester.on_reply(target, counter, OK, session)
+        sent = self.take()
+        assert [op for _, _, op, _ in sent] == ["open"]
+        self.requester.on_reply(*sent[0][:2], OK, session)
 
     def propose(self, value: Any = 1, seconds: float = 10.0, **options: Any) -> Future:
         future = Future()
@@ -949,3 +949,10 @@ def test_calls_that_end_before_they_are_sent_leave_the_queues(is_aborted: bool) 
         wire.take(11)
     assert all(isinstance(error_of(each), Unavailable) for each in futures)
     assert not any(wire.requester.inspect().held.values())
+
+
+def test_a_call_that_has_ended_leaves_no_counter():
+    wire = Wire()
+    future, target, counter, *_ = wire.proposed()
+    wire.requester.on_reply(target, counter, OK, codec.encode(0))
+    assert future.result(0) == 0 and not wire.requester.inspect().counters

@@ -108,8 +108,8 @@ def test_a_loop_without_a_watch_gets_one_as_soon_as_a_thread_can_be_started(monk
     loop.each_turn = loop.thread.begin_turn
     loop.thread.start()
     loop.more_turns(3)
-    with no_threads():
-        loop.jobs.append((lambda: (began[0].set(), assert_(release.wait(PATIENCE_S))), lambda error: None))
+    with no_threads():  # The job outlasts the wait below: its thread would become the watch.
+        loop.jobs.append((lambda: (began[0].set(), assert_(release.wait(2 * PATIENCE_S))), lambda error: None))
         assert began[0].wait(PATIENCE_S)
         loop.more_turns(20)
     wait_until(lambda: not loop.thread._unwatched, "another thread watches")

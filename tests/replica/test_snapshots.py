@@ -578,6 +578,7 @@ def test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_othe
     own = snapshots_of(world, other)
     world.stuck[other] = []
     world.until(lambda: own.making is not None)  # It begins before all that was left over is gone.
+    assert own.making.slot > max(each.slot for each in stored.leftovers)
     for job in world.stuck.pop(other):
         job()
     write(5)

@@ -226,7 +226,7 @@ MUTANTS = (
         AGENDA,
         "Agenda.arm",
         "self.at[group] = at",
-        "self._at.setdefault(group, at)",
+        "self.at.setdefault(group, at)",
         tests=("tests/node/test_fake_clock.py::test_a_transition_proposed_on_any_node_is_applied_on_every_node",),
     ),
     Mutant(

@@ -161,7 +161,7 @@ MUTANTS = (
         "Requester._finish",
         "self._counters.pop(counter, None)",
         "pass",
-        tests=("tests/client/test_requester.py::test_every_call_ends_once_and_truthfully_whatever_the_network_does",),
+        tests=("tests/client/test_requester.py::test_a_call_that_has_ended_leaves_no_counter",),
     ),
     Mutant(
         "bytes of calls that ended count on",
