@@ -281,3 +281,12 @@ def test_a_transaction_that_holds_up_another_is_a_problem(db, monkeypatch):
 def test_the_readers_of_a_busy_application_all_keep_their_snapshots(db):
     tickets = [(db.begin(view=True), db("update t set a = a + 1"))[0] for _ in range(150)]
     assert [db.values(ticket=each) for each in tickets] == [[number] for number in range(1, 151)]
+
+
+@pytest.mark.slow
+@both
+def test_views_that_are_nested_too_deeply_overflow_no_stack(db):
+    nested = (f"create view v{n + 1} as select (select a from v{n}){'+1' * 400} a" for n in range(600))
+    assert not any(db.errors("create view v0 as select 1 a", *nested))
+    assert db.errors("select * from v600") == [db.query("select * from v600")["error"]] == ["SQLError"]
+    assert db.query("select * from v1")["rows"] == [[401]] and db.errors("insert into t values(2)") == [None]

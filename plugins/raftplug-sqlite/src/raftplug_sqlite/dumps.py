@@ -17,6 +17,7 @@ import apsw
 
 from raftplug import Consistency
 from raftplug.errors import InvalidArgument
+from raftplug_sqlite import stacks
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.texts import quoted, tagged, untagged
 
@@ -43,20 +44,24 @@ def dump(
         path = Path(directory, "copy.db")
         with path.open("wb") as file:
             database.export(file, copied, consistency=consistency)
+
+        def convert(copy: apsw.Connection) -> None:
+            if not as_text:
+                copy.execute("PRAGMA journal_mode=DELETE" + "; VACUUM" * vacuum).fetchall()
+            done = 0
+            for statement in statements(copy, tables) if as_text else ():
+                ending = ";\n" if apsw.complete(statement + ";") else "\n;\n"  # A view may end in a comment.
+                done += target.write((statement + ending).encode())
+                written(done)
+
         try:
             with closing(apsw.Connection(str(path))) as copy:
-                if as_text:
-                    done = 0
-                    for statement in statements(copy, tables):
-                        ending = ";\n" if apsw.complete(statement + ";") else "\n;\n"  # A view may end in a comment.
-                        done += target.write((statement + ending).encode())
-                        written(done)
-                    return
-                copy.execute("PRAGMA journal_mode=DELETE" + "; VACUUM" * vacuum).fetchall()
+                stacks.call(stacks.weight_of_schema(copy), lambda: convert(copy))
         except (apsw.Error, UnicodeError) as error:
             raise sqlite3.OperationalError(f"cannot dump: {error}") from None
-        with path.open("rb") as source:
-            shutil.copyfileobj(source, target)
+        if not as_text:
+            with path.open("rb") as source:
+                shutil.copyfileobj(source, target)
 
 
 def statements(db: apsw.Connection, tables: Collection[str] = ()) -> Iterator[str]:

@@ -6,6 +6,7 @@ Logged statements keep their meaning, so the rules have a *revision*: 1 is that 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -14,7 +15,7 @@ import apsw
 import msgpack
 
 from raftplug.errors import LocalFailure
-from raftplug_sqlite import failures, memory, texts
+from raftplug_sqlite import failures, memory, stacks, texts
 from raftplug_sqlite.files import Host
 from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
 from raftplug_sqlite.permissions import Mode, alters
@@ -81,11 +82,12 @@ class Engine:
     altered: whether a statement may have changed the schema, statistics, settings or functions that it caches.
     starved: whether a statement of the present call ran out of memory.
     virtual: the number of virtual tables.
+    weight: the characters of the schema that a statement may expand: see `stacks`.
     """
 
     def __init__(self, path: Path, revision: int = REVISION, *, writes: bool = True) -> None:
         self.path, self.revision, self.host = path, revision, Host()
-        self.steps = self.room = self.digest = self.virtual = self._preparing = self._runs = 0
+        self.steps = self.room = self.digest = self.virtual = self.weight = self._preparing = self._runs = 0
         self.altered = self.starved = self._exhausted = False
         self.given_up: Callable[[], bool] = bool
         self._mode = _OWN
@@ -197,14 +199,18 @@ class Engine:
         """Prepare for the schema's virtual tables and functions.  In a transaction, this fixes what it sees."""
         if self._schema == (schema := self.control("PRAGMA schema_version")):
             return
-        self._schema, self.virtual = schema, 0
+        self._schema, self.virtual, self.weight = schema, 0, 0
         listed = "SELECT CAST(name AS BLOB), type = 'table' AND NOT rootpage, CAST(sql AS BLOB) FROM sqlite_schema"
         for name, is_virtual, sql in self.rows(f"{listed} WHERE sql NOT NULL"):
-            self.functions.learn(sql.decode(errors="replace"))
+            self._learn(sql.decode(errors="replace"))
             if is_virtual:
                 self.virtual += 1
                 with suppress(apsw.SQLError, apsw.CorruptError):  # Its users get the error.
                     self.control(f"SELECT 1 FROM {texts.quoted(name.decode(errors='replace'))} LIMIT 0")
+
+    def _learn(self, definition: str) -> None:
+        self.functions.learn(definition)
+        self.weight += stacks.weight(definition)
 
     def is_near_limit(self) -> bool:
         """Whether the connection's past may have decided if the call had enough steps."""
@@ -234,13 +240,17 @@ class Engine:
         self, sql: str, parameters: Any, mode: Mode, collect: Collect | None = None, more: Sequence[Any] = ()
     ) -> Result:
         """Run a user's statement in the open transaction, which an error may end; then again for each of `more`."""
+        if self.weight + len(sql) > stacks.SAFE_CHARACTERS and not stacks.fits(
+            size := self.weight + stacks.weight(sql)
+        ):
+            return stacks.call(size, partial(self.run, sql, parameters, mode, collect, more))
         db, functions = self.db, self.functions
         is_changing = self.revision > 1 and mode is not _READ and verb_of(sql) in _CHANGING
         replaced, room = len(functions.replaced), self.room
         self._result, self._preparing, self._created = {}, 0, ""
         try:
-            if mode is not _READ and mode is not _ROWS and not is_changing:
-                functions.learn(sql)
+            if mode is not _READ and mode is not _ROWS and verb_of(sql) in ("create", "alter"):
+                self._learn(sql)
             functions.begin_statement(sql, (parameters, *more))
             if len(functions.replaced) != replaced:
                 self.altered = True

@@ -8,6 +8,7 @@ from typing import Final
 
 import apsw
 
+from raftplug_sqlite import stacks
 from raftplug_sqlite.results import Result, failure
 
 OUT_OF_MEMORY: Final = (apsw.NoMemError, MemoryError)
@@ -37,16 +38,16 @@ def is_local(error: BaseException, path: Path) -> bool:
         return code_of(error) > apsw.SQLITE_READONLY  # The extended codes are about files.
     if isinstance(error, apsw.CorruptError):
         # The extended codes are about contents, such as a full-text index that does not match its table.
-        return code_of(error) <= apsw.SQLITE_CORRUPT and _has_damaged_pages(path)
+        return code_of(error) <= apsw.SQLITE_CORRUPT and _is_damaged(path)
     return isinstance(error, _LOCAL)
 
 
-def _has_damaged_pages(path: Path) -> bool:
+def _is_damaged(path: Path) -> bool:
     try:
         with closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)) as db:
             db.drop_modules(None)
             db.pragma("ignore_check_constraints", True)
-            return bool(db.execute("PRAGMA quick_check(1)").get != "ok")
+            return bool(stacks.call(stacks.weight_of_schema(db), lambda: db.pragma("quick_check(1)")) != "ok")
     except apsw.SQLError:
         return False
     except apsw.Error:

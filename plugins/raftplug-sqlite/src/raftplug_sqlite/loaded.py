@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import apsw
 
 from raftplug.errors import LocalFailure
-from raftplug_sqlite import failures, memory
+from raftplug_sqlite import failures, memory, stacks
 from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, Engine
 from raftplug_sqlite.files import new_path, remove
 from raftplug_sqlite.functions import MAX_ROWID
@@ -33,7 +34,7 @@ def fault_of(path: Path, revision: int) -> str | None:
     while strikes < 2:
         engine = Engine(path, revision)
         try:
-            fault = _fault_in(engine)
+            fault = stacks.call(stacks.weight_of_schema(engine.db), partial(_fault_in, engine))
             if not engine.starved:
                 return fault
         except (apsw.Error, LocalFailure, ValueError, MemoryError) as error:

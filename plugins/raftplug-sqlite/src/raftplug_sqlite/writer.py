@@ -13,7 +13,7 @@ import apsw
 import msgpack
 
 from raftplug.kit.state import unpacked
-from raftplug_sqlite import memory
+from raftplug_sqlite import memory, stacks
 from raftplug_sqlite.engine import STRIDE, Budget, Engine
 from raftplug_sqlite.files import Spool, new_path, remove
 from raftplug_sqlite.permissions import Mode
@@ -134,6 +134,8 @@ class Writer:
             return None
         if any(call.keys or call.more for call in calls):
             return None
+        if self.engine.weight > stacks.SAFE_CHARACTERS // 2 and not stacks.fits(size := 2 * self.engine.weight):
+            return stacks.call(size, partial(self.together, calls))  # One thread for all of them.
         self._begin(calls[0])
         engine, outcomes, mode = self.engine, [], Mode.ROWS
         for statements, _, _, steps, last, wall_us, _, seed, _, _, _ in calls:
@@ -197,7 +199,7 @@ class Writer:
     def _vacuum(self, call: Call) -> Result:
         """Go on with a compact copy, so that the space is freed although readers still have the old file."""
         old, self.engine.digest, path = self.engine, self.digest, new_path(self.path.parent)
-        old.db.execute("VACUUM INTO ?", (str(path),), can_cache=False).fetchall()
+        stacks.call(old.weight, lambda: old.db.execute("VACUUM INTO ?", (str(path),), can_cache=False).fetchall())
         self._before_change(self.path)
         self.path = path
         self._reopen(call.revision)
