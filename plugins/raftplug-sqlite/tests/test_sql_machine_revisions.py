@@ -10,7 +10,7 @@ import pytest
 import sql_oracle
 from hypothesis import given
 from hypothesis import strategies as st
-from raftplug_sqlite import dates, memory, views
+from raftplug_sqlite import dates, failures, memory, views
 from raftplug_sqlite.engine import MAX_ROW_BYTES, Engine
 from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.turns import LEASE_US
@@ -103,6 +103,7 @@ def test_a_full_text_index_that_does_not_match_its_table_is_a_result(db):
 def test_damaged_pages_are_no_result(db):
     db(COUNT.format(3000) + "insert into t select n + 1 from r")
     db.reload()
+    assert not failures.is_local(apsw.CorruptError(), db.machine._writer.path)
     with db.machine._writer.path.open("r+b") as file:
         file.seek(4096)
         file.write(b"\xff" * 8192)

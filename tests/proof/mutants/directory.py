@@ -14,7 +14,7 @@ MUTANTS = (
         "Directory._locked",
         "fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)",
         "pass",
-        tests=(_TESTS + "two_processes_never_have_one_directory[all_but_the_data-python]",),
+        tests=(_TESTS + "two_processes_never_have_one_directory[python-all_but_the_data]",),
     ),
     Mutant(
         "the lock is not on the directory",
@@ -30,7 +30,7 @@ MUTANTS = (
         "Directory.hold",
         "self._locked(os.open(self.file, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC))",
         "os.open(self.file, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)",
-        tests=(_TESTS + "two_processes_never_have_one_directory[by_a_hard_link-python]",),
+        tests=(_TESTS + "two_processes_never_have_one_directory[python-by_a_hard_link]",),
     ),
     Mutant(
         "a directory in the place of the node's is not noticed",

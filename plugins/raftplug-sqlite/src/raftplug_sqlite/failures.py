@@ -47,7 +47,9 @@ def _is_damaged(path: Path) -> bool:
         with closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READONLY)) as db:
             db.drop_modules(None)
             db.pragma("ignore_check_constraints", True)
-            return bool(stacks.call(stacks.weight_of_schema(db), lambda: db.pragma("quick_check(1)")) != "ok")
+            return bool(
+                stacks.call(stacks.weight_of_schema(db), lambda: db.execute("PRAGMA quick_check(1)").get) != "ok"
+            )
     except apsw.SQLError:
         return False
     except apsw.Error:
