@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from raftplug_sqlite.syntax import tokens
@@ -16,7 +15,6 @@ from raftplug_sqlite.syntax import tokens
 FIRST_MODIFIER: Final = {"date": 1, "time": 1, "datetime": 1, "julianday": 1, "unixepoch": 1, "strftime": 2}
 _ZONES: Final = ("localtime", "utc")
 _MENTION: Final = re.compile(r"""(?:date|time|julianday|unixepoch)["\]`]?[\s\ufeff]*(?:\(|/\*|--)""", re.IGNORECASE)
-_CACHED_CHARACTERS: Final = 4096
 
 Function = tuple[str, int]
 """A name, and a number of arguments."""
@@ -56,10 +54,6 @@ def is_zone(value: Any) -> bool:
 
 def calls_in(sql: str) -> Calls:
     """The calls in a statement."""
-    return _cached(sql) if len(sql) <= _CACHED_CHARACTERS else _calls_in(sql)
-
-
-def _calls_in(sql: str) -> Calls:
     if not _MENTION.search(sql):
         return NONE
     computed, bound, stored = set[Function](), set[Function](), set[Function]()
@@ -91,9 +85,6 @@ def _calls_in(sql: str) -> Calls:
                 stack.append(_Parenthesis(previous.strip('"`[]'), is_stored, top.is_checked or previous == "check"))
         previous = word
     return Calls(frozenset(computed), frozenset(bound), frozenset(stored))
-
-
-_cached = lru_cache(256)(_calls_in)
 
 
 def _is_harmless(modifier: list[str]) -> bool:

@@ -6,7 +6,7 @@ Logged statements keep their meaning, so the rules have a *revision*: 1 is that 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -15,7 +15,7 @@ import apsw
 import msgpack
 
 from raftplug.errors import LocalFailure
-from raftplug_sqlite import failures, memory, stacks, texts
+from raftplug_sqlite import dates, failures, memory, stacks, texts
 from raftplug_sqlite.files import Host
 from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
 from raftplug_sqlite.permissions import Mode, alters
@@ -32,6 +32,7 @@ STRIDE = 1000
 """Steps between two calls of the progress handler."""
 _MAX_RESULT_ROW_BYTES = 64 << 20  # In memory, before its size can be checked.
 _PREPARE_STEPS = 1_000_000
+_CACHED_CHARACTERS = 4096
 _STRIDES_PER_TABLE = 64  # More than a virtual table has statements of its own, each of which may be one stride off.
 _MODULES = {1: ["json_each", "json_tree"], 2: ["json_each", "json_tree", "fts5", "fts5vocab", "rtree", "rtree_i32"]}
 _CHANGING = {"insert", "replace", "update", "delete", "with"}
@@ -68,6 +69,11 @@ def _renumbered(name: str, repeats: dict[str, int]) -> str:
         repeats[stem.lower()] += 1
         return f"{stem}:{repeats[stem.lower()]}"
     return name
+
+
+@lru_cache(256)
+def _studied(sql: str) -> tuple[str, dates.Calls]:
+    return verb_of(sql), dates.calls_in(sql)
 
 
 def _drop(rows: Iterable[Any], result: Result) -> None:
@@ -245,13 +251,14 @@ class Engine:
         ):
             return stacks.call(size, partial(self.run, sql, parameters, mode, collect, more))
         db, functions = self.db, self.functions
-        is_changing = self.revision > 1 and mode is not _READ and verb_of(sql) in _CHANGING
+        verb, calls = _studied(sql) if len(sql) <= _CACHED_CHARACTERS else _studied.__wrapped__(sql)
+        is_changing = self.revision > 1 and mode is not _READ and verb in _CHANGING
         replaced, room = len(functions.replaced), self.room
         self._result, self._preparing, self._created = {}, 0, ""
         try:
-            if mode is not _READ and mode is not _ROWS and verb_of(sql) in ("create", "alter"):
+            if mode is not _READ and mode is not _ROWS and verb in ("create", "alter"):
                 self._learn(sql)
-            functions.begin_statement(sql, (parameters, *more))
+            functions.begin_statement(calls, parameters, more)
             if len(functions.replaced) != replaced:
                 self.altered = True
                 if mode is _ROWS:
@@ -277,7 +284,7 @@ class Engine:
         except Exception as error:
             started = self._result
             result = self._failed(error, mode)
-            is_select = started.get("readonly") and verb_of(sql) in _SELECTING and not texts.has_tags(sql)
+            is_select = started.get("readonly") and verb in _SELECTING and not texts.has_tags(sql)
             if isinstance(error, UnicodeDecodeError) and mode is _READ and is_select:
                 self.room = room
                 return self._read_any_text(sql, parameters, collect or self._collect, started)

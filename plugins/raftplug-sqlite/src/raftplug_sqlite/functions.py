@@ -86,20 +86,20 @@ class Functions:
 
     def learn(self, definition: str) -> None:
         """Take note of a part of the schema."""
-        self.begin_statement(definition, ())
+        self.begin_statement(dates.calls_in(definition), (), ())
         if not self._sink and self._revision > 1 and _CHANGES.search(definition):
             self._sink = f"sink{self._vfs}"
             module: Any = _Sink()
             self._db.create_module(self._sink, module, eponymous_only=True)
 
-    def begin_statement(self, sql: str, rows: Iterable[Any]) -> None:
+    def begin_statement(self, calls: dates.Calls, parameters: Any, more: Iterable[Any]) -> None:
         """Replace the date functions that could see a time zone, with any of these parameters."""
         self._numbers.clear()
         self._primed = None
-        if self._revision > 1 and (calls := dates.calls_in(sql)) is not dates.NONE:
+        if calls is not dates.NONE and self._revision > 1:
             self._stored |= calls.stored
             self._replace(calls.computed)
-            values = chain.from_iterable(row.values() if type(row) is dict else row for row in rows)
+            values = chain.from_iterable(row.values() if type(row) is dict else row for row in (parameters, *more))
             if calls.bound and any(map(dates.is_zone, values)):
                 self._replace(calls.bound)
 
