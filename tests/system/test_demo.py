@@ -564,7 +564,8 @@ def test_a_server_of_the_users_is_not_killed_and_its_other_keys_stay(demo: Demo)
         store.xadd("raftplug:directory", {"r": "another cluster's"})
         pid = server.pid
         result = demo.run("--seconds", "5", "--redis", server.url, "--core", "python")
-        assert (result["embedded"], result["server_kills"], result["server"]) == (False, 0, server.version)
+        assert (result["embedded"], result["server_kills"]) == (False, 0)
+        assert result["server"].startswith("redis " if "fakeredis" in server.version else server.version)  # It poses.
         assert result["core"] == "python"
         assert (result["lost"], result["duplicated"], result["stale_reads"], result["replicas_equal"]) == (
             0,
