@@ -103,6 +103,8 @@ def local(db, statements, is_default):
             rows = db.execute(sql if is_pragma else f"begin; {sql}; commit", parameters).fetchall()
         except apsw.Error as error:
             rows = str(error)
+            if db.in_transaction and "FOREIGN KEY" in rows:  # Without our BEGIN, the statement itself would fail.
+                db.execute("delete from none where 0")
         if db.in_transaction:  # Outside a transaction, a failed statement is undone even with OR FAIL.
             db.execute("rollback")
         if is_lifted:

@@ -50,7 +50,9 @@ def history(chance, length, kind_of_seed):
             if isinstance(answers[-1], str):
                 break
         else:
-            answers[-1] = local("commit") or answers[-1]
+            if error := local("commit"):
+                answers[-1] = error
+                local("delete from noise where 0")  # A statement that fails has changed no row.
         local("rollback")
         return answers
 

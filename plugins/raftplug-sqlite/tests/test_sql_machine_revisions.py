@@ -291,3 +291,8 @@ def test_views_that_are_nested_too_deeply_overflow_no_stack(db):
     assert not any(db.errors("create view v0 as select 1 a", *nested))
     assert db.errors("select * from v600") == [db.query("select * from v600")["error"]] == ["SQLError"]
     assert db.query("select * from v1")["rows"] == [[401]] and db.errors("insert into t values(2)") == [None]
+
+
+def test_a_definition_that_fails_leaves_nothing_on_the_connection(db):
+    assert db.errors("create index i on none(date(a, '+1 day'))") == ["SQLError"]
+    assert db.errors("select date('now', 1 || ' day')") == [None]

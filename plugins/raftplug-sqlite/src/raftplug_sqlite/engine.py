@@ -36,6 +36,7 @@ _CACHED_CHARACTERS = 4096
 _STRIDES_PER_TABLE = 64  # More than a virtual table has statements of its own, each of which may be one stride off.
 _MODULES = {1: ["json_each", "json_tree"], 2: ["json_each", "json_tree", "fts5", "fts5vocab", "rtree", "rtree_i32"]}
 _CHANGING = {"insert", "replace", "update", "delete", "with"}
+_DEFINING = {"create", "alter", "drop"}
 _SELECTING = {"select", "values", "with"}
 _OWN, _READ, _ROWS = Mode.OWN, Mode.READ, Mode.ROWS
 
@@ -256,14 +257,17 @@ class Engine:
         replaced, room = len(functions.replaced), self.room
         self._result, self._preparing, self._created = {}, 0, ""
         try:
-            if mode is not _READ and mode is not _ROWS and verb in ("create", "alter"):
+            if is_defining := mode is not _READ and mode is not _ROWS and verb in _DEFINING:
+                self.altered |= self.revision > 1  # Also if it fails: other replicas may not remember it.
                 self._learn(sql)
             functions.begin_statement(calls, parameters, more)
             if len(functions.replaced) != replaced:
                 self.altered = True
                 if mode is _ROWS:
                     raise NotReadOnly
-            if is_changing and functions.needs_priming:
+            # With foreign keys, DROP TABLE may run a DELETE, which sets changes().
+            may_count = is_defining and verb == "drop" and self.revision > 1
+            if may_count or (is_changing and functions.needs_priming):
                 functions.prime(self.control)
             before, self._mode = db.total_changes(), mode
             if more:  # The comment makes this the first run of the statement in the cache, on every replica.
@@ -300,6 +304,8 @@ class Engine:
         if not result["readonly"] and mode is not _READ:
             if is_changing or counted or self.revision == 1:
                 functions.changes = last
+            elif may_count:
+                functions.changes = functions.count()
             if functions.changes != changes:
                 result["last"] = [result["rowid"], functions.changes]
         return result

@@ -55,6 +55,7 @@ class Functions:
         seed: gives the entropy of the present call, if it asks for any.
         draws: how often it has asked.
         replaced: the date functions that are ours.
+        needs_priming: whether a trigger may call changes().
     """
 
     def __init__(self, db: apsw.Connection, vfs: str, revision: int, spend: Callable[[int], None]) -> None:
@@ -65,12 +66,12 @@ class Functions:
         self._stored: set[dates.Function] = set()
         self._entropy = b""
         self._numbers: list[int] = []
-        self._sink = ""  # Its name, once a trigger may call changes().
+        self.needs_priming = False
         self._primed: int | None = None
         define: Any = db.create_scalar_function
         define("random", chain.from_iterable(iter(self._more_numbers, None)).__next__, 0)
         define("randomblob", self._random, 1)
-        define("changes", self._changes, 0)
+        define("changes", self.count, 0)
         for name, counts in _LOCAL.items():
             for count in counts:
                 define(name, partial(unsupported, f"{name}()"), count)
@@ -87,10 +88,7 @@ class Functions:
     def learn(self, definition: str) -> None:
         """Take note of a part of the schema."""
         self.begin_statement(dates.calls_in(definition), (), ())
-        if not self._sink and self._revision > 1 and _CHANGES.search(definition):
-            self._sink = f"sink{self._vfs}"
-            module: Any = _Sink()
-            self._db.create_module(self._sink, module, eponymous_only=True)
+        self.needs_priming |= self._revision > 1 and bool(_CHANGES.search(definition))
 
     def begin_statement(self, calls: dates.Calls, parameters: Any, more: Iterable[Any]) -> None:
         """Replace the date functions that could see a time zone, with any of these parameters."""
@@ -103,18 +101,21 @@ class Functions:
             if calls.bound and any(map(dates.is_zone, values)):
                 self._replace(calls.bound)
 
-    @property
-    def needs_priming(self) -> bool:
-        return bool(self._sink)
+    @cached_property
+    def _sink(self) -> str:
+        module: Any = _Sink()
+        self._db.create_module(f"sink{self._vfs}", module, eponymous_only=True)
+        return f"sink{self._vfs}"
 
     def prime(self, control: Callable[[str], Any]) -> None:
-        """Give SQLite's own count a known value, so that `_changes` can tell when a trigger's statement has set it."""
+        """Give SQLite's own count a known value, so that `count` can tell when a trigger's statement has set it."""
         rowid, self._primed = self._db.last_insert_rowid(), max(0, min(self.changes, _MOST_PRIMED))
         rows = f"WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT 1 FROM r) SELECT n FROM r LIMIT {self._primed}"
         control(f"INSERT INTO {self._sink} {rows}")
         self._db.set_last_insert_rowid(rowid)
 
-    def _changes(self) -> int:
+    def count(self) -> int:
+        """changes()."""
         if self._primed is None or self._primed == (own := self._db.changes()):
             return self.changes
         return own

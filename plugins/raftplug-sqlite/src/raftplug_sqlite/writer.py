@@ -167,7 +167,8 @@ class Writer:
             attempt = partial(self._attempt, piece, self.engine.budget())
             results += self._settled(attempt(), attempt)
             if error := self._end(bool(results) and "error" not in results[-1]):
-                results[-1] = error
+                rowid = last_after(results[-len(piece.statements) :], last)[0]
+                results[-1] = error | {"last": [rowid, 0]} if call.revision > 1 else error
             last = last_after(results[-1:], last)
         self._is_fresh = False
         return results
