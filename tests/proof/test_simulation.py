@@ -51,7 +51,11 @@ def test_long_histories_are_linearizable(both_cores: Any, seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(20813036, id="a leader that backs off"), pytest.param(20813065, id="divergence in a snapshot")],
+    [
+        pytest.param(20813036, id="a leader that backs off"),
+        pytest.param(20813065, id="divergence in a snapshot"),
+        pytest.param(224, id="a row that is cut back to the snapshot"),
+    ],
 )
 def test_seeds_that_once_failed_pass(seed: int) -> None:
     assert Simulation(seed, nodes=5, events=8_000).run().violation is None

@@ -146,6 +146,24 @@ def test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wron
     assert isinstance(error_of(future), Diverged)
 
 
+def test_a_client_is_not_told_the_result_of_a_replica_that_has_diverged(core: Any) -> None:
+    world = SlowWorld(core, settings=Settings(digest_entries=10), machine=SlowDigested)
+    leader = world.make_slow()
+    world.machines[leader].flipped = 1  # type: ignore[attr-defined]
+    driver, told = world.nodes[leader].drivers[GROUP], Told(world, leader)
+    world.hold = True
+    for _ in range(20):  # Only the leader applies, so no digest contradicts it yet.
+        future = world.propose(leader, {"add": 1, "ms": 6})
+        world.until(lambda: world.release(leader) or future.done())  # noqa: B023
+    told.ask(1, "open", None)
+    world.until(lambda: bool(world.jobs[leader]))
+    world.until(lambda: any(map(world.release, others_of(leader))) or driver.diverged is not None)
+    world.hold = False
+    world.release()
+    world.until(lambda: 1 in told.codes())
+    assert told.codes()[1] == UNKNOWN
+
+
 def test_a_leader_that_has_diverged_appends_nothing_of_anybody(core: Any) -> None:
     world = World(core, settings=Settings(digest_entries=10), machine=DigestedCounter)
     leader = world.elect()

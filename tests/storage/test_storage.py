@@ -252,6 +252,16 @@ def test_compaction_keeps_the_straddling_row_and_what_no_snapshot_covers(disk: D
     assert log_of(stored).base_index == 5
 
 
+def test_a_row_that_is_cut_back_to_the_snapshot_is_deleted(disk: Disk) -> None:
+    opened = disk.found()
+    opened.commit([Write(GROUP, 1, None, 1, block_of(1, [1, 1, 1]))])
+    check = log_of(loaded(opened)).checksum_at(2)
+    opened.commit([Write(GROUP, 1, None, **snapshot_of(2, 1, check, b"state"), compact=2)])
+    opened.commit([Write(GROUP, 2, None, 3, block_of(3, [2], check))])
+    assert [number for _, number, _ in disk.all_rows("log")] == [3]
+    assert log_of(loaded(disk.open())).term_at(3) == 2
+
+
 def test_compaction_drops_the_rows_that_the_same_write_brings(disk: Disk) -> None:
     opened = disk.found()
     block = block_of(1, [1] * 5, payload=lambda index: bytes(700_000))

@@ -569,8 +569,8 @@ class RecordStorage(Storage):
         if write.first:
             if not base < write.first <= last + 1:
                 raise _wrong(write, f"entries from {write.first} on after a log of ({base}, {last}]")
-            if write.first <= last and write.first == base + 1 and write.repair is not None:
-                changes.append(Delete("log", group, 0, _LAST_NUMBER))  # Entries below the snapshot may be damaged, too.
+            if write.first <= last and write.first == base + 1:
+                changes.append(Delete("log", group, 0, _LAST_NUMBER))  # The rest is covered, and may be damaged.
                 checksum = base_checksum
             elif write.first <= last:
                 checksum = self._cut(group, write.first, base_checksum, changes)

@@ -362,7 +362,7 @@ MUTANTS = (
         "Proposals.answer",
         "elif self._divergences.own is not None:",
         "elif self._divergences.own is not None and isinstance(caller, Future):",
-        faults=("diverge",),
+        tests=("tests/replica/test_answers.py::test_a_client_is_not_told_the_result_of_a_replica_that_has_diverged",),
     ),
     Mutant(
         "a diverged replica shows its state",
