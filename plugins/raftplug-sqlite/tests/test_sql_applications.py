@@ -85,6 +85,35 @@ def test_a_snapshot_outlives_its_leader(three, open_one):
     three.restart(leader)
 
 
+@pytest.mark.slow
+def test_snapshots_outlive_a_rolling_restart(three, open_one, recwarn):
+    early, late, writer = (open_one(isolation_level=level) for level in ("SNAPSHOT", "SNAPSHOT", None))
+    early.execute(ALL)
+    writer.execute("insert into t values(2)")
+    late.execute(ALL)
+    for id in list(three.nodes):
+        three.nodes[id].read({"op": "transactions"})  # It has applied all there is.
+        three.nodes[id].stop()
+        three.restart(id)
+    writer.execute("insert into t values(3)")
+    assert (early.execute(ALL).fetchall(), late.execute(ALL).fetchall()) == ([(1,)], [(1,), (2,)])
+    assert not recwarn
+
+
+def test_a_connection_dumps_and_copies_what_is_committed(open_one):
+    connection = open_one(uri=True)
+    connection.execute("insert into t values(2)")
+    with closing(sqlite3.connect(":memory:")) as dumped, closing(sqlite3.connect(":memory:")) as copied:
+        dumped.executescript("\n".join(connection.iterdump()))
+        connection.backup(copied)
+        assert dumped.execute(ALL).fetchall() == copied.execute(ALL).fetchall() == [(1,)]
+
+
+def test_a_misspelt_pragma_is_named_as_such(open_one):
+    with pytest.raises(sqlite3.OperationalError, match="no such pragma; did you mean 'foreign_keys'"):
+        open_one().execute("pragma foriegn_keys=on")
+
+
 @pytest.mark.parametrize("level", ["", "SNAPSHOT"])
 def test_a_reader_that_loses_its_snapshot_goes_on_and_cannot_write(three, open_one, level):
     reader = open_one(isolation_level=level)

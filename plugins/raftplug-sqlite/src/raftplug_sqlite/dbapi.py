@@ -6,10 +6,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime as Timestamp
-from difflib import get_close_matches
 from functools import lru_cache
 from inspect import signature
 from itertools import islice
+from pathlib import Path
 from sqlite3 import (
     PARSE_COLNAMES,
     PARSE_DECLTYPES,
@@ -50,13 +50,13 @@ from raftplug.errors import (
 from raftplug.facade import Steps, sync
 from raftplug.kit.groups import require_machine
 from raftplug.kit.state import size_of
-from raftplug_sqlite import scripts
-from raftplug_sqlite.client import STEPS
+from raftplug_sqlite import dumps, scripts
+from raftplug_sqlite.client import STEPS, Database
 from raftplug_sqlite.errors import TransactionEnded, checked
 from raftplug_sqlite.results import Result
 from raftplug_sqlite.session import Session
 from raftplug_sqlite.sharing import share
-from raftplug_sqlite.syntax import is_blank, is_vacuum, verb_of
+from raftplug_sqlite.syntax import CHANGING, is_blank, is_vacuum, verb_of
 from raftplug_sqlite.values import Converter, adapted, converted, detected
 
 __all__ = [
@@ -103,7 +103,6 @@ sqlite_version_info = tuple(map(int, sqlite_version.split(".")))
 STRING, BINARY, NUMBER, DATETIME, ROWID = str, bytes, float, Timestamp, int
 
 _QUERIES = {"select", "values", "with", "explain", "pragma"}
-_CHANGES = {"insert", "replace", "update", "delete", "with"}
 _LEVELS = ("SNAPSHOT", "SERIALIZABLE", "READ COMMITTED", "AUTOCOMMIT")
 _OF_CLIENT = set(signature(Client).parameters)
 _CALL_BYTES = 128 << 10
@@ -142,9 +141,8 @@ def _check_options(timeout: object, options: dict[str, Any]) -> None:
     if isinstance(timeout, str) or timeout == 0:
         raise ProgrammingError("timeout must be a number of seconds above 0: it also limits each request")
     if unknown := options.keys() - _OF_CLIENT:
-        known = [*signature(Connection).parameters, *_OF_CLIENT]
-        hint = "".join(f"; did you mean {each!r}?" for each in get_close_matches(min(unknown), known, 1))
-        raise TypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}{hint}")
+        hint = reading.suggestion(min(unknown), sorted({*signature(Connection).parameters, *_OF_CLIENT} - {"options"}))
+        raise TypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}; {hint}")
 
 
 def _execute(steps: Steps[Any]) -> Steps[Any]:
@@ -166,7 +164,7 @@ class Connection:
             until its first write, which fails if what it has read has changed.
         detect_types: as in `sqlite3`.
         idle_timeout: seconds without a statement after which a transaction that has written is rolled back.
-        check_same_thread, cached_statements: ignored; any thread may use the connection.
+        check_same_thread, cached_statements, uri: ignored; any thread may use the connection.
         options: passed to `Client`, such as `key` and `prefix`.
     """
 
@@ -188,6 +186,7 @@ class Connection:
         isolation_level: str | None = "",
         check_same_thread: bool = False,
         cached_statements: int = 0,
+        uri: bool = False,
         detect_types: int = 0,
         idle_timeout: float | None = None,
         **options: Any,
@@ -280,7 +279,7 @@ class Connection:
             result = yield from session.query(sql, parameters)
             if result.get("error") != "NotReadOnly":
                 return checked(result)
-        return (yield from self._write(sql, [parameters], verb in _CHANGES))[0]
+        return (yield from self._write(sql, [parameters], verb in CHANGING))[0]
 
     def _write(self, sql: str, rows: list[Any], changes_rows: bool = True) -> Steps[list[Result]]:
         if not self._autocommit and not self._session.is_open:
@@ -315,6 +314,22 @@ class Connection:
 
     def executescript(self, script: str) -> "Cursor":
         return self.cursor().executescript(script)
+
+    @contextmanager
+    def _copy(self) -> Iterator[Path]:
+        self._check()
+        with self._translated(), dumps.local_copy(Database(self._client, timeout=self._session.timeout)) as path:
+            yield path
+
+    def iterdump(self) -> Iterator[str]:
+        """The committed database as SQL statements."""
+        with self._copy() as path, closing(apsw.Connection(str(path))) as copy:
+            yield from map(dumps.terminated, dumps.statements(copy))
+
+    def backup(self, target: sqlite3.Connection, **options: Any) -> None:
+        """Copy the committed database into a connection of `sqlite3`, with the options of its `backup`."""
+        with self._copy() as path, closing(sqlite3.connect(path)) as copy:
+            copy.backup(target, **options)
 
     def close(self) -> None:
         """Roll back the open transaction, and close the connection."""
@@ -385,14 +400,14 @@ class Cursor:
             names, converters = zip(*(detected(*each, connection._detect_types) for each in types), strict=True)
             self._converters = list(converters) if any(converters) else []
         self.description = tuple((name, *[None] * 6) for name in names) or None
-        if verb in _CHANGES and not result["readonly"]:
+        if verb in CHANGING and not result["readonly"]:
             self.rowcount = result["changes"]
         self.lastrowid = connection._session.last[0]
         return self
 
     def executemany(self, sql: str, rows: Iterable[Any]) -> Self:
         """Send the rows in groups.  An error undoes its whole group."""
-        if self._start(sql) not in _CHANGES:
+        if self._start(sql) not in CHANGING:
             raise ProgrammingError("executemany() can only execute DML statements.")
         group: list[Any] = []
         connection, size, before = self.connection, 0, self.connection.total_changes

@@ -7,7 +7,7 @@ import re
 import shutil
 import sqlite3
 from collections.abc import Callable, Collection, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from io import BufferedIOBase
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +26,18 @@ _MODULE = re.compile(r"""\bUSING\s+["'`\[]?(\w+)""", re.IGNORECASE)
 _CONTENT = re.compile(r"""[(,]\s*content\s*=\s*(''|""|(?=[,)]))?""", re.IGNORECASE)
 
 
+@contextmanager
+def local_copy(
+    database: Database, copied: Callable[[int], None] | None = None, consistency: Consistency = "linearizable"
+) -> Iterator[Path]:
+    """A temporary SQLite file with the committed state."""
+    with TemporaryDirectory(prefix="raftplug-sql-") as directory:
+        path = Path(directory, "copy.db")
+        with path.open("wb") as file:
+            database.export(file, copied, consistency=consistency)
+        yield path
+
+
 def dump(
     database: Database,
     target: IO[bytes] | BufferedIOBase,
@@ -40,18 +52,14 @@ def dump(
     """Write one consistent state, by way of a temporary copy.  The callbacks get the bytes of copy and text."""
     if tables and not as_text:
         raise InvalidArgument("only a dump as SQL text can be limited to tables")
-    with TemporaryDirectory(prefix="raftplug-sql-") as directory:
-        path = Path(directory, "copy.db")
-        with path.open("wb") as file:
-            database.export(file, copied, consistency=consistency)
+    with local_copy(database, copied, consistency) as path:
 
         def convert(copy: apsw.Connection) -> None:
             if not as_text:
                 copy.execute("PRAGMA journal_mode=DELETE" + "; VACUUM" * vacuum).fetchall()
             done = 0
             for statement in statements(copy, tables) if as_text else ():
-                ending = ";\n" if apsw.complete(statement + ";") else "\n;\n"  # A view may end in a comment.
-                done += target.write((statement + ending).encode())
+                done += target.write(f"{terminated(statement)}\n".encode())
                 written(done)
 
         try:
@@ -62,6 +70,11 @@ def dump(
         if not as_text:
             with path.open("rb") as source:
                 shutil.copyfileobj(source, target)
+
+
+def terminated(statement: str) -> str:
+    """With its semicolon.  A view may end in a comment."""
+    return statement + (";" if apsw.complete(statement + ";") else "\n;")
 
 
 def statements(db: apsw.Connection, tables: Collection[str] = ()) -> Iterator[str]:

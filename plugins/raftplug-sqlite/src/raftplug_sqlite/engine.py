@@ -20,7 +20,7 @@ from raftplug_sqlite.files import Host
 from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
 from raftplug_sqlite.permissions import Mode, alters
 from raftplug_sqlite.results import NotReadOnly, Refused, Result, failure, nothing
-from raftplug_sqlite.syntax import verb_of
+from raftplug_sqlite.syntax import CHANGING, verb_of
 
 Collect = Callable[[Iterable[Any], Result], None]
 
@@ -35,7 +35,6 @@ _PREPARE_STEPS = 1_000_000
 _CACHED_CHARACTERS = 4096
 _STRIDES_PER_TABLE = 64  # More than a virtual table has statements of its own, each of which may be one stride off.
 _MODULES = {1: ["json_each", "json_tree"], 2: ["json_each", "json_tree", "fts5", "fts5vocab", "rtree", "rtree_i32"]}
-_CHANGING = {"insert", "replace", "update", "delete", "with"}
 _DEFINING = {"create", "alter", "drop"}
 _SELECTING = {"select", "values", "with"}
 _OWN, _READ, _ROWS = Mode.OWN, Mode.READ, Mode.ROWS
@@ -253,7 +252,7 @@ class Engine:
             return stacks.call(size, partial(self.run, sql, parameters, mode, collect, more))
         db, functions = self.db, self.functions
         verb, calls = _studied(sql) if len(sql) <= _CACHED_CHARACTERS else _studied.__wrapped__(sql)
-        is_changing = self.revision > 1 and mode is not _READ and verb in _CHANGING
+        is_changing = self.revision > 1 and mode is not _READ and verb in CHANGING
         replaced, room = len(functions.replaced), self.room
         self._result, self._preparing, self._created = {}, 0, ""
         try:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
+from contextlib import closing
+from difflib import get_close_matches
 from typing import Final
 
 import apsw
@@ -43,9 +46,21 @@ _NOTES: Final = {  # Not in the messages, which programs compare.
 _NAMES: Final = {**apsw.mapping_result_codes, **apsw.mapping_extended_result_codes}
 
 
+def _misspelling(result: Result) -> str:
+    """A hint if the refused pragma does not exist.  It is added here, since the message is a replicated result."""
+    if result["error"] != "Refused" or not (match := re.match(r"this form of PRAGMA (\S+)", result["message"])):
+        return ""
+    with closing(apsw.Connection(":memory:")) as db:
+        known = db.pragma("pragma_list")
+    if match[1] in known:
+        return ""
+    near = get_close_matches(match[1], known, 1)
+    return ": SQLite has no such pragma" + "".join(f"; did you mean {each!r}?" for each in near)
+
+
 def exception_of(result: Result) -> sqlite3.Error:
     """The exception for a result with an error."""
-    error = _CLASSES.get(result["error"], sqlite3.OperationalError)(result["message"])
+    error = _CLASSES.get(result["error"], sqlite3.OperationalError)(result["message"] + _misspelling(result))
     error.sqlite_errorcode = result.get("code") or _CODES.get(result["error"], apsw.SQLITE_ERROR)
     error.sqlite_errorname = str(_NAMES.get(error.sqlite_errorcode, "unknown"))
     if note := _NOTES.get(result["error"]):

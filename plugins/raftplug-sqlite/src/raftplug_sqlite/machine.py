@@ -21,7 +21,7 @@ from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
-from raftplug_sqlite import operations
+from raftplug_sqlite import kept_views, operations
 from raftplug_sqlite.engine import REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
 from raftplug_sqlite.loaded import fault_of, written
@@ -60,6 +60,7 @@ class Machine:
             file.unlink()
         self._revision = 1
         self._readers = Readers(directory, node_id)
+        self._readers.views.adopt(kept_views.load(directory, self._readers.pool))
         self._writer = Writer(new_path(directory), 0, REVISION, self._before_change)
         self._readers.pool.follow(self._writer.path)
         self._turns = Turns()
@@ -346,6 +347,7 @@ class Machine:
                 spool.append(piece)
         path = written(self._directory, records)
         self._before_change(self._writer.path)
+        self._readers.views.note_gap()
         self._turns, self._staged, self._lost = Turns(), staged, None
         self._switch(path, digest)
         for id, *ticket in tickets:
@@ -353,5 +355,7 @@ class Machine:
         self._writer.replay(journal)
 
     def close(self) -> None:
+        self._readers.stop()
+        kept_views.save(self._directory, self._readers.views.snapshots(self._writer.path))
         self._readers.close()
         self._writer.close()

@@ -161,9 +161,13 @@ class Readers:
                 if each == id or used < time.monotonic() - IDLE_SECONDS:
                     del self._cursors[each]
 
-    def close(self) -> None:
+    def stop(self) -> None:
+        """End the queries that run, and take no more."""
         self._closed = True
         self._threads.shutdown(cancel_futures=True)
+
+    def close(self) -> None:
+        self.stop()
         self._cursors.clear()
         self.pool.follow(None)
         self.views.clear()

@@ -12,6 +12,8 @@ _TOKEN: Final = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 _VERB: Final = re.compile(r"(?:[\s;\ufeff]|--[^\n]*|/\*.*?(?:\*/|\Z))*+(\w*)", re.DOTALL)
+CHANGING: Final = frozenset({"insert", "replace", "update", "delete", "with"})
+"""The verbs of statements that may change rows."""
 
 
 def tokens(sql: str) -> Iterator[re.Match[str]]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from queue import SimpleQueue
@@ -58,6 +58,7 @@ class Views:
         self._deadlines: dict[int, int] = {}  # By ticket; the first to expire comes first.
         self._current: set[int] = set()  # These need no connection until the next commit.
         self._earlier: dict[int, Snapshot] = {}  # The oldest comes first.
+        self._has_gap = False  # Whether renewals may have been missed.
 
     def add(self, ticket: int, now: int) -> None:
         """Keep the committed state for a ticket, for the time of a lease."""
@@ -66,7 +67,7 @@ class Views:
         self.expire(now)
 
     def renew(self, ticket: int, now: int) -> None:
-        if self._deadlines.pop(ticket, None):
+        if self._deadlines.pop(ticket, None) is not None:
             self._deadlines[ticket] = now + LEASE_US
 
     def remove(self, ticket: int) -> None:
@@ -74,7 +75,13 @@ class Views:
         self._current.discard(ticket)
         self._earlier.pop(ticket, None)
 
+    def note_gap(self) -> None:
+        """The replica skips log entries, which may be renewals: every lease begins anew at the next entry."""
+        self._has_gap = True
+
     def expire(self, now: int) -> None:
+        if self._has_gap:
+            self._deadlines, self._has_gap = dict.fromkeys(self._deadlines, now + LEASE_US), False
         while self._deadlines:
             ticket, deadline = next(iter(self._deadlines.items()))
             if deadline > now and len(self._deadlines) <= MAX_TICKETS:
@@ -102,6 +109,21 @@ class Views:
         with suppress(OSError):
             if self._earlier and os.stat(f"{path}-wal").st_size > MAX_LOG_BYTES:
                 self._earlier.clear()
+
+    def snapshots(self, path: Path) -> dict[Snapshot, list[int]]:
+        """The tickets of each state, the newest first, for a replica that stops."""
+        self.before_change(path)
+        tickets: dict[Snapshot, list[int]] = {}
+        for ticket, snapshot in reversed(self._earlier.items()):
+            tickets.setdefault(snapshot, []).append(ticket)
+        return tickets
+
+    def adopt(self, snapshots: Iterable[tuple[Snapshot, list[int]]]) -> None:
+        """Take over what `snapshots` gave before a restart."""
+        for snapshot, tickets in reversed(list(snapshots)):
+            self._earlier |= dict.fromkeys(tickets, snapshot)
+        self._deadlines |= dict.fromkeys(self._earlier, 0)
+        self.note_gap()
 
     def clear(self) -> None:
         for ticket in list(self._deadlines):

@@ -1,0 +1,50 @@
+"""Carries the snapshots of open transactions over a clean restart, as copies of the database.
+
+Whatever cannot be written or read is left out: its reader is told that the snapshot is lost.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from raftplug_sqlite.files import ROOM_BYTES, has_room
+from raftplug_sqlite.pool import Pool
+from raftplug_sqlite.views import Snapshot
+
+MAX_BYTES = 1 << 30
+_INDEX: Final = "view-tickets.json"
+
+
+def save(directory: Path, snapshots: dict[Snapshot, list[int]]) -> None:
+    """Write the snapshots with their tickets, in this order, up to `MAX_BYTES`."""
+    saved: list[list[int]] = []
+    left = MAX_BYTES
+    with suppress(apsw.Error, OSError):
+        for snapshot, tickets in snapshots.items():
+            with snapshot.engine() as engine:
+                size = engine.control("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
+                if (left := left - size) < 0 or not has_room(directory, size + ROOM_BYTES):
+                    break
+                with closing(apsw.Connection(str(directory / f"view-{len(saved)}.db"))) as copy:
+                    with copy.backup("main", engine.db, "main") as backup:
+                        backup.step()
+                    copy.pragma("journal_mode", "DELETE")
+            saved.append(tickets)
+    if saved:
+        with suppress(OSError):
+            (directory / _INDEX).write_text(json.dumps(saved))
+
+
+def load(directory: Path, pool: Pool) -> Iterator[tuple[Snapshot, list[int]]]:
+    """What `save` wrote.  The files are deleted, and their space is freed with the snapshots."""
+    with suppress(apsw.Error, OSError, TypeError, ValueError):
+        for number, tickets in enumerate(json.loads((directory / _INDEX).read_bytes())):
+            yield Snapshot(pool, directory / f"view-{number}.db", 1), list(map(int, tickets))
+    for file in directory.glob("view-*"):
+        file.unlink()
