@@ -27,6 +27,7 @@ from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.ids import Id, check_group, check_id, is_client
+from raftplug.problems import Problem, coded
 from raftplug.settings import Settings, settings_of
 from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
 from raftplug.transport.key_policy import require_key
@@ -345,6 +346,13 @@ class Client(forks.OfOneProcess):
     def status_async(self, timeout: float | None = 4.0) -> Future[dict[str, Any]]:
         """As `status`; the future gets the status."""
         return self._submit(self._loop.status, timeout)
+
+    def transport_problems(self) -> list[Problem]:
+        """Return what is wrong with this client's own transport, such as `redis_unreachable`.  It sends no request."""
+        self._may_wait()
+        loop = self._loop
+        found = self._submit(lambda future, _: future.set_result(loop.cluster.problems()), None).result()
+        return coded("transport", found)
 
     def info(self, timeout: float | None = 10.0) -> dict[str, Any]:
         """Return the group's state machine and versions: {"machine", "machine_version", "protocol", "epoch"}.

@@ -32,6 +32,7 @@ from raftplug.errors import (
     StorageFailed,
 )
 from raftplug.ids import NO_CLUSTER, Id, is_client
+from raftplug.node import offline
 from raftplug.node.assembly import Parts
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
 from raftplug.node.health import Health
@@ -166,6 +167,7 @@ class NodeLoop:
         self._peers, self._probes, self._succession = parts.peers, parts.probes, parts.succession
         self._campaigns, self._agenda, self._commit = parts.campaigns, parts.agenda, parts.commit
         self._announcements, self._subscribers = parts.announcements, parts.subscribers
+        self._offline_at = NEVER
         self._turn, self._measurements = parts.turn, parts.measurements
         self.releases, self.lanes = parts.releases, parts.lanes
         self.calls, self.drivers = parts.turn.calls, parts.turn.drivers
@@ -295,11 +297,14 @@ class NodeLoop:
         """Announce this node, and check its files, if that is due.  Returns when a timer is due next, µs."""
         if now >= self._announcements.due(len(self.drivers)):
             self._announcements.announce(self._leaders, now, self.registry.groups.unannounced(), self.registry.names)
+            self._offline_at = now
+        if now >= self._offline_at:
+            self._offline_at = offline.report(self.drivers.values(), self.cluster, self.propose, now)
         if now >= self._verify_at:
             self._verify_at = NEVER
             self._executors.commit(self._storage.verify, lambda error: self.call(None, self._verified, error))
         peers_due = min(self._peers.check_at, self._peers.expires_at, self._succession.due())
-        return min(peers_due, self._announcements.due(len(self.drivers)), self._verify_at)
+        return min(peers_due, self._announcements.due(len(self.drivers)), self._verify_at, self._offline_at)
 
     def sleep(self) -> None:
         """Wait until there is something to do.  Only the thread that has the loop."""

@@ -81,10 +81,18 @@ def put(
 @click.option("--tube", metavar="NAME", help="Only this tube.")
 @request_options()
 def stats(tube: str | None, target: Target, timeout: float, as_json: bool) -> None:
-    """Show the depth and the age of each tube."""
+    """Show the depth and the age of each tube, and what uses the quota.
+
+    Temporary queues hold rpc:// results, commands and events. Results are those of the backend raftplug://.
+    """
     with _jobs(target, timeout, tube or "default") as jobs:
         rows = list(map(_row, [jobs.stats()] if tube else jobs.tubes()))
-    emit({"tubes": rows} if as_json else rows, as_json)
+        usage = {} if tube else jobs.usage()
+    used = [{"quota_used_by": kind, "count": count, "bytes": size} for kind, (count, size) in usage.items()]
+    emit({"tubes": rows, "usage": used} if as_json else rows, as_json)
+    if not as_json and any(each["count"] for each in used):
+        click.echo()
+        emit(used, False)
 
 
 @queue.command()

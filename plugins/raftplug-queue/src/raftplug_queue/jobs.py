@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftplug import Client
-from raftplug.errors import ClusterError, InvalidArgument
+from raftplug.errors import ClusterError, InvalidArgument, QueryFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
 from raftplug.outcomes import unconfirmed
@@ -33,7 +33,7 @@ class _Jobs:
         timeout: Seconds = 10,
     ) -> None:
         self.tube = tube
-        self._client = client
+        self._client, self._was_empty = client, True
         self._ttl_us = microseconds(ttl, "ttl", 1, MAX_TTL_S)
         self._retry_delay_us = microseconds(retry_delay, "retry_delay")
         self._timeout = microseconds(timeout, "timeout") / SECOND
@@ -90,6 +90,8 @@ class _Jobs:
         while True:
             limit = min(self._timeout, max(until - clock(self._client), _TRY_S))
             try:
+                if timeout is not None and until <= clock(self._client) and (yield from self._is_empty(names, limit)):
+                    raise NoJob("no job is ready")
                 lease = yield from lease_of(self._client, self._ttl_us, limit)
                 if grant := (yield from self._try(lease, names, until, limit)):
                     return grant
@@ -100,15 +102,30 @@ class _Jobs:
                     raise
                 yield self._client.sleep_async(PAUSE_S)  # Raises if the client is closed.
 
+    def _is_empty(self, tubes: list[str], limit: float) -> Steps[bool]:
+        """Look first, which costs no commit, unless the last call got a job."""
+        with suppress(QueryFailed):  # The leader runs release 0.2.0, or `reserve` will say what is wrong.
+            return self._was_empty and not (yield self._client.read_async({"op": "is_ready", "tubes": tubes}, limit))
+        return False
+
     def _try(self, lease: Lease, tubes: list[str], until: float, limit: float) -> Steps[Grant | None]:
         """Reserve with one ticket; None if another one is needed."""
         client, ticket, since = self._client, next(lease.tickets), clock(self._client)
         holder, waits = {"lease": lease.id, "ticket": ticket}, since < until
+        lazy = {"lazy": True} if waits and since >= lease.is_old_until else {}  # This process may die while it waits.
         try:
-            jobs = yield from proposed(client, {"op": "reserve", **holder, "tubes": tubes, "wait": waits}, limit)
+            try:
+                request = {"op": "reserve", **holder, "tubes": tubes, "wait": waits, **lazy}
+                jobs = yield from proposed(client, request, limit)
+            except InvalidArgument as error:
+                if not (lazy and "unknown field 'lazy'" in str(error)):
+                    raise
+                lease.is_old_until = since + WAIT_S
+                return None
+            self._was_empty, query = jobs == [], {"op": "granted", **holder, **lazy}
             if jobs == [] and waits:
                 while (left := until - clock(self._client)) > 0:
-                    if (jobs := (yield client.wait_async({"op": "granted", **holder}, min(left, WAIT_S)))) is not None:
+                    if (jobs := (yield client.wait_async(query, min(left, WAIT_S)))) is not None:
                         break
                 else:
                     raise NoJob("no job became ready in time")
@@ -119,6 +136,9 @@ class _Jobs:
                     since = clock(self._client)
                     if (yield client.propose_async({"op": "touch", "lease": lease.id, "tickets": [ticket]}, limit)):
                         return None
+            must_start = jobs and lazy and jobs[0].pop()
+            if must_start and not (yield client.propose_async({"op": "start", "id": jobs[0][0], **holder}, limit)):
+                return None
         except BaseException as error:
             cancelled = insist(client, cancel(lease.id, [ticket]), _TRY_S)
             if not isinstance(error, ClusterError | GeneratorExit):  # The process may be about to exit.
@@ -145,6 +165,14 @@ class _Jobs:
     def _tubes(self) -> Steps[list[TubeStats]]:
         """The counters of all tubes."""
         return list(map(tube_stats, (yield from self._read("tubes"))))
+
+    def _usage(self) -> Steps[dict[str, tuple[int, int]]]:
+        """What uses the quota: the count and the bytes of "jobs", of "temporary" messages and of "results"."""
+        try:
+            rows = yield self._client.read_async({"op": "usage"}, self._timeout)
+        except QueryFailed:  # The leader runs release 0.2.0.
+            return {}
+        return {kind: (count, size) for kind, count, size in rows}
 
     def _delete(self, id: int) -> Steps[bool]:
         """Remove a job; False if it is reserved or does not exist."""
@@ -203,6 +231,7 @@ class Jobs(_Jobs):
     put, peek, stats, tubes = sync(_Jobs._put), sync(_Jobs._peek), sync(_Jobs._stats), sync(_Jobs._tubes)
     delete, kick, kick_job = sync(_Jobs._delete), sync(_Jobs._kick), sync(_Jobs._kick_job)
     purge, pause, drain = sync(_Jobs._purge), sync(_Jobs._pause), sync(_Jobs._drain)
+    usage = sync(_Jobs._usage)
     _granted = sync(_Jobs._reserve)
 
     def reserve(self, timeout: Seconds | None = None, *, tubes: Iterable[str] | None = None) -> Job:
@@ -248,6 +277,7 @@ class AsyncJobs(_Jobs):
     stats, tubes = coroutine(_Jobs._stats), coroutine(_Jobs._tubes)
     delete, kick, kick_job = coroutine(_Jobs._delete), coroutine(_Jobs._kick), coroutine(_Jobs._kick_job)
     purge, pause, drain = coroutine(_Jobs._purge), coroutine(_Jobs._pause), coroutine(_Jobs._drain)
+    usage = coroutine(_Jobs._usage)
     _granted = coroutine(_Jobs._reserve)
 
     def reserve(self, timeout: Seconds | None = None, *, tubes: Iterable[str] | None = None) -> Reserving:

@@ -19,13 +19,14 @@ class Lease(Hold):
         tickets: numbers for `reserve`.
         touches: restarts the time to run of reservations; the id of a hold is their ticket.
         is_refused: whether a request has found it expired.
+        is_old_until: until this `clock` time the group is taken to run version 1 of the state machine.
     """
 
     def __init__(self, client: Client, ttl: float) -> None:
         super().__init__(new_lease_id(), ttl)
         self.tickets = itertools.count(1)
         self.touches = Keepalive(client, self._touch)
-        self.is_refused = False
+        self.is_refused, self.is_old_until = False, 0.0
 
     def has_ended(self) -> bool:
         """Whether it is known to have expired, or is that of a process that this one was forked from."""

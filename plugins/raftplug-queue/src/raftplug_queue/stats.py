@@ -41,7 +41,10 @@ class JobInfo:
 
 @dataclass(frozen=True)
 class TubeStats:
-    """The jobs of a tube by state, its waiting workers, the age of its oldest ready job, and the rest of its pause."""
+    """The jobs of a tube by state, its waiting workers, the age of its oldest ready job, and the rest of its pause.
+
+    `consumers` counts Celery's workers and other kombu consumers; `bytes` is the tube's part of the quota.
+    """
 
     tube: str
     ready: int = 0
@@ -51,6 +54,8 @@ class TubeStats:
     waiting: int = 0
     oldest_age: float = 0.0
     pause_left: float = 0.0
+    consumers: int = 0
+    bytes: int = 0
 
 
 def job_info(answer: dict[str, Any]) -> JobInfo:
@@ -63,4 +68,5 @@ def job_info(answer: dict[str, Any]) -> JobInfo:
 def tube_stats(answer: dict[str, Any]) -> TubeStats:
     """Read the answer to the query `tube`."""
     counts = {name: answer[name] for name in ("tube", "ready", "reserved", "delayed", "buried", "waiting")}
+    counts |= {name: answer.get(name, 0) for name in ("consumers", "bytes")}
     return TubeStats(**counts, oldest_age=_since(answer["oldest"]), pause_left=_until(answer["until"]))

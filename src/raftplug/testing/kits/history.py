@@ -24,6 +24,7 @@ from raftplug.typed.machine import TypedMachine
 
 _ENTRIES: Final = 300
 _STEPS_US: Final = (0, 1, 1_000, 1_000_000)
+_LEAP_US: Final = 600_000_000
 _TICKS: Final = 10  # One after the other, while something is due.
 _WALL_US: Final = 1_700_000_000_000_000
 _ODD: Final[tuple[Any, ...]] = (None, True, -1, 0.5, "", "?", b"", [], {}, [None], {"": None})
@@ -79,6 +80,7 @@ def write(make: Callable[[], Any], next_transition: Next, next_query: Next | Non
             if able.has_time and random.random() < 0.5:
                 time_us += random.choice(_STEPS_US)
                 if replica.due() < NEVER and random.random() < 0.3:
+                    session *= replica.due() - time_us < _LEAP_US  # It would have expired.
                     time_us = max(time_us, replica.due())
                 for _ in range(_TICKS):
                     wall_us = _WALL_US + random.randrange(1 << 40)

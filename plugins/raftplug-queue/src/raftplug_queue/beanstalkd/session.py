@@ -44,6 +44,7 @@ class Session:
         self._front, self._send = front, send
         self._used, self._watched = "default", ["default"]
         self._roles = {"connections"}
+        self._was_empty = True
         self._asking: Request | None = None  # A `reserve` without an outcome yet.
         self._task: asyncio.Task[None] | None = None
         self._limit: asyncio.Timeout | None = None
@@ -146,7 +147,15 @@ class Session:
     def _on_reserve_with_timeout(self, seconds: int) -> Reply:
         self.act_as("workers")
         request = {"op": "reserve", "tubes": self._watched, "wait": seconds != 0}
+        if not seconds and self._was_empty:
+            return self._look(request)
         return self._ask(request, monotonic() + seconds if 0 <= seconds <= MAX_U32 else math.inf)
+
+    async def _look(self, request: Request) -> bytes | None:
+        """A poll that finds nothing costs no commit."""
+        if await self._front.read("is_ready", tubes=self._watched):
+            return self._ask(request, 0)
+        return _without_job(self._soon(), monotonic())
 
     def _on_reserve_job(self, id: int) -> Reply:
         return self._ask({"op": "reserve_job", "id": id}, 0)
@@ -169,6 +178,7 @@ class Session:
         if isinstance(outcome, LeaseExpired):
             self._front.forget(request["lease"])
             outcome = None
+        self._was_empty = outcome == []
         if outcome is None:
             self._reply(self._ask(request, until, tries + 1))
         elif isinstance(outcome, Exception):

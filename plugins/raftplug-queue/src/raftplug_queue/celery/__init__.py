@@ -1,11 +1,30 @@
-"""A broker for Celery: set `broker_transport = "raftplug_queue.celery:Transport"`.
+"""A broker and a result backend for Celery.  Importing this package teaches kombu the scheme `raftplug+`.
 
-broker.py     the options, and the client that the connections of a process share
-feed.py       prefetching and acknowledging
-channel.py    queues, exchanges and messages
-transport.py  connections and event loops
+options.py     URLs and transport options
+worker.py      whether the caller is a worker, and which task it runs
+outbox.py      sends the writes of a process in order, in batches
+renewal.py     renews the lease from a native thread, under gevent
+broker.py      the client that the connections of a process share, and how long its calls wait
+parts.py       large results and messages
+publishing.py  messages on their way into the queue
+feed.py        prefetching and acknowledging
+channel.py     queues, exchanges and consumers
+transport.py   connections and event loops
+starts.py      logs the start of a task before it runs
+tools.py       what Celery and Flower have to be told of this transport
+backend.py     results and chords
 """
 
-from raftplug_queue.celery.transport import Transport
+from importlib.util import find_spec
 
-__all__ = ["Transport"]
+from kombu.transport import TRANSPORT_ALIASES
+
+from raftplug_queue.celery.transport import Transport, confirm
+
+__all__ = ["Transport", "confirm"]
+
+TRANSPORT_ALIASES["raftplug"] = f"{__name__}:Transport"
+if find_spec("celery"):
+    from raftplug_queue.celery import starts
+
+    starts.install()

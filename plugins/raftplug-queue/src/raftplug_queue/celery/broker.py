@@ -1,152 +1,272 @@
-"""The transport's options, and the client that all connections of a process share."""
+"""The client that all connections of a process share, and how long its calls wait.
+
+A worker waits out any outage.  Other callers fail, so that their retry policy decides.
+"""
 
 from __future__ import annotations
 
 import atexit
+import logging
 import os
+import re
+import secrets
 import threading
+from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from time import monotonic, sleep
 from typing import Any, Final
 from weakref import WeakSet
 
 from kombu.utils.compat import detect_environment
 
 from raftplug import Client, Future, Settings, reading
-from raftplug.errors import InvalidArgument, OutcomeUnknown, RaftplugError, Unavailable
+from raftplug.errors import ClusterError, InvalidArgument, OutcomeUnknown, QueryFailed, RaftplugError, Unavailable
 from raftplug.facade import sync
+from raftplug.kit.groups import require_machine
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
+from raftplug_queue.celery import renewal, worker
 from raftplug_queue.celery.feed import Feed
+from raftplug_queue.celery.options import Place
+from raftplug_queue.celery.outbox import Outbox
 from raftplug_queue.errors import LeaseExpired
 from raftplug_queue.lease import Lease, lease_of
-from raftplug_queue.machine.requests import MAX_TTL_S, SECOND
+from raftplug_queue.machine.room import WORK
 
-_DEFAULTS: Final = {
-    "url": None,
-    "group": "queue",
-    "prefix": "raftplug",
-    "key_file": None,
-    "ttl": 10,
-    "timeout": 10,
-    "attempts": 0,
-}
-# kombu's own options, and those of its Redis transport that are needless here.
-_IGNORED: Final = {
-    *(
-        "max_retries",
-        "interval_start",
-        "interval_step",
-        "interval_max",
-        "connect_retries_timeout",
-        "errback",
-        "callback",
-    ),
-    *("visibility_timeout", "polling_interval", "priority_steps", "sep", "fanout_prefix", "fanout_patterns"),
-    "confirm_publish",
-}
+_logger = logging.getLogger("raftplug.queue")
 _RETRIES: Final = 6  # A task stays in flight for so many timeouts, which covers Celery's default retry policy.
+_LOOK_S: Final = 0.5  # An attempt lasts so long if the queue is known to be down.
+_VERSION_S: Final = 1.0
 _EXIT_S: Final = 2.0
-_answered, _lease_of = sync(calls.answered), sync(lease_of)
-
-
-def options_of(connection: Any) -> dict[str, Any]:
-    """The validated options of a kombu connection."""
-    given = {name: value for name, value in connection.transport_options.items() if name not in _IGNORED}
-    for name in given.keys() - _DEFAULTS.keys():
-        raise InvalidArgument(f"unknown broker transport option {name!r}; {reading.suggestion(name, _DEFAULTS)}")
-    if len(connection.alt) > 1:  # kombu would fail over to its own Redis transport.
-        raise InvalidArgument('give several servers as broker_transport_options = {"url": [...]}, not in broker_url')
-    if detect_environment() == "eventlet":
-        raise InvalidArgument("eventlet removes select.poll, which raftplug needs: use gevent, threads or prefork")
-    if connection.ssl:
-        raise InvalidArgument("broker_use_ssl has no effect on raftplug: use a rediss:// URL with its options")
-    options: dict[str, Any] = {**_DEFAULTS, **given}
-    if not options["url"]:
-        if "://" not in (connection.hostname or ""):
-            raise InvalidArgument("set broker_url to the URL that the raftplug nodes use, such as redis://host:6379")
-        options["url"] = connection.hostname
-    for name in ("ttl", "timeout"):
-        options[name] = calls.microseconds(options[name], f"broker transport option {name}", 1, MAX_TTL_S)
-    options["attempts"] = reading.integer(str(options["attempts"] or 0))
-    return options
+_TAG: Final = re.compile(r"(\d+)\.(\d+)\.(\d+)")
+_answered, _lease_of, _require_machine = sync(calls.answered), sync(lease_of), sync(require_machine)
 
 
 class Broker:
-    """A client of the group, with one lease.  It lasts until the process exits."""
+    """A client of the group, with one lease.  It lasts until the process exits.
 
-    def __init__(self, options: dict[str, Any]) -> None:
-        self.timeout: float = options["timeout"] / SECOND
+    Attributes:
+        version: of the state machine that the group runs; 0 until `connect`.
+        token: tells this process from others.
+        unconfirmed: the futures of messages that `delay` has not waited for, oldest first.
+        refusal: the first error of such a message, until `confirm` has raised it.
+        is_refusing: whether the last message was refused.
+    """
+
+    def __init__(self, place: Place) -> None:
+        self.place, self.timeout = place, place.timeout
+        self.version, self.token = 0, secrets.token_hex(4)
         self.feeds: WeakSet[Feed] = WeakSet()
-        self._ttl_us = options["ttl"]
-        file = options["key_file"]
+        self.unconfirmed: deque[Future] = deque()
+        self.refusal: BaseException | None = None
+        self.is_refusing = False
+        file = place.key_file
         key = reading.read_text(file, "key file", max_bytes=4096).replace(",", " ").split() if file else None
-        self.client = Client(
-            options["url"], options["group"], prefix=options["prefix"], key=key, settings=Settings.load()
-        )
+        url = place.urls[0] if len(place.urls) == 1 else list(place.urls)
+        self._new_client = partial(Client, url, place.group, prefix=place.prefix, key=key, settings=Settings.load())
+        self.client = self._new_client()
+        self.outbox = Outbox(self.client, self.timeout * _RETRIES)
         self._lease: Lease | None = None
+        self._bound: dict[str, bool] = {}
         self._last_cast: Future | None = None
+        self._silent_until = 0.0  # After a timeout, attempts are short until then, or until one is answered.
         self._thread = threading.local()
         self._pid = os.getpid()
         atexit.register(self.close)
 
-    def read(self, request: Request, timeout: float | None = None) -> Any:
+    # -- versions --------------------------------------------------------------------------------------------------
+
+    def connect(self, timeout: float | None = None) -> None:
+        """Make sure that the group answers, and learn its version."""
+        if self.version and worker.is_worker():
+            return
+        try:
+            version = self._call(partial(self.client.read_async, {"op": "version"}), timeout, plain=True)
+        except QueryFailed:
+            _require_machine(self.client, "queue")
+            version = 1
+        if version == 1 and not self.version:
+            self._follow_version()
+        self.version = max(self.version, version)
+
+    def _follow_version(self) -> None:
+        def answered(answer: Future) -> None:
+            if not answer.exception():
+                self.version = max(self.version, answer.result())
+            if self.version < 2:
+                self._follow_version()
+
+        self._after(_VERSION_S, lambda: self.client.read_async({"op": "version"}).when_done(answered))
+
+    def _after(self, seconds: float, call: Callable[[], object]) -> None:
+        self.client.sleep_async(seconds).when_done(lambda pause: pause.exception() or call())
+
+    def require_results(self) -> None:
+        """Wait for a version that stores results: a new group has it once all its nodes have started."""
+        until = monotonic() + self.timeout
+        while self.version < 2:
+            if not self.version:
+                self.connect()
+            elif monotonic() < until or worker.running():
+                sleep(calls.PAUSE_S)
+            else:
+                raise Unavailable("the result backend needs raftplug 0.3.0 or later, started on all nodes of the group")
+
+    def room(self) -> Request:
+        """The field by which a worker's write gets past a drain and the quota."""
+        return {"room": WORK} if self.version > 1 and worker.is_worker() else {}
+
+    # -- requests --------------------------------------------------------------------------------------------------
+
+    def _wait(self, future: Future, timeout: float, is_brief: bool = True) -> str:
+        """Wait for a future.  Returns why it is not done, or nothing."""
+        until = monotonic() + timeout
+        while True:
+            with suppress(TimeoutError):
+                if not isinstance(future.exception(min(_LOOK_S, timeout)), ClusterError):
+                    self._silent_until = 0.0
+                return ""
+            problems = self.client.transport_problems()
+            if monotonic() >= until:
+                self._silent_until = monotonic() + self.timeout
+            elif not is_brief or (
+                monotonic() >= self._silent_until
+                and (self.place.is_patient or all(each.code != "redis_unreachable" for each in problems))
+            ):
+                continue
+            return "; ".join(problems) or f"group {self.place.group!r} does not answer: do most of its nodes run?"
+
+    def _call(self, send: Callable[[float], Future], timeout: float | None = None, plain: bool = False) -> Any:
+        """The answer to an idempotent request.  With `plain`, the group's refusal is not translated."""
+        timeout = timeout or self.timeout
+        while True:
+            future, insists = send(timeout), worker.running() is not None
+            try:
+                if not insists and (cause := self._wait(future, timeout + _LOOK_S)):
+                    raise Unavailable(cause)
+                return future.result() if plain else _answered(self.client, future)
+            except ClusterError:
+                if not insists:
+                    self._silent_until = monotonic() + self.timeout if future.done() else self._silent_until
+                    raise
+                self.client.sleep_async(calls.PAUSE_S).result()
+
+    def read(self, request: Request) -> Any:
         """The answer to a query."""
-        return _answered(self.client, self.client.read_async(request, timeout or self.timeout))
+        return self._call(partial(self.client.read_async, request))
 
     def propose(self, request: Request) -> Any:
-        """The result of a transition."""
+        """The result of an idempotent transition."""
         try:
-            return _answered(self.client, self.client.propose_async(request, self.timeout))
+            return self._call(partial(self.client.propose_async, request))
         except LeaseExpired as error:
             if self._lease is not None and self._lease.id == request["lease"]:
                 self._lease.is_refused = True
             raise Unavailable(str(error)) from None
 
-    def propose_once(self, request: Request) -> Any:
-        """As `propose`, but a retry after a timeout waits for the first attempt, so that a task is not sent twice."""
+    def write(self, request: Request) -> Any:
+        """The result of a transition.  A retry after a timeout waits for the first attempt, and adds nothing."""
         earlier, future = vars(self._thread).pop("unanswered", (None, None))
         if earlier != request or (future.done() and future.exception()):
-            future = self.client.propose_async(request, self.timeout * _RETRIES)
+            future = self.outbox.submit(request, worker.is_worker())
         try:
-            future.exception(self.timeout)
-        except TimeoutError:
+            return self.outcome(future, True)
+        except ClusterError as error:
+            if future.done():
+                raise
+            if self.outbox.withdraw([future]):
+                raise Unavailable(f"the message was not sent: {error}") from None
             self._thread.unanswered = request, future
-            raise OutcomeUnknown(
-                f"the queue did not confirm the task in {self.timeout:g} s; it may still run"
-            ) from None
+            raise OutcomeUnknown(f"the queue did not confirm the task, which may still run: {error}") from None
+
+    def outcome(self, future: Future, is_brief: bool = False) -> Any:
+        """The result of a write of the outbox.  With `is_brief`, it fails early if the queue is known to be down."""
+        if not worker.is_worker() and (cause := self._wait(future, self.timeout, is_brief)):
+            raise Unavailable(cause)
         return _answered(self.client, future)
 
     def cast(self, request: Request) -> None:
         """Propose a transition that may be lost, without waiting."""
         self._last_cast = self.client.propose_async(request, self.timeout)
 
+    def hold_back(self, error: Exception) -> None:
+        """Bury the running task, whose write was refused, so that its acknowledgement does not delete it."""
+        request = worker.running()
+        tag = _TAG.fullmatch(str((getattr(request, "properties", None) or {}).get("delivery_tag")))
+        if tag and self.version > 1:
+            lease, ticket, id = map(int, tag.groups())
+            if self.propose({"op": "bury", "id": id, "lease": lease, "ticket": ticket, "hold_back": True}):
+                text = "task %s is buried as job %d, and `raftplug queue kick` runs it again: %s"
+                _logger.error(text, request.id, id, error)
+
+    # -- listeners and the lease -----------------------------------------------------------------------------------
+
+    def may_be_bound(self, exchange: str) -> bool:
+        """False if the exchange is known to have no binding."""
+        if exchange not in self._bound and self.version > 1:
+            self._bound[exchange] = True
+            first = self.client.read_async({"op": "is_bound", "exchange": exchange}, _LOOK_S)
+            first.exception()
+            self._follow_bound(exchange, first)
+        return self._bound.get(exchange, True)
+
+    def _follow_bound(self, exchange: str, answer: Future) -> None:
+        known = self._bound[exchange] = bool(answer.exception() or answer.result())
+
+        def ask() -> None:
+            query = {"op": "is_bound", "exchange": exchange, "known": known}
+            self.client.wait_async(query, calls.WAIT_S).when_done(partial(self._follow_bound, exchange))
+
+        if answer.exception():
+            self._after(calls.PAUSE_S, ask)
+        else:
+            ask()
+
     def lease(self) -> Lease:
         """The present lease."""
-        self._lease = lease = _lease_of(self.client, self._ttl_us, self.timeout)
-        return lease
+        while True:
+            try:
+                before, self._lease = self._lease, _lease_of(self.client, self.place.ttl_us, self.timeout)
+            except ClusterError:
+                if not worker.running():
+                    raise
+                self.client.sleep_async(calls.PAUSE_S).result()
+            else:
+                if before is None and detect_environment() == "gevent":
+                    renewal.start(self._new_client, lambda: self._lease if self._pid == os.getpid() else None)
+                return self._lease
 
     def close(self) -> None:
-        """Send the last acknowledgements, and end the lease."""
+        """Send the last messages and acknowledgements, and end the lease."""
         atexit.unregister(self.close)
         if self._pid != os.getpid():
             return
         with self.client, suppress(RaftplugError, TimeoutError):
+            while self.unconfirmed and not self._wait(self.unconfirmed[0], self.timeout, False):
+                self.unconfirmed.popleft()
+            if self.unconfirmed:
+                _logger.error("%d tasks were not confirmed when the process ended", len(self.unconfirmed))
             for feed in list(self.feeds):
                 feed.close(_EXIT_S)
             if self._last_cast is not None and not self._last_cast.done():
                 self._last_cast.exception(_EXIT_S)
-            if self._lease is not None:
-                self.client.propose({"op": "revoke", "lease": self._lease.id}, _EXIT_S)
+            lease, self._lease = self._lease, None
+            if lease is not None:
+                self.client.propose({"op": "revoke", "lease": lease.id}, _EXIT_S)
 
 
-_brokers: dict[tuple[int, str], Broker] = {}
+_brokers: dict[tuple[int, Place], Broker] = {}
 
 
-def broker_of(options: dict[str, Any]) -> Broker:
+def broker_of(place: Place) -> Broker:
     """The broker of this process: a forked child gets its own."""
-    key = os.getpid(), repr(options)
+    if detect_environment() == "eventlet":
+        raise InvalidArgument("eventlet removes select.poll, which raftplug needs: use gevent, threads or prefork")
+    key = os.getpid(), place
     if key not in _brokers:
-        broker = Broker(options)
+        broker = Broker(place)
         if _brokers.setdefault(key, broker) is not broker:
             broker.close()
     return _brokers[key]

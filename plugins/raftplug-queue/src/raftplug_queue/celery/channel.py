@@ -1,13 +1,12 @@
-"""`Channel`: kombu's queues, exchanges and messages as tubes, bindings and jobs.
-
-A job's body is the message's envelope as one line of JSON, followed by the message's body.
-"""
+"""`Channel`: kombu's queues, exchanges and messages as tubes, bindings and jobs."""
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
@@ -16,15 +15,17 @@ from kombu.exceptions import ChannelError
 from kombu.transport import base, virtual
 from kombu.utils import json
 
-from raftplug.errors import InvalidArgument
+from raftplug.errors import ClusterError, InvalidArgument
 from raftplug_queue import calls
+from raftplug_queue.celery import parts, publishing
 from raftplug_queue.celery.broker import Broker, broker_of
-from raftplug_queue.celery.feed import Delivery, Feed
+from raftplug_queue.celery.feed import Delivery, Feed, Start
+from raftplug_queue.celery.options import Options
 from raftplug_queue.jobs import Jobs
-from raftplug_queue.machine.requests import MAX_U32
+from raftplug_queue.machine.requests import MAX_U32, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
-_TRANSIENT: Final = 1  # A delivery mode.
+_COUNTS: Final = {"messages_ready": "ready", "messages_unacknowledged": "reserved", "consumers": "consumers"}
 _BACKLOG: Final = 10_000  # Of a temporary queue with a message TTL, such as that of an event monitor.
 
 
@@ -34,10 +35,12 @@ class Declared(NamedTuple):
     is_temporary: bool = False
     auto_delete: bool = False
     limit: int = 0
+    ttl_us: int = 0
 
 
 class _Consumer(NamedTuple):
     queue: str
+    tube: str
     no_ack: bool
     callback: Callable[[Any], object]
 
@@ -52,10 +55,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         self._consuming: dict[str, _Consumer] = {}
         self._feed: Feed | None = None
         self._prefetch = 0
+        self._was_empty = True  # Then `basic_get` looks first, which costs no commit.
+        self._options: Options = connection.options
+        self._calls: deque[Callable[[], None]] = deque()
 
     @property
     def _broker(self) -> Broker:
-        return broker_of(self._transport.options)
+        return broker_of(self._options.place)
 
     @property
     def feed(self) -> Feed | None:
@@ -65,8 +71,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
     def _open_feed(self) -> Feed:
         feed = self.feed
         if feed is None or (feed.lease.has_ended() and not self._consuming):
-            feed = self._feed = Feed(self._broker.client, self._broker.lease(), self._transport.bell().ring)
-            feed.prefetch = self._prefetch
+            broker = self._broker
+            feed = self._feed = Feed(broker.client, broker.lease(), self._transport.bell().ring, lambda: broker.version)
+            feed.prefetch, feed.is_ordered = self._prefetch, self._options.order != "round_robin"
             self._broker.feeds.add(feed)
         return feed
 
@@ -75,48 +82,103 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
         return base.to_rabbitmq_queue_arguments(arguments, **options)
 
+    def _tube(self, queue: str) -> str:
+        """Each process has its own queue for commands, so that workers of the same name all get them."""
+        is_private = queue.endswith(".pidbox") and ".reply." not in queue and self._declared_as(queue).is_temporary
+        return self._options.names + queue + (f".{self._broker.token}" if is_private else "")
+
+    def _declared_as(self, queue: str) -> Declared:
+        return self._declared.get(queue, Declared())
+
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         queue = queue or f"amq.gen-{uuid4()}"
         if not passive:
-            auto_delete = bool(options.get("auto_delete"))
+            auto_delete, arguments = bool(options.get("auto_delete")), options.get("arguments") or {}
             is_temporary = bool(options.get("exclusive")) or (auto_delete and not options.get("durable"))
-            limit = _BACKLOG if is_temporary and "x-message-ttl" in (options.get("arguments") or ()) else 0
-            self._declared[queue] = Declared(is_temporary, auto_delete, limit)
-            return queue_declare_ok_t(queue, self.queue_bind(queue, "", queue), 0)
-        self._flush()
-        tube = self._broker.read({"op": "tube", "tube": queue})
-        if tube is None:
+            limit = _BACKLOG if is_temporary and "x-message-ttl" in arguments else 0
+            ttl_us = 0 if limit else min(1000 * int(arguments.get("x-expires") or 0), MAX_U32 * SECOND)
+            self._declared[queue] = Declared(is_temporary, auto_delete, limit, ttl_us)
+            return queue_declare_ok_t(queue, *self._bind(queue, "", queue))
+        if (tube := self._stats(queue)) is None:
             raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
-        return queue_declare_ok_t(queue, tube["ready"], 0)
+        return queue_declare_ok_t(queue, tube["ready"], tube.get("consumers", 0))
+
+    def _stats(self, queue: str) -> Any:
+        self._flush()
+        return self._broker.read({"op": "tube", "tube": self._tube(queue)})
+
+    def counts(self, queue: str) -> dict[str, int]:
+        """The counts of a queue, by the names that Flower shows."""
+        tube = self._stats(queue) or {}
+        found = {name: tube.get(own, 0) for name, own in _COUNTS.items()}
+        return {"messages": found["messages_ready"], **found}
+
+    def _size(self, queue: str) -> int:
+        return self.counts(queue)["messages"]
+
+    def _has_queue(self, queue: str, **options: Any) -> bool:
+        return self._stats(queue) is not None
 
     def _kind(self, exchange: str) -> str:
         return str(self.state.exchanges.get(exchange, {}).get("type", "direct"))
 
     def _binding(self, queue: str, exchange: str, routing_key: str) -> dict[str, Any]:
-        return {"tube": queue, "exchange": exchange or "", "kind": self._kind(exchange), "pattern": routing_key or ""}
+        tube = self._tube(queue)
+        if not exchange:
+            return {"tube": tube, "exchange": "", "kind": "direct", "pattern": tube}
+        route = {"exchange": self._options.names + exchange, "pattern": routing_key or ""}
+        return {"tube": tube, "kind": self._kind(exchange), **route}
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **options: Any) -> Any:
-        declared = self._declared.get(queue, Declared())
-        request = {"op": "bind", **self._binding(queue, exchange, routing_key)}
+        return self._bind(queue, exchange, routing_key)[0]
+
+    def _bind(self, queue: str, exchange: str, routing_key: str) -> tuple[int, int]:
+        """Returns the ready messages and the consumers.  A binding that exists costs no commit."""
+        broker, declared = self._broker, self._declared_as(queue)
+        fields, more = self._binding(queue, exchange, routing_key), {}
         # Durable with auto_delete: broadcast and result queues are temporary, but a worker's direct queue keeps tasks.
-        if declared.is_temporary or (declared.auto_delete and (request["kind"] == "fanout" or not exchange)):
-            request.update(lease=self._broker.lease().id, limit=declared.limit)
-        return self._broker.propose(request)
+        if declared.is_temporary or (declared.auto_delete and (fields["kind"] == "fanout" or not exchange)):
+            fields["lease"], more = broker.lease().id, {"limit": declared.limit}
+        elif declared.auto_delete and broker.version > 1:
+            fields |= {"lease": broker.lease().id, "keeps_jobs": True}
+        consumers = 0
+        if broker.version > 1:
+            more["ttl"] = declared.ttl_us
+            is_same, ready, consumers = broker.read({"op": "declared", **fields})
+            if is_same:
+                return ready, consumers
+        return broker.propose({"op": "bind", **fields, **more}), consumers
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **options: Any) -> None:
         self._broker.propose({"op": "unbind", **self._binding(queue, exchange, routing_key)})
 
+    def _bindings(self, exchange: str | None) -> list[tuple[str, str, str]]:
+        """Queue, exchange and routing key."""
+        names = self._options.names
+        rows = self._broker.read({"op": "bindings", "exchange": exchange and names + exchange})
+        return [(row[0][len(names) :], row[1][len(names) :], row[3]) for row in rows if row[0].startswith(names)]
+
+    def list_bindings(self) -> Iterator[tuple[str, str, str]]:
+        return iter(self._bindings(None))
+
+    def get_table(self, exchange: str) -> list[tuple[str, Any, str]]:
+        kind = self.typeof(exchange)
+        return [kind.prepare_bind(queue, exchange, key, None) for queue, _, key in self._bindings(exchange)]
+
+    def _jobs(self, queue: str) -> Jobs:
+        return Jobs(self._broker.client, self._tube(queue), timeout=self._broker.timeout)
+
     def queue_purge(self, queue: str, **options: Any) -> int:
         self._flush()
-        return Jobs(self._broker.client, queue, timeout=self._broker.timeout).purge()
+        return self._jobs(queue).purge()
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> int:
-        stats = Jobs(self._broker.client, queue, timeout=self._broker.timeout).stats()
+        stats = self._jobs(queue).stats()
         if (if_empty and (stats.ready or stats.delayed or stats.buried)) or (
-            if_unused and (stats.waiting or stats.reserved)
+            if_unused and (stats.waiting or stats.reserved or stats.consumers)
         ):
             return 0
-        self._broker.propose({"op": "unbind_all", "tube": queue})
+        self._broker.propose({"op": "unbind_all", "tube": self._tube(queue)})
         return self.queue_purge(queue)
 
     def after_reply_message_received(self, queue: str) -> None:
@@ -124,34 +186,24 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
 
     def _let_go(self, queue: str) -> None:
         """End a temporary queue, unless another process has declared it too."""
+        tube = self._tube(queue)
         if (feed := self.feed) and self._declared.pop(queue, None):
-            feed.post({"op": "pin", "drop": [queue]})
+            feed.post({"op": "pin", "drop": [tube]})
             self._flush()
 
     # -- publishing ------------------------------------------------------------------------------------------------
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        envelope, properties = dict(message), message["properties"]
-        properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        body = envelope.pop("body")
-        is_task = "task" in message["headers"]
-        is_transient = properties.get("delivery_mode") == _TRANSIENT and not is_task
-        request = {
-            "body": b"%b\n%b" % (json.dumps(envelope).encode(), body.encode() if isinstance(body, str) else body),
-            "priority": min(max(int(properties.get("priority") or 0), 0), MAX_U32),
-            "attempts": self._transport.options["attempts"],
-        }
-        if exchange or is_transient:
-            request.update(op="publish", exchange=exchange or "", routing_key=routing_key or "", transient=is_transient)
-        else:
-            request.update(op="put", tube=routing_key)
-        if is_task:
-            if not self._broker.propose_once(request) and self._kind(exchange) != "fanout":
-                raise InvalidArgument(f"no queue is bound to exchange {exchange!r} for routing key {routing_key!r}")
-        elif is_transient and self._kind(exchange) == "topic":  # Events must not hold up a worker's event loop.
-            self._broker.cast(request)
-        else:
-            self._broker.propose(request)
+        route = exchange or "", routing_key or "", self._kind(exchange)
+        try:
+            publishing.publish(self._broker, self._options, message, *route)
+        except InvalidArgument:  # The binding may have made room for others: the next message declares it again.
+            self._transport.client.declared_entities.clear()
+            raise
+
+    def create_publish_batch(self, max_size: int) -> publishing.Batch:
+        """For `Producer.batch`."""
+        return publishing.Batch(self, max_size)
 
     # -- consuming -------------------------------------------------------------------------------------------------
 
@@ -162,35 +214,50 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
 
     def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any) -> None:
         feed = self._open_feed()
-        self._consuming[consumer_tag] = _Consumer(queue, no_ack, callback)
-        feed.watch(self._queues())
+        self._consuming[consumer_tag] = _Consumer(queue, self._tube(queue), no_ack, callback)
+        feed.watch(self._tubes())
 
     def basic_cancel(self, consumer_tag: str) -> None:
         consumer = self._consuming.pop(consumer_tag, None)
         if consumer and (feed := self.feed):
-            feed.watch(self._queues())
-            if self._declared.get(consumer.queue, Declared()).limit and consumer.queue not in self._queues():
+            feed.watch(self._tubes())
+            if self._declared_as(consumer.queue).limit and consumer.tube not in self._tubes():
                 self._let_go(consumer.queue)
             feed.pump()
 
-    def _queues(self) -> list[str]:
-        return list(dict.fromkeys(each.queue for each in self._consuming.values()))
+    def _tubes(self) -> list[str]:
+        tubes = list(dict.fromkeys(each.tube for each in self._consuming.values()))
+        return sorted(tubes) if self._options.order == "sorted" else tubes
+
+    def start_of(self, message: Any, once: bool) -> Start | None:
+        """What has to be logged before a message's task runs, if anything."""
+        _, ticket, id = map(int, message.delivery_tag.split("."))
+        feed, is_needed = self.feed, message.must_start or (once and self._broker.version > 1)
+        return Start(feed, ticket, id, once) if feed and is_needed else None
+
+    def call_soon(self, call: Callable[[], None]) -> None:
+        """Have the consuming thread make a call.  Any thread."""
+        self._calls.append(call)
+        self._transport.bell().ring()
 
     def pump(self) -> None:
         """Send acknowledgements and ask for messages.  Raises a connection error if the lease has ended."""
-        if self._consuming and (feed := self.feed):
+        if feed := self.feed:
             feed.is_wanted = True
             feed.pump()
-            feed.check()
+            if self._consuming:
+                feed.check()
 
     def deliver(self) -> bool:
         """Pass one message to its consumer; False if none has arrived."""
+        while self._calls:
+            self._calls.popleft()()
         feed = self.feed
         if feed is None or not feed.arrived:
             return False
         feed.check()
         job = feed.arrived.popleft()
-        consumer = next(each for each in self._consuming.values() if each.queue == job.tube)
+        consumer = next(each for each in self._consuming.values() if each.tube == job.tube)
         if message := self._message(feed, job, consumer.no_ack):
             consumer.callback(message)
         return True
@@ -198,15 +265,19 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
         feed = self._open_feed()
         self._flush()
+        tubes = [self._tube(queue)]
+        if self._was_empty and self._broker.version > 1 and not self._broker.read({"op": "is_ready", "tubes": tubes}):
+            return None
         while True:
             ticket = next(feed.lease.tickets)
             try:
                 holder = {"lease": feed.lease.id, "ticket": ticket}
-                jobs = self._broker.propose({"op": "reserve", **holder, "tubes": [queue], "untimed": True})
+                jobs = self._broker.propose({"op": "reserve", **holder, "tubes": tubes, "untimed": True})
             except BaseException:
                 calls.insist(self._broker.client, calls.cancel(feed.lease.id, [ticket]))
                 raise
-            if jobs == []:
+            self._was_empty = jobs == []
+            if self._was_empty:
                 return None
             if jobs:
                 feed.hold(job := Delivery(ticket, *jobs[0]))
@@ -220,13 +291,25 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
             payload = {**json.loads(envelope), "body": body}
             payload["properties"]["delivery_tag"] = tag
             payload["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
+            if key := payload["properties"].pop(publishing.PARTS, None):
+                payload["body"] = parts.read(self._broker, key)
+                if payload["body"] is None:
+                    raise ValueError("its parts are gone")
             message = self.Message(payload, channel=self)
+        except ClusterError:
+            self._settle(tag, "release", unused=True)
+            raise
         except Exception as error:  # Other clients can put anything into the tube.
             _logger.error("job %d of %r is not a kombu message, and is buried: %.200r", job.id, job.tube, error)
             self._settle(tag, "bury")
             return None
+        message.must_start = job.must_start
         if no_ack:
             self.basic_ack(tag)
+        elif job.must_start and not ("task" in message.headers and "celery.worker.consumer" in sys.modules):
+            (start := Start(feed, job.ticket, job.id, False)).send(at_once=True).result()
+            if not start.may_run():
+                return None
         return message
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
@@ -237,10 +320,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         self._settle(delivery_tag, "release" if requeue else "delete")
 
-    def _settle(self, tag: str, op: str) -> None:
+    def _settle(self, tag: str, op: str, **fields: Any) -> None:
         if feed := self.feed:
             lease, ticket, id = map(int, tag.split("."))
-            feed.settle(ticket, id, op, lease=lease)
+            feed.settle(ticket, id, op, lease=lease, **fields)
             if not (self._consuming and self._transport.hub):  # The event loop pumps before it sleeps.
                 feed.pump()
 

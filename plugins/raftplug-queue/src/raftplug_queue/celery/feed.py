@@ -34,6 +34,26 @@ class Delivery(NamedTuple):
     tube: str
     priority: int
     attempt: int
+    must_start: bool = False
+
+
+class Start:
+    """The request that a job may begin to run.  With `once`, it is not delivered again."""
+
+    def __init__(self, feed: Feed, ticket: int, id: int, once: bool) -> None:
+        self._feed, self._key, self._once = feed, (ticket, id), once
+        self._answer: Future[bool] = Future()
+
+    def send(self, at_once: bool = False) -> Future:
+        """Send it, or leave that to the next `pump`.  The future ends when `may_run` can tell."""
+        self._feed.start(self._key, self._once, self._answer)
+        if at_once:
+            self._feed.pump()
+        return self._answer
+
+    def may_run(self) -> bool:
+        """Whether the job is still this worker's.  Then it counts as started."""
+        return self._feed.hand_over(self._key, self._answer.result())
 
 
 class Feed:
@@ -43,16 +63,19 @@ class Feed:
     may call it; answers arrive in the client's thread, which calls `wake`.
     """
 
-    def __init__(self, client: Client, lease: Lease, wake: Callable[[], None]) -> None:
+    def __init__(self, client: Client, lease: Lease, wake: Callable[[], None], version: Callable[[], int]) -> None:
         self.lease = lease
         self.prefetch = 0
+        self.is_ordered = False  # Whether the first tube goes first, in place of turns.
         self.is_wanted = False  # Whether the consumer has asked for jobs since the last ones arrived.
         self.arrived: deque[Delivery] = deque()
         self.pid = os.getpid()
-        self._client, self._wake = client, wake
+        self._client, self._wake, self._version = client, wake, version
+        self._consumer, self._counted = next(lease.tickets), list[str]()  # The tubes that count it as a consumer.
         self._changed = threading.Condition()
         self._tubes: list[str] = []
         self._held: set[tuple[int, int]] = set()  # Ticket and id, including those in `arrived`.
+        self._starting: dict[tuple[int, int], Future] = {}  # Those of them whose `start` is under way.
         self._outbox: deque[Request] = deque()
         self._ticket = 0  # Of the `reserve` that is in flight or in line.
         self._is_sending = self._is_failing = self._is_lingering = False
@@ -85,6 +108,23 @@ class Feed:
             self._held.discard((ticket, id))
             self.post({"op": op, "id": id, "ticket": ticket, **fields})
 
+    def start(self, key: tuple[int, int], once: bool, answer: Future) -> None:
+        """See `Start`."""
+        with self._changed:
+            if key in self._held:
+                self._starting[key] = answer
+                self.post({"op": "start", "id": key[1], "ticket": key[0], "once": once})
+                return
+        answer.set_result(False)
+
+    def hand_over(self, key: tuple[int, int], is_granted: bool) -> bool:
+        """See `Start`."""
+        with self._changed:
+            if self._starting.pop(key, None) is not None and is_granted:
+                return True
+            self._held.discard(key)
+            return False
+
     def post(self, request: Request) -> None:
         """Send an idempotent request under the lease with the next `pump`."""
         with self._changed:
@@ -94,8 +134,17 @@ class Feed:
         """Return all unacknowledged jobs with the next `pump`."""
         with self._changed:
             self._withdraw()
+            for ticket, id in [*self._starting, *((job.ticket, job.id) for job in self.arrived)]:
+                self.settle(ticket, id, "release", unused=True)
             tickets = sorted({ticket for ticket, _ in self._held})
-            self._outbox.extend(calls.cancel(self.lease.id, part) for part in calls.chunks(tickets))
+            # Version 1 would count the others as attempts, whether they were started or not.
+            self._outbox.extend(
+                calls.cancel(self.lease.id, part, self._version() < 2) for part in calls.chunks(tickets)
+            )
+            for answer in self._starting.values():
+                if not answer.done():
+                    answer.set_result(False)
+            self._starting.clear()
             self._held.clear()
             self.arrived.clear()
 
@@ -119,14 +168,19 @@ class Feed:
     def pump(self) -> None:
         """Send what is due, unless a transition is in flight."""
         with self._changed:
-            if self._is_sending or self._is_lingering:
+            if self._is_sending or (self._is_lingering and not self._starting):
                 return
+            is_new = self._version() > 1
+            if is_new and self._counted != (tubes := sorted(self._tubes)):
+                self._counted = tubes
+                self.post({"op": "consume", "ticket": self._consumer, "tubes": tubes})
             requests = [self._outbox.popleft() for _ in range(min(len(self._outbox), MAX_BATCH - 1))]
             room = min(self.prefetch - len(self._held), MAX_COUNT) if self.prefetch else MAX_COUNT
-            is_blocked = self._ticket or self.arrived or self._error or self.lease.has_ended()
+            is_blocked = self._is_lingering or self._ticket or self.arrived or self._error or self.lease.has_ended()
             if room > 0 and self._tubes and self.is_wanted and not is_blocked:
                 self._ticket, self._room = next(self.lease.tickets), room
                 options = {"tubes": self._tubes, "count": room, "wait": True, "untimed": True, "fair": True}
+                options |= {"lazy": True, "ordered": self.is_ordered} if is_new else {}
                 requests.append({"op": "reserve", "lease": self.lease.id, "ticket": self._ticket, **options})
             if not requests:
                 return
@@ -140,12 +194,18 @@ class Feed:
             _logger.warning("the queue %s", f"does not answer; retrying: {error}" if error else "answers again")
         outcomes = [RETRY] * len(requests) if error else list(map(calls.outcome, future.result()))
         if requests[-1]["op"] == "reserve":
-            ticket, outcome = requests.pop()["ticket"], outcomes.pop()
+            reserve, outcome = requests.pop(), outcomes.pop()
             if outcome == []:
-                self._wait(ticket)
+                query: Request = {name: reserve[name] for name in ("lease", "ticket", "lazy") if name in reserve}
+                self._wait({"op": "granted", **query})
             else:
-                self._receive(ticket, outcome)
+                self._receive(reserve["ticket"], outcome)
         with self._changed:
+            for request, outcome in zip(requests, outcomes, strict=True):
+                if request["op"] == "start" and outcome is not RETRY:
+                    answer = self._starting.get((request["ticket"], request["id"]))
+                    if answer is not None and not answer.done():
+                        answer.set_result(outcome is True)
             again = [request for request, outcome in zip(requests, outcomes, strict=True) if outcome is RETRY]
             self._outbox.extendleft(reversed(again))
         if error:
@@ -162,18 +222,19 @@ class Feed:
     def _later(self, call: Callable[[], object]) -> None:
         self._client.sleep_async(calls.PAUSE_S).when_done(lambda pause: pause.exception() or call())
 
-    def _wait(self, ticket: int) -> None:
+    def _wait(self, query: Request) -> None:
+        ticket = query["ticket"]
+
         def ended(future: Future) -> None:
             if future.exception():
-                self._later(partial(self._wait, ticket))
+                self._later(partial(self._wait, query))
             elif future.result() is None:
-                self._wait(ticket)
+                self._wait(query)
             else:
                 self._receive(ticket, future.result())
                 self.pump()
 
         if ticket == self._ticket:
-            query = {"op": "granted", "lease": self.lease.id, "ticket": ticket}
             self._client.wait_async(query, calls.WAIT_S).when_done(ended)
 
     def _receive(self, ticket: int, outcome: Any) -> None:
@@ -191,7 +252,7 @@ class Feed:
                 for job in (Delivery(ticket, *each) for each in outcome):
                     self.hold(job)
                     self.arrived.append(job)
-                after = self._tubes.index(job.tube) + 1  # Queues take turns.
+                after = 0 if self.is_ordered else self._tubes.index(job.tube) + 1  # Queues take turns.
                 self._tubes = self._tubes[after:] + self._tubes[:after]
                 lingers = self._is_lingering = len(outcome) < self._room and now - self._arrived_at < 3 * _LINGER_S
                 self._arrived_at, self.is_wanted = now, False

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import socket
-import sys
 import weakref
 from contextlib import suppress
 from time import monotonic
@@ -14,10 +13,11 @@ from typing import Any, Final
 from kombu.transport import virtual
 
 import raftplug
-from raftplug import urls
 from raftplug.errors import ClusterError
-from raftplug_queue.celery.broker import broker_of, options_of
+from raftplug_queue.celery import tools
+from raftplug_queue.celery.broker import broker_of
 from raftplug_queue.celery.channel import Channel, Declared
+from raftplug_queue.celery.options import options_of
 
 _TURN_S: Final = 0.005  # Of deliveries, before the event loop may send acknowledgements and run its timers.
 _CHECK_S: Final = 1.0  # Between looks at the lease; they send nothing.
@@ -50,7 +50,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
     can_parse_url = True
     driver_type = driver_name = "raftplug"
     implements = virtual.Transport.implements.extend(
-        asynchronous=True, exchange_type=frozenset(("direct", "topic", "fanout"))
+        asynchronous=True, batch_publish=True, exchange_type=frozenset(("direct", "topic", "fanout"))
     )
     connection_errors = recoverable_connection_errors = (*virtual.Transport.connection_errors, ClusterError)
 
@@ -61,9 +61,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
         self.hub: Any = None
         self._bell: _Bell | None = None
         self._turn = 0
-        # A new worker asks the others for revoked tasks only if Celery lists the transport.
-        if mingle := getattr(sys.modules.get("celery.worker.consumer"), "Mingle", None):
-            mingle.compatible_transports = {*mingle.compatible_transports, self.driver_type}
+        client.cycle = None  # All servers are used at once, so kombu must not switch between them.
+        tools.introduce()
 
     def driver_version(self) -> str:
         return str(raftplug.__version__)
@@ -73,14 +72,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
         return {}
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """For logs.  It has no options, since they may hold passwords too."""
-        url = self.options["url"]
-        first = str(url[0] if isinstance(url, list | tuple) else url)
-        place = first.partition("://")[2].partition("?")[0].rpartition("@")[2]
-        return first if include_password else f"raftplug+{urls.scheme_of(first)}://{place}"
+        return self.options.uri(include_password)
 
     def establish_connection(self) -> Any:
-        broker_of(self.options).read({"op": "tube", "tube": "default"}, self.client.connect_timeout)
+        broker_of(self.options.place).connect(self.client.connect_timeout)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -132,3 +127,22 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu ships no type
             self.bell().wait(min(left, _CHECK_S))
         if self.hub is not None:
             self.bell().ring()  # More may have arrived.
+
+
+def confirm(app: Any) -> None:
+    """Wait until the queue has stored the tasks that this process has sent with the option `"confirm": "later"`.
+
+    Args:
+        app: the Celery application.
+
+    Raises:
+        RaftplugError: the first refusal since the last call, such as `QuotaExceeded`; or `Unavailable` if the queue did
+            not answer within `timeout`, in which case the tasks are still being sent.
+    """
+    with app.connection_for_write() as connection:
+        broker = broker_of(options_of(connection).place)
+    for future in list(broker.unconfirmed):
+        broker.outcome(future)
+    refusal, broker.refusal = broker.refusal, None
+    if refusal is not None:
+        raise refusal

@@ -46,6 +46,25 @@ def transition(queue: WorkQueue, random: Random) -> dict[str, Any]:
         "unbind_all": {"tube": tube},
         "publish": {"exchange": pick(("", "x")), "routing_key": tube, **new, "transient": pick((True, False))},
     }
+    if queue.agreed > 1:
+        key, flag, staged = pick("kl"), random.random() < 0.5, pick((None, None, "p"))
+        value = {"key": key, "data": random.randbytes(4), "staged": staged, "ttl": delay}
+        for op in ("put", "publish"):
+            requests[op] |= {"room": pick(("", "work")), "staged": staged, "chord": pick((None, None, key))}
+        requests["reserve"] |= {"lazy": flag, "ordered": pick((True, False))}
+        requests["bury"] = {**held, "hold_back": flag}
+        requests["bind"] |= {"ttl": delay, "keeps_jobs": flag}
+        requests |= {
+            "start": {**held, "once": flag},
+            "consume": {"lease": lease, "ticket": pick((1, 2)), "tubes": [tube] * flag},
+            "excuse": {},
+            "stage": {"key": "p", "number": pick((0, 1)), "data": random.randbytes(4)},
+            "set": {**value, "final": flag},
+            "forget": {"key": pick("klp")},
+            "join": {**value, "member": pick("mn")},
+            "resize": {"key": key, "size": 2, "ttl": delay},
+            "finish": {"key": key},
+        }
     op = pick([*requests, *["put", "reserve", "reserve", "grant"] * 3])
     return {"op": op, **requests[op]}
 
@@ -56,6 +75,7 @@ def query(queue: WorkQueue, random: Random) -> dict[str, Any]:
     queries: list[dict[str, Any]] = [
         *[{"op": "granted", "lease": lease, "ticket": ticket}] * 3,
         {"op": "first", "tube": random.choice("abc"), "state": random.choice(("ready", "delayed", "buried"))},
-        {"op": random.choice(("tubes", "names", "totals"))},
+        {"op": random.choice(("tubes", "names", "totals", "usage"))},
+        {"op": "changed", "keys": ["k", "l"], "serials": [0, queue.values.serial]},
     ]
     return random.choice(queries)

@@ -14,6 +14,9 @@ from raftplug_queue.machine.requests import SECOND
 
 MAX_LINKS: Final = 100_000
 """Of leases, pins and the tubes of waiters together.  They are outside the quota, so a full queue can be emptied."""
+UNTIMED: Final = 1
+LAZY: Final = 2
+"""The bits of a reservation's mode: it has no time to run; it is no attempt until `start`."""
 
 
 def topic(lease: int, ticket: int) -> str:
@@ -29,6 +32,7 @@ class Holder:
     pins: set[str] = field(default_factory=set)
     waiting: set[int] = field(default_factory=set)
     jobs: dict[int, list[int]] = field(default_factory=dict)  # By ticket.
+    consumers: dict[int, list[str]] = field(default_factory=dict)  # The tubes of each.
 
 
 class Holders:
@@ -38,9 +42,10 @@ class Holders:
         self.leases = Leases()
         self.by_lease: dict[int, Holder] = {}
         self.ended: list[int] = []
-        self.waiters: dict[tuple[int, int], tuple[tuple[str, ...], bool]] = {}  # Tubes, and `untimed`.
+        self.waiters: dict[tuple[int, int], tuple[tuple[str, ...], int]] = {}  # Tubes, and the mode.
         self.lines: dict[str, OrderedDict[tuple[int, int], None]] = {}  # The waiters of each tube, oldest first.
         self.pins: Counter[str] = Counter()
+        self.consumers: Counter[str] = Counter()
         self._links = 0
 
     def require_room(self, links: int) -> None:
@@ -70,11 +75,26 @@ class Holders:
         self.ended.append(lease)
         for ticket in sorted(self.by_lease[lease].waiting):
             self.dismiss(lease, ticket, at)
+        for consumer in list(self.by_lease[lease].consumers):
+            self.consume(lease, consumer, [])
 
-    def wait(self, lease: int, ticket: int, tubes: list[str], untimed: bool) -> None:
+    def consume(self, lease: int, consumer: int, tubes: list[str]) -> None:
+        """Set the tubes that count a consumer."""
+        consumers = self.by_lease[lease].consumers
+        before = consumers.pop(consumer, [])
+        if tubes:
+            consumers[consumer] = tubes
+        self._links += len(tubes) - len(before)
+        self.consumers.update(tubes)
+        for tube in before:
+            self.consumers[tube] -= 1
+            if not self.consumers[tube]:
+                del self.consumers[tube]
+
+    def wait(self, lease: int, ticket: int, tubes: list[str], mode: int) -> None:
         """Add a waiter."""
         names = tuple(dict.fromkeys(tubes))
-        self.waiters[lease, ticket] = names, untimed
+        self.waiters[lease, ticket] = names, mode
         self.by_lease[lease].waiting.add(ticket)
         self._links += len(names)
         for name in names:
@@ -111,6 +131,10 @@ class Holders:
         """Everything but the reservations, which the jobs record."""
         holders = [(lease, each.fence, sorted(each.pins)) for lease, each in self.by_lease.items()]
         return [self.leases.snapshot(), holders, list(self.ended), list(self.waiters.items())]
+
+    def capture_consumers(self) -> list[Any]:
+        """The arguments of `consume`."""
+        return [(lease, *each) for lease, holder in self.by_lease.items() for each in holder.consumers.items()]
 
     def load(self, leases: Any, holders: Any, ended: list[int], waiters: Any) -> None:
         """Fill a new object from `capture`."""

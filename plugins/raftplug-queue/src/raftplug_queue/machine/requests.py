@@ -2,6 +2,8 @@
 
 A client chooses a random id for its *lease*, and numbers each `reserve` with a rising *ticket*.  The pair identifies
 the waiter, and then the reservation, so a client can cancel a request whose outcome it never learned.
+
+Version 1 is that of release 0.2.0.  Version 2 adds operations and fields, and frees names at the limits.
 """
 
 from __future__ import annotations
@@ -10,10 +12,15 @@ import re
 from typing import Any, Final
 
 from raftplug.kit.ops import Check, Ops, anything, of_type, one_of, optional, or_none, short, whole
+from raftplug_queue.machine.room import CONTROL, WORK
 
 SECOND: Final = 1_000_000
 MAX_U32: Final = (1 << 32) - 1
 MAX_BODY: Final = 4 << 20
+MAX_VALUE: Final = 64 << 20
+"""Of a result or a message in parts."""
+PAGE_BYTES: Final = 512 << 10
+"""An answer takes no further value once it has this size."""
 MAX_TTL_S: Final = 86_400
 MAX_BATCH: Final = 128
 MAX_COUNT: Final = 64
@@ -102,16 +109,48 @@ _BATCHED: Final[dict[str, dict[str, Check]]] = {
     "unbind_all": {"tube": _name},
     "publish": {"exchange": _text, "routing_key": _text, **_NEW, "transient": _FLAG},
 }
-BATCHED: Final = Ops(_BATCHED)
-TRANSITIONS: Final = Ops({**_BATCHED, "batch": {"requests": _list(anything, MAX_BATCH)}})
+_ROOM: Final = optional(one_of("", WORK, CONTROL), "")
+_STAGED, _TTL = optional(or_none(_name), None), optional(_TIME, 0)
+_MESSAGE: Final[dict[str, Check]] = {"room": _ROOM, "staged": _STAGED, "chord": _STAGED, "number": optional(whole, 0)}
+_VALUE: Final[dict[str, Check]] = {"key": _name, "data": _body, "staged": _STAGED, "ttl": _TTL, "room": _ROOM}
+_ADDED: Final[dict[str, dict[str, Check]]] = {
+    "put": _MESSAGE,
+    "publish": _MESSAGE,
+    "reserve": {"lazy": _FLAG, "ordered": _FLAG},
+    "start": {"id": _ID, **_HOLDER, "once": _FLAG},
+    "bury": {"hold_back": _FLAG},
+    "bind": {"ttl": _TTL, "keeps_jobs": _FLAG},
+    "consume": {**_HOLDER, "tubes": _NAMES},
+    "excuse": {},
+    "stage": {"key": _name, "number": whole, "data": _body, "room": _ROOM},
+    "set": {**_VALUE, "final": _FLAG},
+    "forget": {"key": _name},
+    "join": {**_VALUE, "member": _name},
+    "resize": {"key": _name, "size": optional(_U32, 0), "add": optional(_U32, 0), "ttl": _TTL, "room": _ROOM},
+    "finish": {"key": _name},
+}
+_TABLES: Final = {1: _BATCHED, 2: {op: {**_BATCHED.get(op, {}), **_ADDED.get(op, {})} for op in _BATCHED | _ADDED}}
+BATCHED: Final = {version: Ops(table) for version, table in _TABLES.items()}
+TRANSITIONS: Final = {
+    version: Ops({**table, "batch": {"requests": _list(anything, MAX_BATCH)}}) for version, table in _TABLES.items()
+}
 QUERIES: Final = Ops(
     {
-        "granted": _HOLDER,
+        "granted": {**_HOLDER, "lazy": _FLAG},
         "job": {"id": _ID},
         "first": {"tube": _name, "state": one_of(*STATES[:RESERVED])},
         "tube": {"tube": _name},
         "tubes": {},
         "names": {},
         "totals": {},
+        "version": {},
+        "usage": {},
+        "is_ready": {"tubes": _NAMES},
+        "declared": {**_BINDING, "lease": optional(whole, 0), "keeps_jobs": _FLAG},
+        "bindings": {"exchange": optional(or_none(_text), None)},
+        "is_bound": {"exchange": _text, "known": optional(or_none(of_type(bool)), None)},
+        "changed": {"keys": _NAMES, "serials": _list(whole, MAX_WATCHED)},
+        "part": {"key": of_type(str), "number": whole},
+        "members": {"key": _name, "first": _text},
     }
 )

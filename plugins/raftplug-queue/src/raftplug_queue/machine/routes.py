@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftplug.errors import QuotaExceeded
@@ -37,20 +39,45 @@ class Routes:
     Attributes:
         of_tube: the bindings of each tube that has any.
         temporary: the tubes that end with their last pin, each with its limit of ready jobs, or 0.
+        ttls: how long a job may stay ready in a temporary tube, where that is limited.
+        fleeting: the tubes that end once they have neither a pin nor a job.
     """
 
     def __init__(self) -> None:
         self.of_tube: dict[str, set[Binding]] = {}
         self.temporary: dict[str, int] = {}
+        self.ttls: dict[str, int] = {}
+        self.fleeting: dict[str, None] = {}
+        self.exchanges: Counter[str] = Counter()  # Their numbers of bindings.
         self._slots: dict[tuple[str, str | None], set[tuple[str, Binding]]] = {}
         self._count = 0
 
-    def bind(self, tube: str, binding: Binding) -> None:
-        """Add a binding, unless it exists."""
+    def bind(self, tube: str, binding: Binding, is_idle: Callable[[str], bool] | None = None, spare: int = 0) -> None:
+        """Add a binding, unless it exists.
+
+        At the limit, the oldest tube that `is_idle` and that nobody would miss a copy in loses its bindings.  If there
+        is none, `spare` more bindings are allowed.
+        """
         if binding in self.of_tube.get(tube, ()):
             return
-        if self._count >= MAX_BINDINGS or len(self._slots.get(_slot(*binding), ())) >= MAX_FANOUT:
+        is_crowded = len(self._slots.get(_slot(*binding), ())) >= MAX_FANOUT
+        is_full = self._count >= MAX_BINDINGS + spare
+        if self._count >= MAX_BINDINGS and is_idle and not is_crowded:
+            for other in self.of_tube:
+                if other != tube and is_idle(other) and self._is_alone(other):
+                    self.unbind_all(other)
+                    is_full = False
+                    break
+        if is_full or is_crowded:
             raise QuotaExceeded(f"the queue is limited to {MAX_BINDINGS:,} bindings, and {MAX_FANOUT:,} per message")
+        self._add(tube, binding)
+
+    def _is_alone(self, tube: str) -> bool:
+        """Whether a message for the tube goes to no other, so that its publisher learns of a missing binding."""
+        return all(each[1] == "direct" and len(self._slots[_slot(*each)]) == 1 for each in self.of_tube[tube])
+
+    def _add(self, tube: str, binding: Binding) -> None:
+        self.exchanges[binding[0]] += 1
         self.of_tube.setdefault(tube, set()).add(binding)
         self._slots.setdefault(_slot(*binding), set()).add((tube, binding))
         self._count += 1
@@ -62,6 +89,9 @@ class Routes:
             self.of_tube[tube].remove(binding)
             self._slots[slot].remove((tube, binding))
             self._count -= 1
+            self.exchanges[binding[0]] -= 1
+            if not self.exchanges[binding[0]]:
+                del self.exchanges[binding[0]]
             if not self.of_tube[tube]:
                 del self.of_tube[tube]
             if not self._slots[slot]:
@@ -71,6 +101,10 @@ class Routes:
         """Remove the bindings of a tube."""
         for binding in list(self.of_tube.get(tube, ())):
             self.unbind(tube, binding)
+
+    def compared(self, exchange: str) -> int:
+        """How many bindings `tubes` has to match."""
+        return len(self._slots.get((exchange, None), ()))
 
     def tubes(self, exchange: str, key: str) -> list[str]:
         """Where a message goes."""
@@ -86,4 +120,4 @@ class Routes:
         self.temporary = temporary
         for tube, bindings in tubes:
             for binding in bindings:
-                self.bind(tube, tuple(binding))
+                self._add(tube, tuple(binding))

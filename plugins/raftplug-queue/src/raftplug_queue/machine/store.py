@@ -21,6 +21,14 @@ from raftplug_queue.machine.requests import BURIED, READY, RESERVED
 ID_BITS: Final = 53
 """An index entry is one int: the sort key, then the job's id in this many bits."""
 ID_MASK: Final = (1 << ID_BITS) - 1
+UNSTARTED: Final = 1
+"""Reserved, and no attempt until its worker says that it has started."""
+ONCE: Final = 2
+"""Started, and must not be delivered again."""
+HELD_BACK: Final = 4
+"""Buried by its task, so that the worker's acknowledgement does not delete it."""
+IN_PARTS: Final = 8
+"""The key names a value with the rest of the body."""
 _JOB_BYTES: Final = 400  # What the quota charges beside the body.
 _KEY_BYTES: Final = 150
 _PAGE: Final = 256  # Jobs per dict.  Resizing a single dict of millions would stall the node.
@@ -51,9 +59,10 @@ class Record:
     releases: int = 0
     buries: int = 0
     kicks: int = 0
+    flags: int = 0
 
 
-_ROW: Final = Struct("<4Q3IB3Q6I")  # Stored without trailing zeros: half the row of a new job.
+_ROW: Final = Struct("<4Q3IB3Q6IB")  # Stored without trailing zeros: half the row of a new job.
 _numbers: Final = attrgetter(*(each.name for each in fields(Record)[3:]))
 
 
@@ -72,6 +81,7 @@ class Tube:
         self.ready, self.delayed, self.buried = self.indexes = SortedList(), SortedList(), SortedList()
         self.ready_ids = SortedList()
         self.keys: dict[str, int] = {}
+        self.size = 0
         self.jobs = self.total = self.deletes = self.pauses = self.pause = self.paused_until = 0
         self.is_kept = False  # Until its pause ends, even if it is empty.
 
@@ -81,7 +91,7 @@ class Store:
 
     def __init__(self) -> None:
         self.tubes = {"default": Tube("default")}
-        self.timers = SortedList()  # Of delayed and reserved jobs.
+        self.timers = SortedList()  # Of delayed and reserved jobs, and of ready ones that expire.
         self.size = self.checksum = 0
         self._pages: dict[int, dict[int, _Stored]] = {}
 
@@ -103,7 +113,8 @@ class Store:
         """Account for a new job, before its first `link`."""
         tube = self.tube(job.tube)
         tube.jobs += 1
-        self.size += cost(job.body, job.key)
+        self.size += (size := cost(job.body, job.key))
+        tube.size += size
         self._pages.setdefault(job.id // _PAGE, {})
         if job.key is not None:
             tube.keys[job.key] = job.id
@@ -112,7 +123,8 @@ class Store:
         """Forget a job, after its last `unlink`."""
         tube, page = self.tubes[job.tube], self._pages[job.id // _PAGE]
         tube.jobs -= 1
-        self.size -= cost(job.body, job.key)
+        self.size -= (size := cost(job.body, job.key))
+        tube.size -= size
         if job.key is not None:
             del tube.keys[job.key]
         del page[job.id % _PAGE]
@@ -137,9 +149,8 @@ class Store:
         if job.state == READY:
             change(tube.ready, job.priority << ID_BITS | job.id)
             change(tube.ready_ids, job.id)
-            return
         entry = job.until << ID_BITS | job.id
-        if job.state != RESERVED:
+        if job.state != READY and job.state != RESERVED:
             change(tube.indexes[job.state], entry)
         if job.state != BURIED and job.until:
             change(self.timers, entry)

@@ -9,9 +9,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import Gauge, Wait
+from raftplug_queue.machine import values
 from raftplug_queue.machine.holders import topic
-from raftplug_queue.machine.requests import BURIED, SECOND, STATES
-from raftplug_queue.machine.store import ID_BITS, Record, Tube
+from raftplug_queue.machine.requests import BURIED, PAGE_BYTES, SECOND, STATES
+from raftplug_queue.machine.store import ID_BITS, UNSTARTED, Record, Tube
 
 if TYPE_CHECKING:
     from raftplug_queue.machine.queue import WorkQueue
@@ -23,16 +24,17 @@ _SHOWN: Final = ("id", "tube", "body", "key", "priority", "created", "delay", "t
 _EMPTY: Final = Tube("")
 
 
-def delivery(job: Record) -> list[Any]:
-    """What a worker gets."""
-    return [job.id, job.body, job.ttr, job.tube, job.priority, job.tries]
+def delivery(job: Record, lazy: bool = False) -> list[Any]:
+    """What a worker gets.  A lazy one also learns whether it has to send `start`."""
+    is_unstarted = bool(job.flags & UNSTARTED)
+    return [job.id, job.body, job.ttr, job.tube, job.priority, job.tries + is_unstarted] + [is_unstarted] * lazy
 
 
-def granted(queue: WorkQueue, lease: int, ticket: int) -> Any:
+def granted(queue: WorkQueue, lease: int, ticket: int, lazy: bool) -> Any:
     """Wait while a ticket is in line; then its jobs, which are none if it has ended."""
     if (lease, ticket) in queue.holders.waiters:
         return Wait(topic(lease, ticket))
-    return [delivery(queue.store.at(id)) for id in queue.holders.jobs(lease, ticket)]
+    return [delivery(queue.store.at(id), lazy) for id in queue.holders.jobs(lease, ticket)]
 
 
 def job(queue: WorkQueue, id: int) -> dict[str, Any] | None:
@@ -62,7 +64,12 @@ def _oldest(queue: WorkQueue, tube: Tube) -> int:
 
 def tube(queue: WorkQueue, tube: str) -> dict[str, Any] | None:
     """The counters of a tube."""
-    if not (tube in queue.store.tubes or tube in queue.holders.lines or queue.is_used(tube)):
+    if not (
+        tube in queue.store.tubes
+        or tube in queue.holders.lines
+        or tube in queue.holders.consumers
+        or queue.is_used(tube)
+    ):
         return None
     found = queue.store.tubes.get(tube, _EMPTY)
     return {
@@ -70,6 +77,8 @@ def tube(queue: WorkQueue, tube: str) -> dict[str, Any] | None:
         **_counts(found),
         **{name: getattr(found, name) for name in ("total", "deletes", "pauses", "pause")},
         "waiting": len(queue.holders.lines.get(tube, ())),
+        "consumers": queue.holders.consumers[tube],
+        "bytes": found.size,
         "oldest": _oldest(queue, found),
         "until": found.paused_until and found.paused_until + queue.wall_offset,
     }
@@ -95,14 +104,90 @@ def totals(queue: WorkQueue) -> dict[str, Any]:
         "timeouts": queue.timeouts,
         "tubes": len(queue.store.tubes.keys() | queue.holders.pins.keys()),
         "waiting": len(queue.holders.waiters),
-        "bytes": queue.store.size,
+        "bytes": queue.size,
         "draining": queue.is_draining,
     }
+
+
+def version(queue: WorkQueue) -> int:
+    """The version that the group runs."""
+    return queue.agreed
+
+
+def usage(queue: WorkQueue) -> list[list[Any]]:
+    """What uses the quota: kind, count and bytes."""
+    tubes = queue.store.tubes
+    temporary = [tubes[name] for name in queue.routes.temporary if name in tubes]
+    count, size = sum(each.jobs for each in temporary), sum(each.size for each in temporary)
+    return [
+        ["jobs", sum(each.jobs for each in tubes.values()) - count, queue.store.size - size],
+        ["temporary", count, size],
+        ["results", len(queue.values), queue.values.size],
+    ]
+
+
+def is_ready(queue: WorkQueue, tubes: list[str]) -> bool:
+    """Whether `reserve` would get a job."""
+    return any(each.ready and not each.paused_until for each in (queue.store.tubes.get(name, _EMPTY) for name in tubes))
+
+
+def declared(
+    queue: WorkQueue, tube: str, exchange: str, kind: str, pattern: str, lease: int, keeps_jobs: bool
+) -> list[Any]:
+    """Whether `bind` would change nothing; and the tube's ready jobs and consumers."""
+    routes, holders = queue.routes, queue.holders
+    if lease:
+        is_same = lease in holders.leases and tube in holders.by_lease[lease].pins
+        is_same &= tube in routes.fleeting or not keeps_jobs
+    else:
+        is_same = tube not in routes.temporary and tube not in routes.fleeting
+    is_same &= (exchange, kind, pattern) in routes.of_tube.get(tube, ())
+    return [is_same, len(queue.store.tubes.get(tube, _EMPTY).ready), holders.consumers[tube]]
+
+
+def bindings(queue: WorkQueue, exchange: str | None) -> list[list[str]]:
+    """Tube, exchange, kind and pattern of each binding: of one exchange, or of all that have a name."""
+    rows = ([tube, *each] for tube, found in queue.routes.of_tube.items() for each in sorted(found))
+    return [row for row in rows if (row[1] if exchange is None else row[1] == exchange)]
+
+
+def bound_topic(exchange: str) -> str:
+    """What `is_bound` waits for."""
+    return f">{exchange}"
+
+
+def is_bound(queue: WorkQueue, exchange: str, known: bool | None) -> Any:
+    """Whether an exchange has a binding, once that differs from `known`.  The end of one is seen at the deadline."""
+    found = exchange in queue.routes.exchanges
+    return Wait(bound_topic(exchange), answer=found) if found == known and queue.agreed > 1 else found
+
+
+def changed(queue: WorkQueue, keys: list[str], serials: list[int]) -> Any:
+    """Wait for values with other serials; then key, serial, number of parts and first part of some of them."""
+    rows, size = list[Any](), 0
+    for key, serial in zip(keys, serials, strict=True):
+        if size < PAGE_BYTES and (value := queue.values.get(key)) is not None and value.serial != serial:
+            rows.append([key, value.serial, len(value.parts), value.parts[0]])
+            size += len(value.parts[0])
+    return rows if rows or not keys else Wait(*map(values.topic, keys), answer=[])
+
+
+def part(queue: WorkQueue, key: str, number: int) -> list[Any] | None:
+    """The serial of a value, its number of parts, and one of them."""
+    value = queue.values.get(key)
+    return [value.serial, len(value.parts), value.parts[number]] if value and number < len(value.parts) else None
+
+
+def members(queue: WorkQueue, key: str, first: str) -> list[Any] | None:
+    """See `Chords.page`."""
+    return queue.chords.page(key, first)
 
 
 def gauges(queue: WorkQueue) -> Iterator[Gauge]:
     """Depth and age of the fullest tubes."""
     yield Gauge("queue_draining", int(queue.is_draining), help="1 while new jobs are refused.")
+    for kind, _, size in usage(queue):
+        yield Gauge("queue_used_bytes", size, {"kind": kind}, "The part of the quota that is used.")
     lasting = (each for each in queue.store.tubes.values() if each.name not in queue.routes.temporary)
     for each in heapq.nlargest(_GAUGED_TUBES, lasting, key=lambda each: each.jobs):
         labels, counts, oldest = {"tube": each.name}, _counts(each), _oldest(queue, each)

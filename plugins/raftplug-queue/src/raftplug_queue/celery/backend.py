@@ -1,0 +1,259 @@
+"""`Backend`: Celery's results and chords in the queue's group.  Its URL is `raftplug://`, for the broker's group."""
+
+from __future__ import annotations
+
+import logging
+import math
+import queue
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property
+from hashlib import sha256
+from time import monotonic
+from typing import Any, Final
+from uuid import uuid4
+
+from celery import exceptions, states
+from celery.backends.base import KeyValueStoreBackend
+from celery.result import GroupResult, allow_join_result
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
+
+from raftplug import Future
+from raftplug.errors import ClusterError, InvalidArgument, RaftplugError
+from raftplug_queue import calls
+from raftplug_queue.calls import Request
+from raftplug_queue.celery import parts, publishing
+from raftplug_queue.celery.broker import Broker, broker_of
+from raftplug_queue.celery.options import Options, parse
+from raftplug_queue.celery.transport import Transport
+from raftplug_queue.machine.requests import MAX_U32, MAX_VALUE, SECOND
+
+_logger = logging.getLogger("raftplug.queue")
+_WATCHED: Final = 128  # Results for which one query waits.
+_INTERVAL_S: Final = 1.0  # Between the calls of `on_interval`, in which Celery looks at a task's parents.
+Meta = dict[str, Any]
+
+
+def _name(key: str | bytes) -> str:
+    """Any id as a key of the state machine."""
+    text: str = bytes_to_str(key)
+    return text if len(text) < 200 and text.isprintable() else sha256(text.encode(errors="replace")).hexdigest()
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no types.
+    """The result backend `raftplug`."""
+
+    supports_native_join = supports_autoexpire = True
+
+    @cached_property
+    def _options(self) -> Options:
+        own, url = self.app.conf.result_backend_transport_options or {}, self.url or "raftplug://"
+        own = {name: value for name, value in own.items() if name != "retry_policy"}
+        with self.app.connection_for_write() as connection:
+            if issubclass(connection.get_transport_cls(), Transport):
+                given, servers = dict(connection.transport_options), connection.alt or [connection.hostname]
+                if url == "raftplug://":
+                    return parse(servers, given | own, connection.ssl)
+                own = {name: value for name, value in given.items() if name != "url"} | own
+        if url.startswith("raftplug://") and "url" not in own:
+            raise InvalidArgument(
+                "result_backend is raftplug:// with a raftplug broker, else raftplug+redis://host:6379"
+            )
+        return parse(url.split(";"), own, self.app.conf.redis_backend_use_ssl)
+
+    @property
+    def _broker(self) -> Broker:
+        broker = broker_of(self._options.place)
+        broker.require_results()
+        return broker
+
+    @property
+    def _ttl(self) -> int:
+        return min(max(0, math.ceil((self.expires or 0) * SECOND)), MAX_U32 * SECOND)
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return "raftplug://" if self.url in (None, "raftplug://") else self._options.uri(include_password)
+
+    def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return isinstance(exc, ClusterError)
+
+    # -- values ----------------------------------------------------------------------------------------------------
+
+    def _write(self, op: str, key: str | bytes, value: Any = None, **fields: Any) -> Any:
+        broker = self._broker
+        request: Request = {"op": op, "key": _name(key), "ttl": self._ttl, **broker.room(), **fields}
+        data = b"" if value is None else ensure_bytes(value)
+        if len(data) > MAX_VALUE:  # Celery stores this error as the task's result.
+            raise EncodeError(f"a result may have {MAX_VALUE:,} bytes, and this one has {len(data):,}")
+        with publishing.holding_back(broker):
+            if cut := max(0, len(data) - 1) // parts.part_bytes(broker) * parts.part_bytes(broker):
+                request["staged"] = f"parts {uuid4()}"
+                parts.stage(broker, request["staged"], data[:cut], broker.room())
+            return broker.write(request if value is None else request | {"data": data[cut:]})
+
+    def get(self, key: bytes) -> bytes | None:
+        return parts.read(self._broker, _name(key))
+
+    def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
+        return list(map(self.get, keys))
+
+    def set(self, key: bytes, value: Any) -> None:
+        self._write("set", key, value)
+
+    def delete(self, key: bytes) -> None:
+        self._broker.write({"op": "forget", "key": _name(key)})
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
+    ) -> Any:
+        """The state machine keeps a success, so a task that runs again cannot replace it."""
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        data = self.encode(meta | {"task_id": bytes_to_str(task_id)})
+        self._write("set", self.get_key_for_task(task_id), data, final=state == states.SUCCESS)
+        return result
+
+    # -- waiting ---------------------------------------------------------------------------------------------------
+
+    def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
+        self._ensure_not_eager()
+        result._maybe_set_cache(self.wait_for(result.id, **options))
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Meta:
+        ((_, meta),) = self.get_many([task_id], timeout, **options)
+        return meta
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: frozenset[str] = states.READY_STATES,
+        **_: Any,
+    ) -> Iterator[tuple[str, Meta]]:
+        """The results as they become ready, through any outage.  With `max_iterations`, those that are ready now."""
+        broker, answers = self._broker, queue.Queue[tuple[dict[str, int], Future, bool]]()
+        ids = {_name(self.get_key_for_task(id)): id for id in task_ids}
+        until = monotonic() + timeout if timeout else math.inf
+
+        def ask(serials: dict[str, int], waits: bool) -> None:
+            query = {"op": "changed", "keys": list(serials), "serials": list(serials.values())}
+            left = max(until - monotonic(), _INTERVAL_S)
+            send = broker.client.wait_async if waits else broker.client.read_async
+            send(query, min(left, calls.WAIT_S)).when_done(lambda done: answers.put((serials, done, waits)))
+
+        reading = 0  # The timeout counts only once what is there has been read.
+        for keys in calls.chunks(list(ids), _WATCHED):
+            ask(dict.fromkeys(keys, 0), False)
+            reading += 1
+        look_at = monotonic() + _INTERVAL_S
+        while ids and (reading or not max_iterations):
+            if not reading and monotonic() >= until:
+                raise exceptions.TimeoutError("The operation timed out.")
+            if on_interval and monotonic() >= look_at:
+                with suppress(ClusterError):
+                    on_interval()
+                look_at = monotonic() + _INTERVAL_S
+            try:
+                serials, answer, waited = answers.get(timeout=_INTERVAL_S if reading else _left(until))
+            except queue.Empty:
+                continue
+            reading, rows = reading - (not waited), []
+            try:
+                rows = answer.result()
+                for key, *first in rows:
+                    meta = self.decode_result(data) if (data := parts.read(broker, key, first)) else None
+                    serials[key] = first[0]
+                    if meta and on_message:
+                        on_message(meta)
+                    if meta and meta["status"] in READY_STATES:
+                        del serials[key]
+                        yield ids.pop(key), meta
+            except ClusterError:
+                if max_iterations:
+                    raise
+                rows = []
+                broker.client.sleep_async(calls.PAUSE_S).result()
+            if serials and (rows or not max_iterations):
+                reads = bool(rows) and not waited  # The answer may have been cut short.
+                ask(serials, not reads)
+                reading += reads
+
+    # -- chords ----------------------------------------------------------------------------------------------------
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        """A header with groups in it is stored, since the callback gets their results as lists."""
+        members = header_result_args[1]
+        if isinstance(members, list | tuple) and any(isinstance(each, GroupResult) for each in members):
+            self.app.GroupResult(*header_result_args).save(backend=self)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._write("resize", self.get_key_for_chord(group_id), size=chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._write("resize", self.get_key_for_chord(chord_id), add=1)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if not (request.group and request.id):
+            return
+        broker, key = self._broker, _name(self.get_key_for_chord(request.group))
+        data = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
+        if not self._write("join", key, data, member=_name(request.id)):
+            return
+        callback = self.app.signature(request.chord)
+        try:
+            results = self._results_of(key, request.group)
+        except Exception as error:
+            _logger.exception("chord %s has failed: %r", request.group, error)
+            with publishing.as_callback(broker, key):
+                is_usual = isinstance(error, exceptions.ChordError)
+                self.chord_error_from_stack(callback, error if is_usual else _failed(f"Join error: {error!r}", error))
+        else:
+            try:
+                if results is not None:
+                    with publishing.as_callback(broker, key):
+                        callback.delay(results)
+            except Exception as error:
+                _logger.exception("the callback of chord %s was not published: %r", request.group, error)
+                self.chord_error_from_stack(callback, _failed(f"Callback error: {error!r}", error))
+                if isinstance(error, RaftplugError):  # The task was buried, and completes the chord after a kick.
+                    return
+        while broker.write({"op": "finish", "key": key}):
+            pass
+
+    def _results_of(self, key: str, group_id: str) -> list[Any] | None:
+        """The argument of the callback; None if another worker has published it."""
+        broker, members, first = self._broker, [], ""
+        if (header := GroupResult.restore(group_id, backend=self, app=self.app)) is not None:
+            with allow_join_result():
+                return list(header.join_native(timeout=self.app.conf.result_chord_join_timeout, propagate=True))
+        while (page := broker.read({"op": "members", "key": key, "first": first})) is not None:
+            rows, first = page
+            members += [parts.read(broker, name, rest) for name, *rest in rows]
+            if not first:
+                break
+        if page is None or None in members:
+            return None
+        found = sorted(map(self.decode, reversed(members)), key=lambda each: math.inf if each[0] is None else each[0])
+        results = []
+        for _, id, state, value in found:
+            results.append(self.exception_to_python(value) if state in states.EXCEPTION_STATES else value)
+            if state in states.PROPAGATE_STATES:
+                raise _failed(f"Dependency {id} raised {results[-1]!r}", results[-1])
+        return results
+
+
+def _left(until: float) -> float:
+    return max(0.0, min(until - monotonic(), _INTERVAL_S))
+
+
+def _failed(text: str, cause: BaseException) -> Exception:
+    error: Exception = exceptions.ChordError(text)
+    error.__cause__ = cause
+    return error

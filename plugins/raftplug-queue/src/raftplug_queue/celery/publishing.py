@@ -1,0 +1,232 @@
+"""Messages on their way into the queue.
+
+A job's body is the message's envelope as one line of JSON, followed by the message's body.  A body that is too large is
+staged in parts, whose key is a property of the envelope.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import count
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
+
+from kombu.exceptions import OperationalError
+from kombu.utils import json
+
+from raftplug import Future
+from raftplug.errors import ClusterError, InvalidArgument, RaftplugError, TooLarge
+from raftplug_queue.calls import Request
+from raftplug_queue.celery import parts, worker
+from raftplug_queue.celery.broker import Broker
+from raftplug_queue.celery.options import Options
+from raftplug_queue.machine.requests import MAX_U32
+from raftplug_queue.machine.room import CONTROL
+
+PARTS: Final = "raftplug_parts"
+_logger = logging.getLogger("raftplug.queue")
+_TRANSIENT: Final = 1  # A delivery mode.
+_WINDOW: Final = 1000  # Messages that are not confirmed yet, at most …
+_WINDOW_BYTES: Final = 16 << 20  # … and fewer of large ones.
+
+
+class _Pending(NamedTuple):
+    broker: Broker
+    future: Future
+    check: Callable[[Any], None]
+
+
+class _Here(threading.local):
+    pending: list[_Pending] | None = None  # Within `together`, from its second message on.
+    is_together = False
+    chord: tuple[Broker, str, Iterator[int]] | None = None
+
+
+_here = _Here()
+
+
+@contextmanager
+def together() -> Iterator[None]:
+    """Wait for this thread's tasks at the end of the block.  The first is confirmed at once, under the retry policy."""
+    if _here.is_together:
+        yield
+        return
+    _here.is_together = True
+    try:
+        yield
+        try:
+            _settle(0)
+        except ClusterError as error:
+            raise OperationalError(f"some of the tasks were not confirmed, and may still run: {error}") from error
+    finally:
+        pending, _here.pending, _here.is_together = _here.pending or [], None, False
+        for broker in {each.broker for each in pending}:
+            broker.outbox.withdraw([each.future for each in pending])
+
+
+def _settle(left: int) -> None:
+    """Wait until only so many messages of `together` are not confirmed."""
+    pending = _here.pending or []
+    while len(pending) > left:
+        broker, future, check = pending[0]
+        with holding_back(broker):
+            check(broker.outcome(future))
+        del pending[0]
+
+
+@contextmanager
+def as_callback(broker: Broker, chord: str) -> Iterator[None]:
+    """Number this thread's tasks as those of a chord's callback, so that the queue stores each once."""
+    before, _here.chord = _here.chord, (broker, chord, count())
+    try:
+        yield
+    finally:
+        _here.chord = before
+
+
+@contextmanager
+def holding_back(broker: Broker) -> Iterator[None]:
+    """If a write is refused, the running task is not to be acknowledged."""
+    try:
+        yield
+    except RaftplugError as error:
+        if not isinstance(error, ClusterError):
+            broker.hold_back(error)
+        raise
+
+
+def publish(broker: Broker, options: Options, message: dict[str, Any], exchange: str, key: str, kind: str) -> None:
+    """Send a message to an exchange of this kind."""
+    envelope, properties, headers = dict(message), message["properties"], message["headers"]
+    properties["delivery_info"].update(exchange=exchange, routing_key=key)
+    body = envelope.pop("body")
+    body = body.encode() if isinstance(body, str) else body
+    is_task, is_control = "task" in headers, exchange.endswith(".pidbox")
+    is_result = not (is_task or exchange) and key == getattr(worker.running(), "reply_to", None)
+    is_transient = not is_task and (is_control or is_result or properties.get("delivery_mode") == _TRANSIENT)
+    priority = min(max(int(properties.get("priority") or 0), 0), MAX_U32)
+    request: Request = {"priority": priority, "attempts": options.attempts}
+    if exchange or is_transient:
+        route = (options.names + exchange, key) if exchange else ("", options.names + key)
+        request |= {"op": "publish", "exchange": route[0], "routing_key": route[1], "transient": is_transient}
+    else:
+        request |= {"op": "put", "tube": options.names + key}
+    if is_transient and kind == "topic":  # Events must not hold up a worker's event loop.
+        if "hostname" not in headers or broker.may_be_bound(request["exchange"]):
+            broker.cast(request | {"body": _joined(envelope, body)})
+        return
+    room = {"room": CONTROL} if is_control and broker.version > 1 else broker.room()
+    if is_control and exchange.startswith("reply."):
+        body = _masked(body, options.secrets())
+    if is_task and _here.chord and _here.chord[0] is broker:
+        request |= {"chord": _here.chord[1], "number": next(_here.chord[2])}
+
+    def check(routed: Any) -> None:
+        if request["op"] == "publish" and not routed:
+            if "staged" in request:
+                parts.abandon(broker, request["staged"])
+            if is_task and kind != "fanout":
+                raise InvalidArgument(f"no queue is bound to exchange {exchange!r} for routing key {key!r}")
+
+    try:
+        request |= room | _body_of(broker, envelope, body, room)
+        if is_control:  # It does not queue behind tasks.
+            check(broker.propose(request))
+        elif is_task and options.confirms_later and not (broker.is_refusing or worker.is_worker()):
+            _send_unconfirmed(broker, request, check)
+        elif is_task and _here.pending is not None:
+            _here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check))
+            if len(_here.pending) > _window(request):
+                _settle(_window(request) // 2)
+        else:
+            check(broker.write(request))
+            broker.is_refusing = False
+            if _here.is_together and _here.pending is None:
+                _here.pending = []
+    except RaftplugError as error:
+        if not isinstance(error, ClusterError):
+            if "staged" in request:
+                parts.abandon(broker, request["staged"])
+            if not (is_result and isinstance(error, TooLarge)):  # Celery then stores that error as the result.
+                broker.hold_back(error)
+        raise
+
+
+def _window(request: Request) -> int:
+    return min(_WINDOW, _WINDOW_BYTES // len(request["body"]))
+
+
+def _joined(envelope: dict[str, Any], body: bytes) -> bytes:
+    return b"%b\n%b" % (json.dumps(envelope).encode(), body)
+
+
+def _body_of(broker: Broker, envelope: dict[str, Any], body: bytes, room: Request) -> Request:
+    """The fields with the message.  A retry finds the key of its parts in the properties."""
+    properties = envelope["properties"]
+    if PARTS not in properties:
+        whole = _joined(envelope, body)
+        if broker.version < 2 or parts.fits(broker, len(whole)):
+            return {"body": whole}
+    key = properties.setdefault(PARTS, f"parts {uuid4()}")
+    parts.stage(broker, key, body, room)
+    return {"body": _joined(envelope, b""), "staged": key}
+
+
+def _masked(body: bytes, secrets: list[str]) -> bytes:
+    """A reply to `inspect`, without the broker's passwords.  It keeps its length, which some serializers record."""
+    for secret in map(str.encode, secrets):
+        for form in (b":%b@", b"password=%b", b'password": "%b"'):
+            body = body.replace(form % secret, form % (b"*" * len(secret)))
+    return body
+
+
+def _send_unconfirmed(broker: Broker, request: Request, check: Callable[[Any], None]) -> None:
+    waiting = broker.unconfirmed
+    with suppress(IndexError):  # Another thread has taken the last one.
+        while waiting[0].done() or len(waiting) >= _window(request):
+            broker.outcome(first := waiting[0], True)
+            with suppress(ValueError):
+                waiting.remove(first)
+    confirmed: Future[None] = Future()
+    waiting.append(confirmed)
+    broker.outbox.submit(request, True).when_done(partial(_confirmed, broker, check, confirmed))
+
+
+def _confirmed(broker: Broker, check: Callable[[Any], None], confirmed: Future, answer: Future) -> None:
+    try:
+        check(answer.result())
+    except RaftplugError as error:
+        _logger.error("a task was refused after delay() had returned: %s", error)
+        broker.refusal, broker.is_refusing = broker.refusal or error, True
+    confirmed.set_result(None)
+
+
+class Batch:
+    """What `Producer.batch` publishes through: messages are kept until `flush`, and then share commits."""
+
+    def __init__(self, channel: Any, max_size: int) -> None:
+        self.channel, self._max_size = channel, max_size
+        self._messages: list[Callable[[], None]] = []
+
+    def publish(self, message: dict[str, Any], **options: Any) -> None:
+        self._messages.append(partial(self.channel.basic_publish, message, **options))
+        if len(self._messages) >= self._max_size:
+            self.flush()
+
+    def flush(self) -> None:
+        messages, self._messages = self._messages, []
+        try:
+            with together():
+                for send in messages:
+                    send()
+        except ClusterError as error:  # Not a connection error, for which kombu would repeat only the last message.
+            raise OperationalError(f"some of the messages were not confirmed: {error}") from error
+
+    def discard(self) -> None:
+        self._messages.clear()
+
+    close = discard

@@ -1,0 +1,74 @@
+"""Logs the start of a task before it runs, where that matters.
+
+Celery acknowledges a task early only in its next turn, or after the task in the pool solo, and waits for nothing.  So
+the queue is told first that the task must not be delivered again.  A task with a limit of attempts is counted there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any
+
+from celery import bootsteps, canvas, signals
+from celery.exceptions import TaskRevokedError
+
+from raftplug_queue.celery import publishing, worker
+from raftplug_queue.celery.channel import Channel
+from raftplug_queue.celery.feed import Start
+
+
+def install() -> None:
+    """Connect to Celery's signals, and let the tasks of a group share commits.  Other brokers are not affected."""
+    signals.task_received.connect(_received, weak=False)
+    apply_async = canvas.group.apply_async
+
+    @wraps(apply_async)
+    def apply_together(*arguments: Any, **options: Any) -> Any:
+        with publishing.together():
+            return apply_async(*arguments, **options)
+
+    canvas.group.apply_async = apply_together
+
+
+def _received(sender: Any, request: Any, **_: Any) -> None:
+    channel = request.message.channel
+    if not isinstance(channel, Channel):
+        return
+    worker.note_consumer()
+    if start := channel.start_of(request.message, once=not request.task.acks_late):
+        if sender.pool.uses_semaphore and sender.hub:  # Another process runs it, and a slot is free at the hand-over.
+            request.execute_using_pool = partial(_hand_over, sender, request, start, request.execute_using_pool)
+        else:
+            request.on_accepted = partial(_accept, request, start, request.on_accepted)
+
+
+def _hand_over(consumer: Any, request: Any, start: Start, execute: Callable[[Any], Any], pool: Any) -> None:
+    """In the event loop, which must not wait."""
+
+    def go_on() -> None:
+        if consumer.blueprint.state != bootsteps.RUN:  # Closing the channel returns the task.
+            return
+        try:
+            if not start.may_run():
+                raise _lost(request)
+            execute(pool)
+        except TaskRevokedError:
+            consumer.controller.semaphore.release()
+
+    start.send().when_done(lambda _: request.message.channel.call_soon(go_on))
+
+
+def _accept(request: Any, start: Start, accepted: Callable[..., None], *arguments: Any) -> None:
+    """In the thread that is about to run the task."""
+    start.send(at_once=True).result()
+    if not start.may_run():
+        raise _lost(request)
+    accepted(*arguments)
+
+
+def _lost(request: Any) -> TaskRevokedError:
+    from celery.worker import state
+
+    state.task_ready(request)
+    return TaskRevokedError(f"{request.id} is not run here: it has returned to the queue")

@@ -1,0 +1,40 @@
+"""What Celery and Flower have to be told of this transport: both have fixed lists of brokers."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+from kombu import Connection
+
+
+def introduce() -> None:
+    """Tell those of the two that this process has loaded."""
+    # A new worker asks the others for revoked tasks only if Celery lists the transport.
+    if mingle := getattr(sys.modules.get("celery.worker.consumer"), "Mingle", None):
+        mingle.compatible_transports = {*mingle.compatible_transports, "raftplug"}
+    factory = getattr(sys.modules.get("flower.utils.broker"), "Broker", None)
+    if factory and not hasattr(factory, "raftplug"):
+        usual = factory.__new__
+
+        def new(kind: type, url: str, *arguments: Any, **options: Any) -> Any:
+            is_ours = url.startswith("raftplug+")
+            return _Lengths(url, options) if is_ours else usual(kind, url, *arguments, **options)
+
+        factory.__new__, factory.raftplug = staticmethod(new), True
+
+
+class _Lengths:
+    """The lengths of queues, for Flower."""
+
+    def __init__(self, url: str, options: dict[str, Any]) -> None:
+        self._connection = Connection(url, transport_options=dict(options.get("broker_options") or {}))
+
+    async def queues(self, names: Iterable[str]) -> list[dict[str, Any]]:
+        return await asyncio.to_thread(self._read, list(names))
+
+    def _read(self, names: list[str]) -> list[dict[str, Any]]:
+        with self._connection as connection:
+            return [{"name": name, **connection.default_channel.counts(name)} for name in names]
