@@ -42,6 +42,7 @@ nav:
       - raftplug-kv: kv.md
       - raftplug-primitives: primitives.md
       - raftplug-queue: queue.md
+      - Celery: celery.md
       - The sql command: sql-command.md
       - raftplug-sqlite: sqlite.md
       - rqlite's HTTP API: rqlite.md

@@ -3,7 +3,7 @@
 python benchmarks/jobs.py [--only beanstalkd|celery|depth]
 
 beanstalkd  jobs per second that 64 connections put, reserve and delete; both systems sync each write
-celery      no-op tasks per second of one prefork worker: from one producer, ten producer threads, and a backlog
+celery      no-op tasks per second of one prefork worker, from a backlog and from several kinds of producer
 depth       CPU time of put, reserve and delete in the state machine, and its memory per job beside the body
 """
 
@@ -17,13 +17,15 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
+from celery import group
 from figures import write
 from raftplug_queue import WorkQueue
 
@@ -70,23 +72,38 @@ def beanstalkd(processes: Any, client: Any, found: Figures, scale: float) -> Non
 
 
 def celery(processes: Any, found: Figures, scale: float) -> None:
-    tasks, directory = importlib.import_module("queue_tasks"), processes.directory
-    apps = {
-        name: tasks.make(directory, processes.url, broker_transport=transport)
-        for name, transport in (("celery_redis", "redis"), ("celery", tasks.TRANSPORT))
-    }
+    tasks, directory, url = importlib.import_module("queue_tasks"), processes.directory, processes.url
+    brokers = {"celery_redis": ("redis", url), "celery": (tasks.TRANSPORT, "raftplug://")}
+
+    def make(name: str, **settings: Any) -> Any:
+        transport, backend = brokers[name]
+        return tasks.make(directory, url, broker_transport=transport, result_backend=backend, **settings)
 
     def produce(app: Any, count: int) -> None:
         for _ in range(count):
             app.tasks["total"].delay()
 
-    def rate(app: Any, count: int, backlog: bool = False, producers: int = 1) -> float:
+    def from_threads(app: Any, count: int) -> None:
+        with ThreadPoolExecutor(10) as pool:
+            list(pool.map(partial(produce, app), [count // 10] * 10))
+
+    def as_group(app: Any, count: int) -> None:
+        """Celery's Redis broker gets a publish batch, where kombu has them."""
+        with app.producer_or_acquire() as producer:
+            is_batched = hasattr(producer, "batch") and app.conf.broker_transport == "redis"
+            with producer.batch() if is_batched else nullcontext():
+                group([app.tasks["total"].s() for _ in range(count)], app=app).apply_async(producer=producer)
+
+    def with_results(app: Any, count: int) -> None:
+        for result in [app.tasks["total"].apply_async(ignore_result=False) for _ in range(count)]:
+            assert result.get(60) == 0
+
+    def rate(app: Any, send: Callable[[Any, int], None], count: int, backlog: bool = False) -> float:
         if backlog:
             app.control.cancel_consumer("celery", reply=True, limit=1, timeout=30)
         marks, began = len(tasks.runs(directory)), time.monotonic()
         app.tasks["note"].delay("first")
-        with ThreadPoolExecutor(producers) as pool:
-            list(pool.map(partial(produce, app), [count // producers] * producers))
+        send(app, count)
         app.tasks["note"].delay("last")
         if backlog:
             app.control.add_consumer("celery")
@@ -98,15 +115,24 @@ def celery(processes: Any, found: Figures, scale: float) -> None:
             time.sleep(0.005)
         return count / (time.monotonic() - began)
 
-    for name, app in apps.items():
-        processes.worker(app, name, "-c4", "--without-mingle")
-    for app in apps.values():
-        rate(app, 40, producers=10)
-    for _ in range(3):
-        for name, app in apps.items():
-            found[name].append(rate(app, int(1000 * scale)))
-            found[f"{name}_backlog"].append(rate(app, int(1000 * scale), backlog=True))
-            found[f"{name}_threads"].append(rate(app, int(1000 * scale), producers=10))
+    count, later = int(1000 * scale), {"broker_transport_options": {"confirm": "later"}}
+    for prefix, is_late in (("", False), ("late_", True)):
+        apps = {name: make(name, task_ignore_result=True, task_acks_late=is_late) for name in brokers}
+        hasty = make("celery", task_ignore_result=True, **later)
+        workers = [processes.worker(app, name, "-c4", "--without-mingle") for name, app in apps.items()]
+        for app in (*apps.values(), hasty):
+            rate(app, from_threads, 40)
+            rate(app, with_results, 20)
+        for _ in range(3):
+            for name, app in apps.items():
+                found[f"{prefix}{name}"].append(rate(app, produce, count))
+                found[f"{prefix}{name}_backlog"].append(rate(app, as_group, count, backlog=True))
+                for kind, send in (("threads", from_threads), ("group", as_group), ("results", with_results)):
+                    found[f"{prefix}{name}_{kind}"].append(rate(app, send, count))
+            found[f"{prefix}celery_later"].append(rate(hasty, produce, count))
+        for worker in workers:
+            worker.terminate()
+            worker.wait()
 
 
 def resident() -> int:

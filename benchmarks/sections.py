@@ -247,10 +247,18 @@ def work_queue(smoke: bool) -> Section:
     pairs = {
         "beanstalkd, all connections to the leader": ("leader", "beanstalkd"),
         "beanstalkd, connections to all nodes": ("all_nodes", "beanstalkd"),
-        "Celery, from a backlog": ("celery_backlog", "celery_redis_backlog"),
-        "Celery, from ten producer threads": ("celery_threads", "celery_redis_threads"),
-        "Celery, from one producer": ("celery", "celery_redis"),
     }
+    kinds = {
+        "a backlog": ("_backlog", "_backlog"),
+        "ten producer threads": ("_threads", "_threads"),
+        "one producer, as a `group` of 1,000": ("_group", "_group"),
+        "one producer": ("", ""),
+        "one producer, with results": ("_results", "_results"),
+        "one producer that confirms later": ("_later", ""),
+    }
+    for prefix, title in (("late_", "Celery with `acks_late`"), ("", "Celery")):
+        for name, (ours, theirs) in kinds.items():
+            pairs[f"{title}, from {name}"] = f"{prefix}celery{ours}", f"{prefix}celery_redis{theirs}"
     rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
     return Section(
         table(["jobs per second", "raftplug", "peer", "ratio"], rows)

@@ -70,11 +70,12 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | limit | value | beyond it |
 | --- | --- | --- |
 | job | `max_transition_bytes`, at most 4 MiB | refused |
-| all jobs | `max_state_bytes`; an eighth more for Celery's control messages and events | `QuotaExceeded` |
+| Celery message or result, in parts | 64 MiB | refused |
+| all jobs and results | `max_state_bytes`; an eighth more for events; half more, and at least 256 MiB, for what running tasks write; another 64 MiB for commands to workers | `QuotaExceeded` |
 | name of a tube; deduplication key | 255 characters | refused |
-| tubes; tubes of one `reserve` | 10,000; 1,000 | refused |
+| tubes in use; tubes of one `reserve` | 10,000, and as many more for running tasks and commands; 1,000 | refused |
 | leases, and the tubes that they wait for or keep | 100,000 together | `QuotaExceeded` |
-| bindings; those that one message is compared with | 30,000; 2,000 | `QuotaExceeded` |
+| bindings; those that one message is compared with | 30,000, and 10,000 more for temporary queues; 2,000 | an idle queue is forgotten, else `QuotaExceeded` |
 | unread control messages or events per queue | 10,000 | the oldest are dropped |
 | tubes with gauges | the 190 fullest | omitted |
 | beanstalkd: bodies above 16 KiB being received | 64 MiB per node; 60 s each | `OUT_OF_MEMORY`; disconnected |

@@ -1,11 +1,13 @@
 """A Celery application whose tasks record their runs in a file."""
 
+import ctypes
 import json
 import os
 import time
 from pathlib import Path
 
-from celery import Celery
+import raftplug_queue.celery  # noqa: F401
+from celery import Celery, chord
 
 TRANSPORT = "raftplug_queue.celery:Transport"
 
@@ -22,7 +24,7 @@ def make(directory, url, **settings):
     app.recipe = json.dumps({"directory": str(directory), "url": url, **settings})
 
     @app.task(name="note", bind=True, shared=False)
-    def note(self, label, seconds=0, until=None, retries=0):
+    def note(self, label, seconds=0, until=None, retries=0, padding=""):
         with open(Path(directory, "runs"), "a") as file:
             file.write(f"{label} {self.request.hostname.partition('@')[0]}\n")
         time.sleep(seconds)
@@ -35,6 +37,26 @@ def make(directory, url, **settings):
     @app.task(name="total", shared=False)
     def total(numbers=()):
         return sum(numbers)
+
+    @app.task(name="text", shared=False)
+    def text(size):
+        return "x" * size
+
+    @app.task(name="length", shared=False)
+    def length(value):
+        return len(value)
+
+    @app.task(name="spread", bind=True, shared=False)
+    def spread(self, label, count):
+        """Is replaced by a chord."""
+        return self.replace(chord([note.si(f"{label}.{n}") for n in range(count)], length.s(), app=app))
+
+    @app.task(name="stall", shared=False)
+    def stall(seconds):
+        """Stops all greenlets, as a database driver does."""
+        with open(Path(directory, "runs"), "a") as file:
+            file.write("stall any\n")
+        ctypes.CDLL(None).sleep(seconds)
 
     return app
 

@@ -3,43 +3,18 @@
 import os
 import signal
 import time
-from uuid import uuid4
 
 import pytest
 import queue_tasks
 from celery import chord
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
-from queue_cluster import Processes, kill
-from raftplug_queue import Jobs
-from raftplug_queue.celery.broker import _brokers
+from queue_cluster import kill
 
 from raftplug.errors import InvalidArgument, OutcomeUnknown
-from raftplug.transport.embedded_server import EmbeddedServer
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.process
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with EmbeddedServer() as server, Processes(tmp_path_factory.mktemp("nodes")) as cluster:
-        cluster.server, cluster.client = server, cluster.cluster(server.url, 1)
-        yield cluster
-        while _brokers:
-            _brokers.popitem()[1].close()
-
-
-@pytest.fixture
-def jobs(cluster):
-    return Jobs(cluster.client, f"q{uuid4()}", timeout=60)
-
-
-@pytest.fixture
-def workers(tmp_path):
-    with Processes(tmp_path) as workers:
-        yield workers
-    print(*(log.read_text() for log in tmp_path.glob("*.log")))
 
 
 def connect(cluster, **options):

@@ -1,0 +1,55 @@
+"""Celery's integration tests with this broker and backend: `python celery_suite.py CHECKOUT [PYTEST OPTIONS]`.
+
+CHECKOUT is Celery's repository at the tag of the installed version; its package has no tests.  They need pydantic.
+Many are skipped unless the backend's URL begins with "redis", so it gets such a name here.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+# The other files configure brokers and backends of their own.
+FILES = ("test_canvas.py", "test_tasks.py", "test_inspect.py", "test_security.py", "test_dedup_chain_dispatch.py")
+EXCLUDED = {}
+
+
+def pytest_configure():
+    import raftplug_queue.celery  # noqa: F401
+    from celery.app.backends import BACKEND_ALIASES
+
+    BACKEND_ALIASES["redisraftplug"] = "raftplug_queue.celery.backend:Backend"
+
+
+if __name__ == "__main__":
+    from queue_cluster import Processes
+
+    from raftplug.transport.embedded_server import EmbeddedServer
+
+    with tempfile.TemporaryDirectory() as directory, EmbeddedServer(real=True) as server, Processes(directory) as nodes:
+        nodes.cluster(server.url)
+        environment = {
+            "TEST_BROKER": f"raftplug+{server.url}",
+            "TEST_BACKEND": f"redisraftplug+{server.url}",
+            "REDIS_HOST": "127.0.0.1",  # The tasks record their runs there.
+            "REDIS_PORT": str(server.port),
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])),
+        }
+        chosen = ["-k", f"not ({' or '.join(EXCLUDED)})"] if EXCLUDED else []
+        options = [
+            "-q",
+            "--tb=short",
+            "-p",
+            "celery_suite",
+            "-p",
+            "celery.contrib.pytest",
+            "-o",
+            "addopts=",
+            "-W",
+            "ignore",
+            *chosen,
+            *sys.argv[2:],
+        ]
+        command = [sys.executable, "-m", "pytest", *options, *(f"t/integration/{each}" for each in FILES)]
+        sys.exit(subprocess.call(command, cwd=sys.argv[1], env=os.environ | environment))

@@ -1,0 +1,195 @@
+"""Workflows, results and options under real Celery workers, in a group of one node."""
+
+import asyncio
+import logging
+import sys
+import time
+import types
+from uuid import uuid4
+
+import pytest
+import queue_tasks
+from celery import Celery, chord, group
+from celery.exceptions import ChordError, TimeoutError
+from kombu import Connection, Exchange, Queue
+from kombu.exceptions import EncodeError, OperationalError
+from queue_cluster import Wire, kill
+from raftplug_queue import Draining, NoJob
+from raftplug_queue.celery import confirm
+from raftplug_queue.celery.options import parse
+from test_celery_broker import connect
+
+from support.waiting import wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
+
+@pytest.fixture
+def make(cluster, jobs, tmp_path):
+    def make(**settings):
+        usual = {"task_default_queue": jobs.tube, "result_backend": "raftplug://", "broker_transport": None}
+        return queue_tasks.make(tmp_path, f"raftplug+{cluster.url}", **usual | settings)
+
+    return make
+
+
+def labels(directory):
+    return [label for label, _ in queue_tasks.runs(directory)]
+
+
+def commits(cluster):
+    return cluster.client.status()["nodes"][0]["commit"]
+
+
+def test_accepted_work_ends_through_a_drain_and_an_empty_redis(cluster, jobs, workers, make, tmp_path):
+    app = make(task_acks_late=True, broker_transport_options={"ttl": 2, "timeout": 1})
+    note = app.tasks["note"]
+    workers.worker(app, "one", "-c2", "--without-mingle")
+    header = [note.si("a", until="go") | note.si("b"), note.si("c", until="go", retries=1)]
+    result = chord(header, app.tasks["length"].s(), app=app).delay()
+    wait_until(lambda: len(labels(tmp_path)) == 2, "the first tasks")
+    jobs.drain()
+    cluster.server.kill()
+    try:
+        (tmp_path / "go").touch()
+        time.sleep(4)  # Twice the TTL.
+    finally:
+        cluster.server.start()
+    try:
+        assert result.get(60) == 2 and sorted(labels(tmp_path)) == ["a", "b", "c", "c"]
+        assert app.control.ping(["one@test"], timeout=60)
+    finally:
+        jobs.drain(False)
+
+
+def test_results_of_any_size_and_kind(cluster, jobs, workers, make, tmp_path):
+    app = make(task_acks_late=True)
+    text, length, total, note = map(app.tasks.get, ("text", "length", "total", "note"))
+    workers.worker(app, "big", "-c2", "-P", "threads", "--without-mingle")
+    assert len(text.delay(3_000_000).get(60)) == (text.s(3_000_000) | length.s()).delay().get(60) == 3_000_000
+    with pytest.raises(EncodeError, match="a result may have"):
+        text.delay(1 << 26).get(60)
+    assert group([total.s([n]) for n in range(300)], app=app).delay().get(60) == list(range(300))
+    assert app.tasks["spread"].delay("s", 3).get(60) == 3
+    with pytest.raises(ChordError, match="TypeError"):
+        chord([total.s([1]), total.s(["x"])], total.s(), app=app).delay().get(60)
+    with pytest.raises(TimeoutError):
+        app.AsyncResult("unknown").get(0.05)
+    lost = note.si("lost").set(exchange="nowhere", routing_key="x", exchange_type="topic")
+    (note.si("parent") | lost).delay()
+    wait_until(lambda: jobs.stats().buried, "the task whose successor has no route")
+
+
+@pytest.mark.parametrize("pool", ["solo", "prefork"])
+def test_with_early_acknowledgement_a_task_runs_at_most_once(jobs, workers, make, tmp_path, pool):
+    app = make(broker_transport_options={"ttl": 1, "attempts": 1})
+    app.tasks["note"].delay("running", until="never")
+    waiting = app.tasks["note"].delay("prefetched")
+    first = workers.worker(app, "first", "-c1", "-P", pool, "--without-mingle")
+    wait_until(lambda: labels(tmp_path), "the task")
+    kill(first)
+    workers.worker(app, "second", "-P", "solo", "--without-mingle")
+    assert waiting.get(60) == "prefetched" and labels(tmp_path) == ["running", "prefetched"]
+
+
+def test_a_busy_gevent_worker_keeps_its_task(jobs, workers, make, tmp_path):
+    app = make(task_acks_late=True, broker_transport_options={"ttl": 2})
+    workers.worker(app, "green", "-P", "gevent", "--without-mingle")
+    app.tasks["stall"].delay(4).get(60)
+    wait_until(lambda: not jobs.stats().reserved, "the acknowledgement")
+    assert (labels(tmp_path), jobs.stats().ready) == (["stall"], 0)
+
+
+def test_workers_of_one_name_all_get_a_command_and_hide_the_password(cluster, jobs, workers, make):
+    app = make(broker_transport_options={"url": cluster.url.replace("//", "//default:secret@")})
+    for _ in range(2):
+        workers.worker(app, "twin", "-P", "solo", "--without-mingle")
+    wait_until(lambda: jobs.stats().consumers == 2, "both workers")
+    for command in ("stats", "conf"):
+        replies = app.control.broadcast(command, reply=True, limit=2, timeout=60)
+        assert len(replies) == 2 and "default:******@" in str(replies) and "secret" not in str(replies)
+
+
+def test_a_producer_fails_as_its_policy_says_while_the_redis_is_down(cluster, jobs, make):
+    app = make()
+    app.send_task("note")
+    cluster.server.kill()
+    try:
+        for cause in ("may still run", "refused"):
+            with pytest.raises(OperationalError, match=cause):
+                app.send_task("note", retry_policy={"max_retries": 0})
+    finally:
+        cluster.server.start()
+    wait_until(lambda: jobs.stats().ready == 2, "the task that was under way")
+
+
+def test_groups_batches_and_later_confirmation_share_commits(cluster, jobs, make):
+    app, before = make(broker_transport_options={"confirm": "later"}), commits(cluster)
+    usual = make()
+    group([usual.signature("total") for _ in range(100)], app=usual).delay()
+    assert jobs.stats().ready == 100
+    with connect(cluster) as connection:
+        producer = connection.Producer()
+        with producer.batch():
+            for number in range(100):
+                producer.publish(number, jobs.tube)
+    assert jobs.stats().ready == 200 and commits(cluster) - before < 200
+    app.send_task("note")
+    confirm(app)
+    assert jobs.stats().ready == 201
+    jobs.drain()
+    try:
+        app.send_task("note")
+        for call in (confirm, lambda app: app.send_task("note")):
+            with pytest.raises(Draining):
+                call(app)
+    finally:
+        jobs.drain(False)
+
+
+def test_what_changes_nothing_costs_no_commit(cluster, jobs):
+    wire, app = Wire(cluster.ports["n1"]), Celery(broker=f"raftplug+{cluster.url}", set_as_current=False)
+    with app.connection() as connection:
+        queue = Queue(jobs.tube, Exchange(jobs.tube), auto_delete=True)(connection)
+        events, before = app.events.Dispatcher(connection), commits(cluster)
+        for _ in range(50):
+            queue.declare()
+            events.send("worker-heartbeat")
+            assert queue.get() is None and wire("reserve-with-timeout 0") == "TIMED_OUT"
+            with pytest.raises(NoJob):
+                jobs.reserve(0)
+    assert commits(cluster) - before < 50  # Renewals and ticks go on.
+    wire.close()
+
+
+def test_counts_are_true_also_for_flower(cluster, monkeypatch):
+    class Broker:
+        def __new__(cls, url):
+            raise NotImplementedError
+
+    monkeypatch.setitem(sys.modules, "flower.utils.broker", types.SimpleNamespace(Broker=Broker))
+    options = {"global_keyprefix": f"{uuid4()}:"}
+    with connect(cluster, **options) as connection, connection.SimpleQueue("q") as queue:
+        for number in range(3):
+            queue.put(number)
+        queue.consumer.qos(prefetch_count=1)
+        assert not queue.get(timeout=60).delivery_info["redelivered"]
+        channel = connection.default_channel
+        assert channel.queue_declare("q", passive=True)[1:] == (2, 1) and channel._size("q") == 2
+        assert list(channel.list_bindings()) == [("q", "q", "q")] and channel.get_table("q") == [("q", None, "q")]
+        lengths = Broker(connection.as_uri(include_password=True), broker_options=options)
+        assert asyncio.run(lengths.queues(["q"]))[0]["messages"] == 2
+    with connect(cluster, **options) as connection, connection.SimpleQueue("q") as queue:
+        assert [queue.get_nowait().delivery_info["redelivered"] for _ in range(2)] == [True, False]
+
+
+def test_the_options_of_the_redis_broker_are_honoured_or_named_once(caplog):
+    servers = ["raftplug+sentinel://:pw@a:1/2", "sentinel://:pw@b:1/2"]
+    given = {"master_name": "m", "sentinel_kwargs": {"password": "s&"}, "socket_timeout": 3, str(uuid4()): 1}
+    with caplog.at_level(logging.WARNING):
+        place, _ = [parse(servers, given, {"ssl_cert_reqs": 2}).place for _ in range(2)]
+    assert place.urls == ("redis+sentinel://:pw@a:1,b:1/m/2?sentinel_password=s%26&ssl=true&ssl_cert_reqs=required",)
+    assert (place.timeout, len(caplog.records)) == (3, 1)
+    several = Connection("raftplug+redis://:pw@a;raftplug+redis://b").clone()
+    assert several.transport.options.place.urls == ("redis://:pw@a", "redis://b")
+    assert several.as_uri() == "raftplug+redis://a"
