@@ -1,18 +1,26 @@
 """Celery's integration tests with this broker and backend: `python celery_suite.py CHECKOUT [PYTEST OPTIONS]`.
 
-CHECKOUT is Celery's repository at the tag of the installed version; its package has no tests.  They need pydantic.
-Many are skipped unless the backend's URL begins with "redis", so it gets such a name here.
+CHECKOUT is Celery's repository at the tag of the installed version; its package has no tests.  They need pydantic
+and cryptography.  Many are skipped unless the backend's URL begins with "redis", so it gets such a name here.
 """
 
 import os
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
+
+import redis
 
 # The other files configure brokers and backends of their own.
 FILES = ("test_canvas.py", "test_tasks.py", "test_inspect.py", "test_security.py", "test_dedup_chain_dispatch.py")
-EXCLUDED = {}
+EXCLUDED = {
+    "test_group_results_in_chain": "is marked as timing out, and passes here",
+    "test_nested_chain_group_lone": "is marked as timing out, and passes here",
+    "test_nested_group_chord_body_chain": "expects a timeout that this backend does not have",
+    "test_chord_header_id_duplicated": "publishes a property that is not JSON; with the Redis broker it is skipped",
+}
 
 
 def pytest_configure():
@@ -20,6 +28,7 @@ def pytest_configure():
     from celery.app.backends import BACKEND_ALIASES
 
     BACKEND_ALIASES["redisraftplug"] = "raftplug_queue.celery.backend:Backend"
+    redis.StrictRedis = partial(redis.Redis, socket_timeout=None)  # The tests block for longer than redis-py 8 waits.
 
 
 if __name__ == "__main__":
@@ -36,7 +45,7 @@ if __name__ == "__main__":
             "REDIS_PORT": str(server.port),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])),
         }
-        chosen = ["-k", f"not ({' or '.join(EXCLUDED)})"] if EXCLUDED else []
+        chosen = ["-k", f"not ({' or '.join(EXCLUDED)})"]
         options = [
             "-q",
             "--tb=short",

@@ -71,8 +71,10 @@ def test_results_of_any_size_and_kind(cluster, jobs, workers, make, tmp_path):
         text.delay(1 << 26).get(60)
     assert group([total.s([n]) for n in range(300)], app=app).delay().get(60) == list(range(300))
     assert app.tasks["spread"].delay("s", 3).get(60) == 3
-    with pytest.raises(ChordError, match="TypeError"):
-        chord([total.s([1]), total.s(["x"])], total.s(), app=app).delay().get(60)
+    failed = chord([total.s([1]), total.s(["x"])], total.s(), app=app).delay()
+    with pytest.raises(TypeError):
+        failed.get(60)
+    assert isinstance(failed.get(60, propagate=False), ChordError)
     with pytest.raises(TimeoutError):
         app.AsyncResult("unknown").get(0.05)
     lost = note.si("lost").set(exchange="nowhere", routing_key="x", exchange_type="topic")

@@ -131,6 +131,7 @@ class Connection(asyncio.BufferedProtocol):
             self._send(b"BAD_FORMAT")
         elif size > _SMALL_BODY and self._front.body_bytes + size > _BODY_BUDGET:
             self._refusal = b"OUT_OF_MEMORY"
+            self._listener.turned_away("the bodies of concurrent jobs exceed their budget")
         else:
             self._session.act_as("producers")
             if size > _SMALL_BODY:

@@ -7,7 +7,6 @@ import math
 import queue
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cached_property
 from hashlib import sha256
 from time import monotonic
 from typing import Any, Final
@@ -46,8 +45,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
 
     supports_native_join = supports_autoexpire = True
 
-    @cached_property
-    def _options(self) -> Options:
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._options = self._read_options()
+
+    def _read_options(self) -> Options:
         own, url = self.app.conf.result_backend_transport_options or {}, self.url or "raftplug://"
         own = {name: value for name, value in own.items() if name != "retry_policy"}
         with self.app.connection_for_write() as connection:
@@ -120,7 +122,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
 
     def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
         self._ensure_not_eager()
-        result._maybe_set_cache(self.wait_for(result.id, **options))
+        meta = self.wait_for(result.id, **options)
+        if meta["status"] in states.PROPAGATE_STATES and options.get("on_interval"):
+            options["on_interval"]()  # It raises the error of a parent, which is the cause.
+        result._maybe_set_cache(meta)
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Meta:
@@ -188,9 +193,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
     # -- chords ----------------------------------------------------------------------------------------------------
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        """A header with groups in it is stored, since the callback gets their results as lists."""
+        """A header with groups in it is stored, since the callback gets their results as lists.  A lazy one stays so."""
         members = header_result_args[1]
-        if isinstance(members, list | tuple) and any(isinstance(each, GroupResult) for each in members):
+        if type(members) in (list, tuple) and any(isinstance(each, GroupResult) for each in members):
             self.app.GroupResult(*header_result_args).save(backend=self)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:

@@ -27,10 +27,11 @@ from raftplug.facade import sync
 from raftplug.kit.groups import require_machine
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
-from raftplug_queue.celery import renewal, worker
+from raftplug_queue.celery import worker
 from raftplug_queue.celery.feed import Feed
 from raftplug_queue.celery.options import Place
 from raftplug_queue.celery.outbox import Outbox
+from raftplug_queue.celery.renewal import Renewal
 from raftplug_queue.errors import LeaseExpired
 from raftplug_queue.lease import Lease, lease_of
 from raftplug_queue.machine.room import WORK
@@ -40,6 +41,7 @@ _RETRIES: Final = 6  # A task stays in flight for so many timeouts, which covers
 _LOOK_S: Final = 0.5  # An attempt lasts so long if the queue is known to be down.
 _VERSION_S: Final = 1.0
 _EXIT_S: Final = 2.0
+_SILENT: Final = "group {!r} does not answer: check that most of its nodes run, and the group, prefix and database"
 _TAG: Final = re.compile(r"(\d+)\.(\d+)\.(\d+)")
 _answered, _lease_of, _require_machine = sync(calls.answered), sync(lease_of), sync(require_machine)
 
@@ -69,6 +71,7 @@ class Broker:
         self.client = self._new_client()
         self.outbox = Outbox(self.client, self.timeout * _RETRIES)
         self._lease: Lease | None = None
+        self._renewal: Renewal | None = None
         self._bound: dict[str, bool] = {}
         self._last_cast: Future | None = None
         self._silent_until = 0.0  # After a timeout, attempts are short until then, or until one is answered.
@@ -136,7 +139,7 @@ class Broker:
                 and (self.place.is_patient or all(each.code != "redis_unreachable" for each in problems))
             ):
                 continue
-            return "; ".join(problems) or f"group {self.place.group!r} does not answer: do most of its nodes run?"
+            return "; ".join(problems) or _SILENT.format(self.place.group)
 
     def _call(self, send: Callable[[float], Future], timeout: float | None = None, plain: bool = False) -> Any:
         """The answer to an idempotent request.  With `plain`, the group's refusal is not translated."""
@@ -228,21 +231,23 @@ class Broker:
         """The present lease."""
         while True:
             try:
-                before, self._lease = self._lease, _lease_of(self.client, self.place.ttl_us, self.timeout)
+                self._lease = lease = _lease_of(self.client, self.place.ttl_us, self.timeout)
             except ClusterError:
                 if not worker.running():
                     raise
                 self.client.sleep_async(calls.PAUSE_S).result()
             else:
-                if before is None and detect_environment() == "gevent":
-                    renewal.start(self._new_client, lambda: self._lease if self._pid == os.getpid() else None)
-                return self._lease
+                if self._renewal is None and detect_environment() == "gevent":
+                    self._renewal = Renewal(self._new_client, lambda: self._lease)
+                return lease
 
     def close(self) -> None:
         """Send the last messages and acknowledgements, and end the lease."""
         atexit.unregister(self.close)
         if self._pid != os.getpid():
             return
+        if self._renewal is not None:
+            self._renewal.stop()
         with self.client, suppress(RaftplugError, TimeoutError):
             while self.unconfirmed and not self._wait(self.unconfirmed[0], self.timeout, False):
                 self.unconfirmed.popleft()
@@ -252,9 +257,8 @@ class Broker:
                 feed.close(_EXIT_S)
             if self._last_cast is not None and not self._last_cast.done():
                 self._last_cast.exception(_EXIT_S)
-            lease, self._lease = self._lease, None
-            if lease is not None:
-                self.client.propose({"op": "revoke", "lease": lease.id}, _EXIT_S)
+            if self._lease is not None:
+                self.client.propose({"op": "revoke", "lease": self._lease.id}, _EXIT_S)
 
 
 _brokers: dict[tuple[int, Place], Broker] = {}

@@ -20,7 +20,7 @@ from raftplug_queue import calls
 from raftplug_queue.celery import parts, publishing
 from raftplug_queue.celery.broker import Broker, broker_of
 from raftplug_queue.celery.feed import Delivery, Feed, Start
-from raftplug_queue.celery.options import Options
+from raftplug_queue.celery.options import Options, warn_once
 from raftplug_queue.jobs import Jobs
 from raftplug_queue.machine.requests import MAX_U32, SECOND
 
@@ -95,6 +95,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         if not passive:
             auto_delete, arguments = bool(options.get("auto_delete")), options.get("arguments") or {}
             is_temporary = bool(options.get("exclusive")) or (auto_delete and not options.get("durable"))
+            if not is_temporary and (ignored := arguments.keys() - {"x-max-priority", "x-expires"}):
+                warn_once("queue arguments", ", ".join(sorted(ignored)))
             limit = _BACKLOG if is_temporary and "x-message-ttl" in arguments else 0
             ttl_us = 0 if limit else min(1000 * int(arguments.get("x-expires") or 0), MAX_U32 * SECOND)
             self._declared[queue] = Declared(is_temporary, auto_delete, limit, ttl_us)

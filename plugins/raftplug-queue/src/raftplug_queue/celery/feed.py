@@ -202,7 +202,12 @@ class Feed:
                 self._receive(reserve["ticket"], outcome)
         with self._changed:
             for request, outcome in zip(requests, outcomes, strict=True):
-                if request["op"] == "start" and outcome is not RETRY:
+                if request["op"] == "release" and outcome == "buried":
+                    text = (
+                        "job %d has used up its attempts, and is buried; `raftplug queue kick --job %d` runs it again"
+                    )
+                    _logger.error(text, request["id"], request["id"])
+                elif request["op"] == "start" and outcome is not RETRY:
                     answer = self._starting.get((request["ticket"], request["id"]))
                     if answer is not None and not answer.done():
                         answer.set_result(outcome is True)

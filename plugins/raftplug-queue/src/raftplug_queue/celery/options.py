@@ -23,6 +23,7 @@ _HONOURED: Final = {
     *("errback", "callback", "on_revive", "retry_errors", "confirm_publish"),
 }
 _TLS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_cert_reqs", "ssl_check_hostname", "ssl_password")
+_MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm)=")
 _SECRET: Final = re.compile(r"://[^:/@]*:([^/]+)@|password=([^&]+)")
 
 
@@ -68,9 +69,9 @@ def parse(servers: list[Any], given: Mapping[str, Any], tls: Any = None) -> Opti
     ignored = sorted(given.keys() - _HONOURED - set(_OWN))
     for name in ignored:
         for near in get_close_matches(name, _OWN, 1, 0.8):
-            raise InvalidArgument(f"unknown broker transport option {name!r}; did you mean {near!r}?")
+            raise InvalidArgument(f"unknown transport option {name!r}; did you mean {near!r}?")
     if ignored:
-        _warn_once(", ".join(ignored))
+        warn_once("transport options", ", ".join(ignored))
     timeout = given.get("timeout", given.get("socket_timeout"))
     place = Place(
         _urls(given.get("url") or servers, given, tls),
@@ -92,8 +93,9 @@ def parse(servers: list[Any], given: Mapping[str, Any], tls: Any = None) -> Opti
 
 
 @cache
-def _warn_once(names: str) -> None:
-    _logger.warning("raftplug needs none of these transport options, and ignores them: %s", names)
+def warn_once(what: str, names: str) -> None:
+    """Name settings that have no effect."""
+    _logger.warning("raftplug ignores these %s: %s", what, names)
 
 
 def _choice(given: Mapping[str, Any], name: str, *choices: str) -> str:
@@ -109,6 +111,8 @@ def _urls(servers: Any, given: Mapping[str, Any], tls: Any) -> tuple[Any, ...]:
     found = list(dict.fromkeys(each.removeprefix("raftplug+") if isinstance(each, str) else each for each in listed))
     if any(each is None or (isinstance(each, str) and urls.scheme_of(each) in ("", "raftplug")) for each in found):
         raise InvalidArgument("set broker_url to raftplug+ and the nodes' URL, such as raftplug+redis://host:6379")
+    if misplaced := next(filter(None, (_MISPLACED.search(each) for each in found if isinstance(each, str))), None):
+        raise InvalidArgument(f"{misplaced[1]} belongs in broker_transport_options, not in the URL")
     if urls.scheme_of(found[0]) == "sentinel":
         found = [_sentinel(found, given)]
     if not tls:

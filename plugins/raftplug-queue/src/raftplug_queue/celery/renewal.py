@@ -14,18 +14,42 @@ from raftplug.kit.keepalive import clock
 from raftplug_queue.lease import Lease
 
 _LATE: Final = 0.5  # Of the TTL: with less left, the usual renewal is overdue.
+_LOOK_S: Final = 0.1
+_STOP_S: Final = 5.0
 
 
-def start(connect: Callable[[], Client], current: Callable[[], Lease | None]) -> None:
-    """Stand in for the usual renewal until `current` gives None.  The thread has its own event loop and client."""
+class Renewal:
+    """Stands in for the usual renewal of the `current` lease.  The thread has its own event loop and client."""
 
-    def run() -> None:
-        with connect() as client:
-            while (lease := current()) is not None:
-                if not lease.has_ended() and lease.deadline - (sent := clock()) < _LATE * lease.ttl:
-                    with suppress(RaftplugError):
-                        if client.propose({"op": "renew", "lease": lease.id}, lease.ttl / 3):
-                            lease.renewed(sent)
-                time.sleep(lease.ttl / 10)
+    def __init__(self, connect: Callable[[], Client], current: Callable[[], Lease | None]) -> None:
+        self._connect, self._current, self._is_stopping = connect, current, False
+        self._gevent = import_module("gevent")
+        start, lock = import_module("gevent.monkey").get_original("_thread", ["start_new_thread", "allocate_lock"])
+        self._running = lock()
+        self._running.acquire()
+        start(self._run, ())
 
-    import_module("gevent.monkey").get_original("_thread", "start_new_thread")(run, ())
+    def _run(self) -> None:
+        try:
+            with self._connect() as client:
+                while not self._is_stopping:
+                    if (lease := self._current()) and lease.deadline - clock() < _LATE * lease.ttl:
+                        _renew(client, lease)
+                    time.sleep(_LOOK_S)
+        finally:
+            self._gevent.get_hub().destroy()
+            self._running.release()
+
+    def stop(self) -> None:
+        """Wait for the thread's end: greenlets that switch while the interpreter exits crash it."""
+        self._is_stopping = True
+        self._running.acquire(timeout=_STOP_S)
+
+
+def _renew(client: Client, lease: Lease) -> None:
+    sent = clock()
+    with suppress(RaftplugError):
+        if not lease.has_ended() and client.propose(
+            {"op": "renew", "lease": lease.id}, min(lease.ttl / 3, _STOP_S / 2)
+        ):
+            lease.renewed(sent)
