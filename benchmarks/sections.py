@@ -143,15 +143,29 @@ def gateway(smoke: bool) -> Section:
 
 
 def grpc(smoke: bool) -> Section:
-    found = script("etcd_grpc.py", runs=1 if smoke else 3, seconds=0.3 if smoke else 0.8)["calls"]
-    labels = {"per_s": "per second", "server_us": "CPU of the server, µs", "cluster_us": "CPU of the cluster, µs"}
+    found = script("etcd_grpc.py", runs=1 if smoke else 3, seconds=0.3 if smoke else 3)["calls"]
+    loads = {
+        "put": "Put",
+        "put_deadline": "Put with a deadline",
+        "range": "Range",
+        "range_deadline": "Range with a deadline",
+        "renewal": "renewal of a lease",
+        "event": "event, per watcher",
+    }
     rows = []
-    for method in ("Put", "Range"):
-        for what, label in labels.items():
-            ours, *peers = (found[f"{method}.{name}.{what}"] for name in ("raftplug", "etcd", "empty"))
-            beside = [text for each in peers for text in (cell(each), times(ratios(ours, each)))]
-            rows.append([f"{method}, {label}", cell(ours), *beside])
-    return Section(table(["call", "raftplug", "etcd", "ratio", "empty handler", "ratio"], rows))
+    for load, label in loads.items():
+        (ours, theirs), cluster, rate = (
+            [found[f"{load}.{name}.{what}"] for name in ("raftplug", "etcd")]
+            for what in ("server_us", "cluster_us", "per_s")
+        )
+        rows.append(
+            [label, cell(ours), cell(theirs), *(times(ratios(*each)) for each in ((ours, theirs), cluster, rate))]
+        )
+    lost = [f"{found[f'leases.{name}.lost'][0]:.0f}" for name in ("raftplug", "etcd")]
+    return Section(
+        table(["CPU of the server, µs", "raftplug", "etcd", "ratio", "of the whole cluster", "rate"], rows)
+        + f"\n\nOf 10,000 leases of 10 s, kept for 60 s beside a writer, raftplug lost {lost[0]} and etcd {lost[1]}."
+    )
 
 
 def deployment(name: str, smoke: bool) -> Section:

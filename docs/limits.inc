@@ -50,10 +50,10 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 
 | limit | value | beyond it |
 | --- | --- | --- |
-| history | 100,000 revisions; `history_bytes` plus an eighth or one revision | compacted |
+| history | 100,000 revisions, unless `history_bytes` is raised; `history_bytes` plus an eighth or one revision | compacted |
 | `KV.range`, `prefix`, watches, commands | none | pages of 1 MiB |
 | response to one `range` request, txn or `prev_kv` | 8 MiB | `TooLarge` |
-| entries in each list of a txn | 128 | `InvalidArgument` |
+| entries in each list of a txn | 128; in etcd's API, `txn_ops=` | `InvalidArgument` |
 | keys that one txn scans | the whole store plus 100,000 | `InvalidArgument` |
 | text value that grows by `append` | 6 MiB | refused |
 
@@ -88,9 +88,9 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | connections | 10,000, and half of `ulimit -n` | idle ones make room |
 | concurrent requests; streams | 1,000; 10,000 (`requests=`, `streams=`) | 429 |
 | request headers | 64 KiB | refused |
-| request body | 2.25 MiB; 1,000 watch or keepalive requests | 400 |
+| request body | 2.25 MiB, or 1.44 × `max_transition_bytes`; 1,000 watch or keepalive requests | 400 |
 | all request bodies above 32 KiB | 32 MiB | 429 |
-| all unsent responses above 32 KiB | 32 MiB | they wait; readers over 2 s behind 512 KiB/s are disconnected |
+| all unsent responses above 32 KiB | 32 MiB of the last 0.1 s; 256 MiB | they wait; readers over 2 s behind 512 KiB/s are disconnected |
 | range in key order, `/keys`, a watched revision | none | streamed in pages |
 | response to another range, txn or `prev_kv` | 8 MiB | 429 |
 | gauges of a state machine | 1,000 per group; 200 on the page | omitted |
@@ -100,13 +100,15 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 
 | limit | value | beyond it |
 | --- | --- | --- |
-| connections | 12,100, and a sixth of `ulimit -n` | idle ones make room |
+| connections | `requests=` and `streams=` plus 100, and half of `ulimit -n` | idle ones make room |
 | concurrent calls; streams | 2,000; 10,000 (`requests=`, `streams=`) | `RESOURCE_EXHAUSTED` |
-| watches of a node | 100,000 | canceled at creation |
-| request message | 2 MiB | `RESOURCE_EXHAUSTED` |
-| all received requests above 32 KiB | 32 MiB | `RESOURCE_EXHAUSTED` |
-| all unsent responses above 32 KiB | 32 MiB | large ranges and events wait; slow readers are disconnected |
-| range in key order; watched revision without `fragment` | 256 MiB | `RESOURCE_EXHAUSTED` |
+| watches | 100,000 (`watches=`) | canceled at creation |
+| request message | `max_transition_bytes`; 64 KiB if it is compressed, on a stream | refused |
+| all requests above 64 KiB that are being received | 32 MiB | they wait; senders over 2 s behind 512 KiB/s are refused |
+| request headers | 64 KiB | the connection ends |
+| pings, resets, settings and empty frames of a connection | 20,000, then 1,000 per second and two for each response | the connection ends |
+| all unsent responses | as in raftplug-http | |
+| range in key order; watched revision without `fragment` | 256 MiB (`response_bytes=`) | `RESOURCE_EXHAUSTED` |
 | response to another range, txn or `prev_kv` | 8 MiB | `RESOURCE_EXHAUSTED` |
 
 ## raftplug-sqlite

@@ -47,14 +47,14 @@ def seconds(value: Any, what: str = "timeout", *, past: bool = False) -> float |
     return None if number > LONGEST_S else max(number, 0.0)
 
 
-def finite(value: Any, what: str) -> float:
+def finite(value: Any, what: str, most_s: float = LONGEST_S) -> float:
     """The time in seconds, where a limit is required.
 
     Raises:
         InvalidArgument: it is no time above 0, or has no limit.
     """
     number = _number(value)
-    if number is None or not 0 < number <= LONGEST_S:
+    if number is None or not 0 < number <= most_s:
         raise InvalidArgument(f"{what} must be a number of seconds above 0, not {short(value)}")
     return number
 

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from raftplug._util.foreign import short
 from raftplug.apply_context import ApplyContext
-from raftplug.arguments import finite
+from raftplug.arguments import LONGEST_S, finite
 from raftplug.errors import InvalidArgument
 
 __all__ = ["LeaseExists", "Leases", "UnknownLease"]
@@ -86,12 +86,13 @@ class Leases:
         """The ids, in the order of their grants."""
         return iter(self._leases)
 
-    def grant(self, id: Key, ttl: float, at: ApplyContext) -> None:
+    def grant(self, id: Key, ttl: float, at: ApplyContext, *, most_s: float = LONGEST_S) -> None:
         """Create a lease.
 
         Args:
             id: an int, a str or bytes; `at.serial` is unique.
             ttl: the time to live, in seconds.
+            most_s: the longest TTL that is accepted.
             at: the argument of `apply_at`.
 
         Raises:
@@ -101,7 +102,7 @@ class Leases:
         _check(id)
         if id in self._leases:
             raise LeaseExists(f"lease {short(id)} exists already")
-        ttl_us = _microseconds(ttl)
+        ttl_us = _microseconds(ttl, most_s)
         lease = _Lease(id, ttl_us, at.time_us + ttl_us, self._next, {})
         self._leases[id] = self._numbered[self._next] = lease
         self._next += 1
@@ -253,5 +254,5 @@ def _check(key: Any) -> Key:
     return key  # type: ignore[no-any-return]
 
 
-def _microseconds(ttl: Any) -> int:
-    return max(1, round(finite(ttl, "ttl") * 1e6))
+def _microseconds(ttl: Any, most_s: float = LONGEST_S) -> int:
+    return max(1, round(finite(ttl, "ttl", most_s) * 1e6))

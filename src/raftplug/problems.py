@@ -115,8 +115,8 @@ CODES: Final = {
         "Correct the named file, and send the node SIGHUP.",
     ),
     "connections_refused": _Code(
-        "A service or the TCP transport turns new connections away, for lack of file descriptors or of memory.",
-        "Raise the node's limit of open files, or reduce the number of clients.",
+        "A service or the TCP transport turns clients away at a limit, such as that of file descriptors or of calls.",
+        "Raise the limit that the text names, such as the node's limit of open files, or reduce the load.",
     ),
     "address_unreachable": _Code(
         "Another node is connected to this one, but accepts no connections itself, so clients cannot reach it.",

@@ -33,9 +33,6 @@ class Nodes(NodeProcesses):
         words = {id: ["--config", str(file), "--serve", f"etcd://{at}{options}"] for id, at in self.addresses.items()}
         super().__init__("kv", list(words), directory=directory, options=words.get)
 
-    def start(self, id, *options):
-        return super().start(id, *options, TMPDIR=str(self.directory))
-
     def log(self, id="n1"):
         return self.nodes[id].stderr()
 

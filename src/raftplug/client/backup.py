@@ -81,13 +81,17 @@ class Archive:
         file: a path, or a binary stream.
         groups: how many groups it will hold.
         overwrite: whether an existing file is replaced.
+        size_modulo: a divisor of up to 4,096 and a remainder.  A stream with one group is padded to such a size.
 
     Raises:
         InvalidArgument: the file exists, or the block did not back up that many different groups.
     """
 
-    def __init__(self, file: File, groups: int = 1, *, overwrite: bool = False) -> None:
+    def __init__(
+        self, file: File, groups: int = 1, *, overwrite: bool = False, size_modulo: tuple[int, int] | None = None
+    ) -> None:
         self.name = name_of(file, "write")
+        self._size_modulo = size_modulo
         if isinstance(file, str | os.PathLike) and os.path.lexists(file):
             if os.path.exists(file) and not os.path.isfile(file):  # Renaming would replace a device or a pipe.
                 raise InvalidArgument(f"{self.name} is not a regular file: give another name, or stream the backup")
@@ -110,7 +114,7 @@ class Archive:
         elif isinstance(self._file, str | os.PathLike):
             self._writer = Writer(self._file, group, snapshot, self._left)
         else:
-            self._writer = StreamWriter(self._file, self.name)
+            self._writer = StreamWriter(self._file, self.name, self._size_modulo)
             self._writer.begin_group(group, snapshot, self._left)
         return self._writer
 
@@ -137,9 +141,10 @@ class StreamWriter:
         written: the bytes of the current group's snapshot that were written.
     """
 
-    def __init__(self, file: BinaryIO, name: str) -> None:
+    def __init__(self, file: BinaryIO, name: str, size_modulo: tuple[int, int] | None = None) -> None:
         self._file = file
         self._path = name
+        self._size_modulo = size_modulo
         self.written = 0
 
     def begin_group(self, group: str, snapshot: StoredSnapshot, following: int) -> None:
@@ -155,6 +160,10 @@ class StreamWriter:
             "digest": snapshot.digest,
             "made_at_ms": time.time_ns() // 1_000_000,
         }
+        if self._size_modulo is not None:
+            head["padding"] = bytes(256)  # From this length on, its own prefix has a fixed size.
+            size = _HEAD.size + len(codec.encode(head)) + _DIGEST_BYTES + snapshot.size
+            head["padding"] = bytes(256 + (self._size_modulo[1] - size) % self._size_modulo[0])
         data = codec.encode({**head, "following": following} if following else head)
         data = _HEAD.pack(_MAGIC, _VERSION_FOLLOWED if following else _VERSION, len(data)) + data
         self._put(data + _digest(data))

@@ -686,6 +686,11 @@ class Node(forks.OfOneProcess):
         }
 
     @property
+    def settings(self) -> Settings:
+        """The settings that this node runs with."""
+        return self._settings
+
+    @property
     def leader(self) -> Id | None:
         """The id of the first group's leader, as far as this node knows; None if it knows none."""
         return self.leaders()[self.group] if self._loop is not None else None

@@ -1,9 +1,13 @@
 """etcd's gRPC API for the state machine "kv": `raftplug node --machine kv --serve etcd://127.0.0.1:2379`.
 
-server.py   grpcio's server, with rights, limits and errors
-calls.py    etcd's methods, on raftplug_kv.etcd
-bursts.py   holds concurrent calls, so that they form one batch
-relay.py    carries the listener's connections to grpcio
+frames.py       the frames of HTTP/2
+http2.py        a connection, with flow control and bounds
+rpc.py          gRPC on its streams: messages, statuses and deadlines
+messages.py     the message types that aetcd lacks
+maintenance.py  backups and snapshots
+calls.py        etcd's methods, on raftplug_kv.etcd
+probes.py       /version and /health
+server.py       which calls are admitted
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from raftplug import hookimpl
+from raftplug import hookimpl, reading
 from raftplug.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -22,18 +26,23 @@ __all__ = ["raftplug_services"]
 
 
 def _check(url: str) -> Listener:
+    from raftplug_kv.etcd import OPTIONS, limits_of
+
     from raftplug.kit.listener import Listener
 
-    limits = {"requests": 2_000, "streams": 10_000}
-    listener = Listener(url, port=2379, options=limits, alpn="h2")
-    for name in limits:
-        if not 1 <= listener.options[name] <= 1_000_000:
-            raise InvalidArgument(f"etcd option {name} must be from 1 to 1,000,000")
+    options = {"requests": 2_000, "streams": 10_000, "response_bytes": "256MiB", **OPTIONS}
+    listener = Listener(url, port=2379, options=options, alpn="h2")
+    for name in ("requests", "streams"):
+        if listener.options[name] < 1:
+            raise InvalidArgument(f"etcd option {name} must be at least 1")
+    if not 0 < reading.size(listener.options["response_bytes"]) < 1 << 32:
+        raise InvalidArgument("etcd option response_bytes must be above 0, and below 4GiB")
+    limits_of(listener.options)
     return listener
 
 
 async def _serve(node: Node, group: str, url: str) -> None:
-    from raftplug_grpc.server import serve  # Only nodes with this service load grpcio.
+    from raftplug_grpc.server import serve  # Only nodes with this service load protobuf.
 
     await serve(node, group, _check(url))
 

@@ -3,39 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-import math
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from aetcd.rpc import rpc_pb2
-from raftplug_kv.errors import ResponseTooLarge
+from raftplug_kv.errors import KVError, ResponseTooLarge
 from raftplug_kv.etcd import (
+    VERSIONS,
     Backend,
     Budget,
+    Elections,
     Json,
     Pages,
     Responses,
     Watches,
-    checked,
     has_pages,
+    limits_of,
     read,
     read_watch,
     small_answer,
 )
 
-from raftplug import Client, Node
-from raftplug.errors import RaftplugError
+from raftplug import Node, reading
 from raftplug.kit.listener import Listener, Right
+from raftplug_grpc.maintenance import Maintenance
+from raftplug_grpc.messages import TYPES
+from raftplug_grpc.rpc import Call, Method
 
-RESPONSE_BYTES: Final = 256 << 20
-_RENEWALS: Final = 256  # In flight for one stream.
-_MEMBERS_S: Final = 2.0
 _FORM: Final = Responses(lambda value: value)
 _SCALARS: Final = frozenset((bytes, int, bool, str))
+_SERVING, _SERVICE_UNKNOWN = 1, 3
+
+
+class _UnknownService(KVError):
+    code = 5
 
 
 def plain(message: Any) -> Json:
@@ -49,117 +52,193 @@ def _nested(value: Any) -> Any:
     return [each if type(each) in _SCALARS else plain(each) for each in value]
 
 
+def _awaited(work: Callable[[Any], Awaitable[Any]]) -> Callable[[Call, Any], None]:
+    async def run(message: Any) -> Any:
+        return await work(message)
+
+    return lambda call, message: call.run(run(message))
+
+
+def _streamed(work: Callable[..., Any]) -> Callable[..., None]:
+    return lambda call, *message: call.run(work(call, *message))
+
+
+class _Events:
+    """Where a stream's watches get the events that all watchers share."""
+
+    def __init__(self, call: Call) -> None:
+        self.has_room, self._put = call.has_room, call.put
+
+    def encode(self, response: Json) -> bytes:
+        data: bytes = rpc_pb2.WatchResponse(**response).SerializeToString()
+        return data
+
+    def send(self, response: bytes, id: bytes) -> None:
+        self._put(response + id)
+
+
 class Calls:
-    """`methods` has the right and the handler of each method, by its name."""
+    """`methods` has each method by its path."""
 
     def __init__(self, node: Node, group: str, listener: Listener, budget: Budget) -> None:
         self._node, self._group, self._listener = node, group, listener
-        self._backend = backend = Backend(node, group, _FORM, budget)
-        self._pages = Pages(node, group, budget)
-        self._joining, self._listing = asyncio.Semaphore(2), asyncio.Lock()
-        self._urls: dict[Any, str] = {}
-        self._listed_at = -math.inf
-        self.methods: dict[str, tuple[Right, Callable[..., Any]]] = {
+        self._backend = backend = Backend(node, group, _FORM, budget, limits_of(listener.options))
+        self._pages, self._joining = Pages(node, group, budget), asyncio.Semaphore(2)
+        self._response_bytes = reading.size(listener.options["response_bytes"])
+        maintenance, self._elections = Maintenance(node, group, backend), Elections(backend)
+        of_etcd: dict[str, tuple[Right, Callable[..., None]]] = {
             "Range": (Right.READ, self._range),
             "Put": (Right.WRITE, partial(self._ask, "put")),
             "DeleteRange": (Right.WRITE, partial(self._ask, "delete_range")),
             "Txn": (Right.WRITE, partial(self._ask, "txn")),
             "Compact": (Right.WRITE, partial(self._ask, "compact")),
-            "Watch": (Right.READ, self._watch),
+            "Watch": (Right.READ, _streamed(self._watch)),
             "LeaseGrant": (Right.WRITE, partial(self._ask, "lease_grant")),
             "LeaseRevoke": (Right.WRITE, partial(self._ask, "lease_revoke")),
-            "LeaseKeepAlive": (Right.WRITE, self._keepalive),
+            "LeaseKeepAlive": (Right.WRITE, _streamed(self._keepalive)),
             "LeaseTimeToLive": (Right.READ, partial(self._ask, "lease")),
             "LeaseLeases": (Right.READ, partial(self._ask, "leases")),
-            "MemberList": (Right.READ, self._members),
-            "Status": (Right.READ, lambda _: backend.status()),
-            "Alarm": (Right.READ, lambda message: backend.alarm(read("alarm", plain(message)))),
-            "Hash": (Right.READ, lambda _: backend.hash()),
-            "HashKV": (Right.READ, lambda message: backend.hash(message.revision)),
-            "Authenticate": (Right.NONE, lambda message: backend.authenticate(message.password, listener.tokens)),
+            "MemberList": (Right.READ, _streamed(self._members)),
+            "Status": (Right.READ, _awaited(self._status)),
+            "Alarm": (Right.READ, _awaited(lambda message: backend.alarm(read("alarm", plain(message))))),
+            "Hash": (Right.READ, _awaited(lambda _: backend.hash())),
+            "HashKV": (Right.READ, _awaited(lambda message: backend.hash(message.revision))),
+            "Snapshot": (Right.ADMIN, _streamed(maintenance.snapshot)),
+            "Defragment": (Right.ADMIN, _awaited(maintenance.defragment)),
+            "Authenticate": (Right.NONE, _awaited(lambda given: backend.authenticate(given.password, listener.tokens))),
+            "AuthStatus": (Right.READ, _awaited(self._auth_status)),
         }
+        self.methods: dict[bytes, Method] = {}
+        for service in rpc_pb2.DESCRIPTOR.services_by_name.values():
+            for each in (each for each in service.methods if each.name in of_etcd):
+                types = getattr(rpc_pb2, each.input_type.name), getattr(rpc_pb2, each.output_type.name)
+                limit = "streams" if each.server_streaming else "requests"
+                path = f"/{service.full_name}/{each.name}".encode()
+                self.methods[path] = Method(*of_etcd[each.name], *types, limit, each.client_streaming)
+        lock, election, health = "/v3lockpb.Lock", "/v3electionpb.Election", "/grpc.health.v1.Health"
+        for name, right, start, request, response, limit in (
+            (f"{lock}/Lock", Right.WRITE, self._elect("lock"), "Lock", "Lock", "streams"),
+            (f"{lock}/Unlock", Right.WRITE, self._elect("unlock"), "Unlock", "Header", "requests"),
+            (f"{election}/Campaign", Right.WRITE, self._elect("campaign"), "Campaign", "Campaign", "streams"),
+            (f"{election}/Proclaim", Right.WRITE, self._elect("proclaim"), "Proclaim", "Header", "requests"),
+            (f"{election}/Resign", Right.WRITE, self._elect("resign"), "Resign", "Header", "requests"),
+            (f"{election}/Leader", Right.READ, self._elect("leader"), "Leader", "Leader", "requests"),
+            (f"{election}/Observe", Right.READ, _streamed(self._observe), "Leader", "Leader", "streams"),
+            (f"{health}/Check", Right.NONE, self._check_health, "HealthCheck", "HealthCheck", "requests"),
+            (f"{health}/Watch", Right.NONE, _streamed(self._watch_health), "HealthCheck", "HealthCheck", "streams"),
+        ):
+            types = TYPES[f"{request}Request"], TYPES[f"{response}Response"]
+            self.methods[name.encode()] = Method(right, start, *types, limit)
+        self._services = {"", *(path.split(b"/")[1].decode() for path in self.methods)}
 
     def has_leader(self) -> bool:
         """Whether this node knows a leader."""
         return self._node.leaders().get(self._group) is not None
 
-    async def _ask(self, op: str, message: Any) -> Json:
-        found = await self._backend.outcome(op, read(op, plain(message)), message.ByteSize())
-        return _FORM.write(op, checked(found), await self._backend.header())
+    # -- keys and leases -------------------------------------------------------------------------------------------
 
-    async def _range(self, message: Any) -> Json | bytes:
+    def _ask(self, op: str, call: Call, message: Any) -> None:
+        request = read(op, plain(message))
+        self._backend.submit(op, request, partial(self._answer, request, call), size=message.ByteSize())
+
+    def _range(self, call: Call, message: Any) -> None:
         backend, request = self._backend, read("range", plain(message))
         query = partial(small_answer, request) if "range_end" in request or backend.budget.is_tight() else request
-        found = checked(await backend.outcome("range", query, 0, message.serializable))
-        header = await backend.header()
-        if found is not None:
-            return _FORM.write("range", found, header)
+        backend.submit("range", query, partial(self._answer, request, call), is_stale=message.serializable)
+
+    def _answer(self, request: Json, call: Call, found: Any) -> None:
+        if isinstance(found, BaseException):
+            call.fail(found)
+        elif found is None:
+            call.run(self._large_range(request))
+        elif self._backend.refresh_term() is None:
+            call.answer(_FORM.write(request["op"], found, self._backend.own))
+        else:
+            call.run(self._with_header(request["op"], found))
+
+    async def _with_header(self, op: str, found: Json) -> Json:
+        return _FORM.write(op, found, await self._backend.header())
+
+    async def _large_range(self, request: Json) -> Json | bytes:
+        header = await self._backend.header()
         if not has_pages(request):
-            async with backend.budget.turn():
+            async with self._backend.budget.turn():
                 return await asyncio.to_thread(_FORM.write, "range", await self._pages.read(request), header)
         async with self._joining:
             pages, joined = self._pages.pages(request), bytearray()
-            _join(joined, rpc_pb2.RangeResponse(**_FORM.write("range", await anext(pages), header)))
+            self._join(joined, rpc_pb2.RangeResponse(**_FORM.write("range", await anext(pages), header)))
             async for page in pages:
-                _join(joined, rpc_pb2.RangeResponse(kvs=[*map(_FORM.kv, page.get("kvs", ()))], more="more" in page))
+                kvs = [*map(_FORM.kv, page.get("kvs", ()))]
+                self._join(joined, rpc_pb2.RangeResponse(kvs=kvs, more="more" in page))
             return bytes(joined)
 
-    async def _watch(self, messages: AsyncIterator[Any], requires_leader: bool) -> AsyncGenerator[bytes]:
-        watches, joined = Watches(self._backend, requires_leader=requires_leader), bytearray()
-        requests = (read_watch(plain(each)) async for each in messages)
+    def _join(self, joined: bytearray, message: Any) -> None:
+        """Concatenated protobuf messages read as one, with the elements of all their lists."""
+        joined += message.SerializeToString()
+        if len(joined) > self._response_bytes:
+            most = self._response_bytes >> 20
+            raise ResponseTooLarge(f"the response would exceed {most} MiB: use a limit, fragments, or response_bytes=")
+
+    async def _watch(self, call: Call) -> None:
+        requires_leader = call.headers.get(b"hasleader") == b"true"
+        watches, joined = Watches(self._backend, requires_leader=requires_leader, sink=_Events(call)), bytearray()
+        requests = (read_watch(plain(each)) async for batch in call.batches() for each in batch)
         async with aclosing(watches.responses(requests)) as responses, AsyncExitStack() as joining:
             async for response, is_part in responses:
                 if is_part and not joined:
                     await joining.enter_async_context(self._joining)
                 if "canceled" in response:
                     joined.clear()
-                _join(joined, rpc_pb2.WatchResponse(**response))
+                self._join(joined, rpc_pb2.WatchResponse(**response))
                 if not is_part:
                     await joining.aclose()
-                    yield bytes(joined)
+                    call.put(bytes(joined))
                     joined.clear()
+                    await call.drained()
 
-    async def _keepalive(self, messages: AsyncIterator[Any], requires_leader: bool) -> AsyncGenerator[Json]:
-        """Renewals do not wait for each other, as a client sends those of all its leases on one stream."""
-        pending: asyncio.Queue[Any] = asyncio.Queue(_RENEWALS)
-        op = "lease_keepalive"
+    async def _keepalive(self, call: Call) -> None:
+        """A client sends the renewals of all its leases on one stream.  Those that arrive together are one request."""
+        async for batch in call.batches():
+            ids = [each.ID for each in batch]
+            revision, ttls = await self._backend.renewals.renew(ids)
+            header = rpc_pb2.LeaseKeepAliveResponse(**await self._backend.response(revision)).SerializeToString()
+            for id in ids:
+                call.put(header + rpc_pb2.LeaseKeepAliveResponse(ID=id, TTL=ttls[id]).SerializeToString())
+            await call.drained()
 
-        async def submit() -> None:
-            try:
-                async for each in messages:
-                    await pending.put(self._backend.outcome(op, read(op, plain(each))))
-                await pending.put(None)
-            except Exception as error:
-                await pending.put(error)
+    # -- locks and elections ---------------------------------------------------------------------------------------
 
-        reader = asyncio.create_task(submit())
-        try:
-            while (renewal := checked(await pending.get())) is not None:
-                yield _FORM.write(op, checked(await renewal), await self._backend.header())
-        finally:
-            reader.cancel()
+    def _elect(self, op: str) -> Callable[[Call, Any], None]:
+        return _awaited(lambda message: getattr(self._elections, op)(read(op, plain(message))))
 
-    async def _members(self, message: Any) -> Json:
-        async with self._listing:
-            if time.monotonic() - self._listed_at > _MEMBERS_S:
-                self._urls |= await asyncio.to_thread(self._addresses)
-                self._listed_at = time.monotonic()
-        return await self._backend.members(self._urls)
+    async def _observe(self, call: Call, message: Any) -> None:
+        async for leader in self._elections.observe(read("leader", plain(message))):
+            call.put(leader)
+            await call.drained()
 
-    def _addresses(self) -> dict[Any, str]:
-        rows = [self._node.status(self._group)]
-        with suppress(RaftplugError), Client(group=self._group, **self._node.client_options()) as client:
-            rows += client.status(_MEMBERS_S)["nodes"]
-        urls = ((row["id"], urlsplit(str(each.get("url")))) for row in rows for each in row.get("services", ()))
-        return {
-            id: f"{'https' if self._listener.tls else 'http'}://{url.netloc}{'' if url.port else ':2379'}"
-            for id, url in urls
-            if url.scheme == "etcd" and url.hostname not in (None, "0.0.0.0", "::")
-        }
+    # -- the cluster -----------------------------------------------------------------------------------------------
 
+    async def _members(self, call: Call, message: Any) -> Json:
+        if message.linearizable:
+            await self._backend.ask({"op": "status"})
+        local = call.connection.transport.get_extra_info("sockname")
+        return await self._backend.members_of(self._listener, ("etcd",), local)
 
-def _join(joined: bytearray, message: Any) -> None:
-    """Concatenated protobuf messages read as one, with the elements of all their lists."""
-    joined += message.SerializeToString()
-    if len(joined) > RESPONSE_BYTES:
-        raise ResponseTooLarge(f"the response would exceed {RESPONSE_BYTES >> 20} MiB: use a limit, or fragments")
+    async def _status(self, message: Any) -> bytes:
+        found, quota = await self._backend.status(), self._node.settings.max_state_bytes
+        more = TYPES["MoreStatus"](storageVersion=VERSIONS["storage"], dbSizeQuota=quota, downgradeInfo=b"\x08\x00")
+        data: bytes = rpc_pb2.StatusResponse(**found).SerializeToString() + more.SerializeToString()
+        return data
+
+    async def _auth_status(self, message: Any) -> Json:
+        return {"header": await self._backend.header(), "enabled": bool(self._listener.tokens)}
+
+    def _check_health(self, call: Call, message: Any) -> None:
+        """As in etcd, it does not depend on a quorum: a probe that restarts nodes would prolong an outage."""
+        if message.service not in self._services:
+            raise _UnknownService("unknown service")
+        call.answer({"status": _SERVING})
+
+    async def _watch_health(self, call: Call, message: Any) -> None:
+        call.put({"status": _SERVING if message.service in self._services else _SERVICE_UNKNOWN})
+        await asyncio.Event().wait()

@@ -26,11 +26,12 @@ from raftplug import hookimpl
 
 if TYPE_CHECKING:
     from raftplug import Node
+    from raftplug.kit.listener import Listener
 
 __all__ = ["application", "raftplug_services"]
 
 
-def application(node: Node, group: str, tokens: Collection[str] | None = None) -> Any:
+def application(node: Node, group: str, tokens: Collection[str] | None = None, listener: Listener | None = None) -> Any:
     """Return the ASGI application for a group of a node, for a server of your own.
 
     It has no access control and no TLS: each client that reaches it can read and change all keys.
@@ -39,6 +40,7 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None) -
         node: a running node.
         group: the name of a group that runs the state machine "kv".
         tokens: the passwords that `auth/authenticate` accepts, and returns as the token.
+        listener: that of raftplug's own server, which has the limits and the address.
     """
     from raftplug_http import health, metrics, page
     from raftplug_http.buffers import Buffers
@@ -49,8 +51,8 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None) -
     from raftplug_http.routes import Routes
 
     readings = Readings(node, group)
-    cluster, buffers = Cluster(node, group, readings), Buffers()
-    gateway = Gateway(node, group, cluster, tokens or {}, buffers)
+    cluster, buffers = Cluster(node, group, readings), Buffers(listener.turned_away) if listener else Buffers()
+    gateway = Gateway(node, group, cluster, tokens or {}, buffers, listener)
     routes = [
         *gateway.routes(),
         *Keys(node, group, buffers).routes(),
@@ -59,7 +61,7 @@ def application(node: Node, group: str, tokens: Collection[str] | None = None) -
         *health.routes(node, group),
         *page.routes(),
     ]
-    return Routes(routes, buffers)
+    return Routes(routes, buffers, node.settings.max_transition_bytes)
 
 
 @hookimpl

@@ -74,6 +74,8 @@ class Access:
     def enter(self, connection: Connection | None, is_stream: bool = False) -> bool:
         """Count a new request.  Return False if it exceeds the limit."""
         if self._under_way[is_stream] >= self._most[is_stream]:
+            option = "streams" if is_stream else "requests"
+            self.listener.turned_away(f"it has {self._most[is_stream]:,} requests, which {option}= allows")
             return False
         self._under_way[is_stream] += 1
         if connection is not None:

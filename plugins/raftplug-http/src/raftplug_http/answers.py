@@ -7,6 +7,7 @@ import json
 import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from contextvars import ContextVar
 from typing import Any, Final
 
 from raftplug_kv.errors import InvalidRequest, KVError
@@ -30,7 +31,9 @@ Begin = Callable[[bytes, Answered], None]
 
 STATUSES: Final = {2: 500, 3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 501, 14: 503, 16: 401}
 """The HTTP status for each gRPC status code."""
-_MOST_BYTES: Final = 2304 << 10  # Of a request: etcd's 1.5 MiB in base64, and the JSON around it.
+MOST_BYTES: Final = 2304 << 10  # Of a request: etcd's 1.5 MiB in base64, and the JSON around it.
+body_bytes = ContextVar("body_bytes", default=MOST_BYTES)
+"""The limit for the present request, which is higher if `max_transition_bytes` is."""
 _MOST_VALUES: Final = 1_000
 _VALUE: Final = re.compile(r"\S")
 _BODY_S: Final = 30.0
@@ -129,7 +132,7 @@ async def data_of(receive: Channel) -> bytes:
     data: bytes = message.get("body", b"")
     if message.get("more_body"):
         data = await _rest(data, receive)
-    if len(data) > _MOST_BYTES:
+    if len(data) > body_bytes.get():
         raise InvalidRequest("etcdserver: request is too large")
     return data
 
@@ -166,7 +169,7 @@ async def _rest(first: bytes, receive: Channel) -> bytes:
     data, message = bytearray(first), {"more_body": True}
     try:
         async with asyncio.timeout(_BODY_S):
-            while message.get("more_body") and len(data) <= _MOST_BYTES:
+            while message.get("more_body") and len(data) <= body_bytes.get():
                 message = await receive()
                 data += message.get("body", b"")
     except TimeoutError:

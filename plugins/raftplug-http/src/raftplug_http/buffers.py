@@ -7,7 +7,7 @@ from typing import Any
 from raftplug_kv.etcd import SMALL_BYTES, Budget, TooManyRequests
 
 from raftplug.kit.listener import Connection
-from raftplug_http.answers import Application, Channel, Json, Scope
+from raftplug_http.answers import MOST_BYTES, Application, Channel, Json, Scope, body_bytes
 
 
 class Buffers(Budget):
@@ -23,7 +23,9 @@ class Buffers(Budget):
             nonlocal own
             message = await receive()
             size = len(message.get("body", b""))
-            if size and own + size > SMALL_BYTES and self.received + size > self.most_bytes:
+            is_alone = self.received == own and body_bytes.get() > self.most_bytes > MOST_BYTES
+            if size and own + size > SMALL_BYTES and self.received + size > self.most_bytes and not is_alone:
+                self.turned_away("the bodies of concurrent requests exceed their budget")
                 raise TooManyRequests("etcdserver: too many requests")
             own += size
             self.received += size

@@ -12,13 +12,14 @@ from typing import Any, Final
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.etcd import (
     QUERIES,
-    VERSION,
+    VERSIONS,
     Backend,
     Elections,
     Json,
     Watches,
     has_pages,
     is_large,
+    limits_of,
     read_watch,
     small_answer,
 )
@@ -28,7 +29,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from raftplug import Node
 from raftplug.errors import ClusterError, RaftplugError
 from raftplug.kit.batching import nothing
-from raftplug.kit.listener import Right
+from raftplug.kit.listener import Listener, Right
 from raftplug_http import etcd_json
 from raftplug_http.answers import (
     Answered,
@@ -77,10 +78,17 @@ class Gateway:
         cluster: knows the URLs of the other nodes.
         tokens: that clients get for a password that equals one.
         buffers: the budget of large answers.
+        listener: has the limits and the address; None in a server of the user's.
     """
 
     def __init__(
-        self, node: Node, group: str, cluster: Cluster, tokens: Collection[str] = (), buffers: Buffers | None = None
+        self,
+        node: Node,
+        group: str,
+        cluster: Cluster,
+        tokens: Collection[str] = (),
+        buffers: Buffers | None = None,
+        listener: Listener | None = None,
     ) -> None:
         self._buffers = buffers or Buffers()
         self._ranges = Ranges(node, group, self._buffers)
@@ -88,7 +96,10 @@ class Gateway:
         self._tokens = tokens
         self._node = node
         self._group = group
-        self._backend = Backend(node, group, etcd_json.JSON, self._buffers)
+        self._backend = Backend(
+            node, group, etcd_json.JSON, self._buffers, limits_of(listener.options) if listener else None
+        )
+        self._listener = listener
         self._elections = Elections(self._backend)
 
     def routes(self) -> list[Endpoint]:
@@ -160,6 +171,7 @@ class Gateway:
                 raise found
             answer = 200, self._large(request, found) if is_large(found) else self._encoded(request, found)
         except Exception as error:
+            self._buffers.note(error)
             answer = encoded_failure(error)
         answered(*answer)
 
@@ -177,7 +189,12 @@ class Gateway:
         yield body
 
     async def _members(self, request: Request) -> Response:
-        urls = {self._node.id: f"{request.url.scheme}://{request.url.netloc}", **await self._cluster.addresses()}
+        if self._listener is not None:
+            host, port = request.scope["server"]
+            local = (request.url.hostname, request.url.port) if request.url.port else (host, port)
+            schemes = ("https", "http") if self._listener.tls else ("http", "https")
+            return JSONResponse(await self._backend.members_of(self._listener, schemes, local))
+        urls = {**await self._cluster.addresses(), self._node.id: f"{request.url.scheme}://{request.url.netloc}"}
         return JSONResponse(await self._backend.members(urls))
 
     async def _authenticate(self, request: Request) -> Response:
@@ -206,7 +223,7 @@ class Gateway:
             gone.cancel()
 
     async def _version(self, request: Request) -> Response:
-        return JSONResponse({"etcdserver": VERSION, "etcdcluster": VERSION})
+        return JSONResponse(VERSIONS)
 
     async def _health(self, request: Request) -> Response:
         try:

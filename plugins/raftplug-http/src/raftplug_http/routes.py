@@ -15,12 +15,14 @@ from starlette.routing import Route
 
 from raftplug.kit.listener import Right
 from raftplug_http.answers import (
+    MOST_BYTES,
     Answer,
     Begin,
     Channel,
     Pieces,
     Scope,
     Streamed,
+    body_bytes,
     data_of,
     guarded,
     refusal,
@@ -73,7 +75,10 @@ class DirectEndpoint(Endpoint):
 class Routes:
     """An ASGI application.  It serves nothing but its endpoints, so no handler lacks a declared right."""
 
-    def __init__(self, endpoints: Sequence[Endpoint], buffers: Buffers | None = None) -> None:
+    def __init__(
+        self, endpoints: Sequence[Endpoint], buffers: Buffers | None = None, transition_bytes: int = 0
+    ) -> None:
+        self.body_bytes = max(MOST_BYTES, transition_bytes * 36 // 25)  # In base64, with the JSON around it.
         self.buffers = buffers or Buffers()
         self.endpoints = endpoints
         self._starlette = Starlette(routes=endpoints, exception_handlers={405: _wrong_method})
@@ -85,6 +90,7 @@ class Routes:
 
     async def __call__(self, scope: Scope, receive: Channel, send: Channel) -> None:
         """Answer a request."""
+        body_bytes.set(self.body_bytes)
         endpoint = self.find(scope["method"], scope["path"]) if scope["type"] == "http" else None
         if isinstance(endpoint, DirectEndpoint):  # Starlette's middleware would cost more than the request itself.
             response = await endpoint.endpoint(Request(scope, receive))

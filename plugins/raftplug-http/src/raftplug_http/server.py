@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import uvicorn
 from raftplug_kv import KV, Machine
+from raftplug_kv.etcd import OPTIONS, limits_of
 
 from raftplug import urls
 from raftplug.errors import InvalidArgument, RaftplugError
@@ -35,9 +36,10 @@ _FAST_PATH_UVICORN: Final = ("0.58.",)  # protocol.py uses uvicorn's internals: 
 
 def check(url: str) -> Listener:
     """Raise InvalidArgument if the URL, or a file that it names, is invalid.  A node calls it before it starts."""
-    listener = Listener(url, port=_PORT, options=LIMITS, tls_scheme="https")
+    listener = Listener(url, port=_PORT, options=LIMITS | OPTIONS, tls_scheme="https")
     if not listener.options["requests"]:
         raise InvalidArgument("HTTP option requests must be at least 1")
+    limits_of(listener.options)
     if urls.scheme_of(listener.options["advertise"] or url) not in ("http", "https"):
         raise InvalidArgument("HTTP option advertise must be an http:// or https:// URL")
     return listener
@@ -64,7 +66,7 @@ async def serve(node: Node, group: str, url: str) -> None:
     from raftplug_http import application
 
     listener = check(url)
-    routes = application(node, group, listener.tokens)
+    routes = application(node, group, listener.tokens, listener)
     await run(listener, routes, f"serves {_address(url)}", await _not_kv(node, group))
 
 

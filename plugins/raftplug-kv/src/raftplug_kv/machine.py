@@ -26,10 +26,11 @@ from raftplug_kv.traces import Traces
 from raftplug_kv.values import Values, kind
 
 KEPT_REVISIONS: Final = 100_000
-"""After so many further revisions, older versions are compacted."""
+"""After so many further revisions, older versions are compacted, unless `history_bytes` was raised."""
 LEAST_TTL_S: Final = 2
 MOST_TTL_S: Final = 9_000_000_000
 
+_USUAL_HISTORY_BYTES: Final = 64 << 20
 _STEP: Final = KEPT_REVISIONS // 10
 _PROGRESS: Final = 1_000  # After so many revisions a watch gets another cursor, also without events.
 # A running watch is a round trip behind the writers.  This much compacted history stays for it, for this long.
@@ -44,7 +45,8 @@ _COMPACTION: Final = "compaction"  # The topic of all watches: a str, as keys ar
 _CHANGES: Final = ("put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keepalive")
 _TRANSITIONS: Final = frozenset((*values.CHANGES, *_CHANGES, "several"))
 _TRANSITIONS_2: Final = _TRANSITIONS | {"dict", "put_all", "typed"}
-_METHODS: Final = {op: sys.intern(f"_{op}") for op in _TRANSITIONS_2}  # Only interned names hit the method cache.
+_KNOWN: Final = {1: _TRANSITIONS, 2: _TRANSITIONS_2, 3: _TRANSITIONS_2 | {"lease_keepalive_all"}}
+_METHODS: Final = {op: sys.intern(f"_{op}") for op in _KNOWN[3]}  # Only interned names hit the method cache.
 IN_SEVERAL: Final = frozenset(("put", "delete_range", "txn"))
 QUERIES: Final = frozenset(
     ("get", "range", "page", "watch", "lease", "leases", "status", "several", "formats", "dicts", "texts")
@@ -53,9 +55,14 @@ _ASKS: Final = {op: sys.intern(f"_ask_{op}") for op in QUERIES}
 
 
 class Machine(StateMachine):
-    """The state machine "kv": byte keys with revisions, and text keys with plain data.  See docs/kv.md."""
+    """The state machine "kv": byte keys with revisions, and text keys with plain data.  See docs/kv.md.
 
-    version = 2
+    Attributes:
+        salt: tells the cluster and its members from those of others.  It is empty in a store that clients may have
+            known before version 3.
+    """
+
+    version = 3
 
     def __init__(self) -> None:
         self._values = Values()
@@ -64,12 +71,15 @@ class Machine(StateMachine):
         self._time_us = 0  # Of the last entry.
         self._formats = Formats()
         self._version = 1  # At which the group applies.
+        self.salt = ""
         self._grace_ends: int | None = None
         self._sweep_at = 0
         self._visits = 0  # Of the request that is being executed.
 
     def upgraded(self, at: ApplyContext) -> None:
         """Switch to the behaviour and the snapshot layout of the group's new version."""
+        if self._version == 1 and at.version > 2 and self._store.revision == 1 and not self.size():
+            self.salt = at.random().randbytes(8).hex()
         self._version = at.version
 
     def restored(self, at: ApplyContext) -> None:
@@ -88,10 +98,15 @@ class Machine(StateMachine):
         if not at.wall_us and not at.time_us and at.client:  # Logged without time, so by a release with text keys only.
             _op(transition, frozenset(values.CHANGES))
             return self._values.apply(transition)
-        op = _op(transition, _TRANSITIONS if self._version < 2 else _TRANSITIONS_2)
+        op = _op(transition, _KNOWN[self._version])
         if op in values.CHANGES and (op != "put" or type(transition.get("key")) is not bytes):
             return self._values.apply(transition, partial(self._admit, at=at) if self._version >= 2 else None)
-        answer = getattr(self, _METHODS[op])(complete(transition), at)
+        if op == "txn" and self._version > 2 and type(transition.get("most_operations")) is int:
+            request = {**transition}
+            most = request.pop("most_operations")
+            answer = self._txn(complete(request, most), at)
+        else:
+            answer = getattr(self, _METHODS[op])(complete(transition), at)
         self._end(at)
         return answer
 
@@ -230,7 +245,7 @@ class Machine(StateMachine):
             id = random.getrandbits(62 if self._version < 2 else 53)  # Random, so a restore repeats none.
         self._admit(0 if id in self._leases else quota.LEASE_BYTES, at)
         try:
-            self._leases.grant(id, ttl, at)
+            self._leases.grant(id, ttl, at, **({"most_s": MOST_TTL_S} if self._version > 2 else {}))
         except LeaseExists:
             raise errors.LeaseExists from None
         return {"revision": self._store.revision, "id": id, "ttl": ttl}
@@ -245,11 +260,18 @@ class Machine(StateMachine):
 
     def _lease_keepalive(self, request: Request, at: ApplyContext) -> Request:
         """Let a lease begin again.  The answer has its TTL, or 0 if it has ended."""
-        ttl = 0
-        if request["id"] in self._leases:
-            self._leases.renew(request["id"], at)
-            ttl = int(self._leases.ttl(request["id"]))
-        return {"revision": self._store.revision, "id": request["id"], "ttl": ttl}
+        return {"revision": self._store.revision, "id": request["id"], "ttl": self._renew(request["id"], at)}
+
+    def _lease_keepalive_all(self, request: Request, at: ApplyContext) -> Request:
+        if not {int}.issuperset(map(type, request["ids"])):
+            raise errors.InvalidRequest("lease_keepalive_all: ids must be a list of numbers")
+        return {"revision": self._store.revision, "ttls": [self._renew(id, at) for id in request["ids"]]}
+
+    def _renew(self, id: int, at: ApplyContext) -> int:
+        if id not in self._leases:
+            return 0
+        self._leases.renew(id, at)
+        return int(self._leases.ttl(id))
 
     def due(self) -> int | None:
         due, grace = self._leases.due(), self._grace_ends
@@ -352,7 +374,9 @@ class Machine(StateMachine):
             if oldest > max(store.compacted, store.first):
                 self._compact_to(oldest, at)
         if store.revision - store.compacted >= KEPT_REVISIONS + _STEP:
-            oldest = store.ordinal(store.revision) - KEPT_REVISIONS
+            is_raised = self._version > 2 and at.history_bytes > _USUAL_HISTORY_BYTES
+            kept = at.history_bytes // quota.KEY_BYTES if is_raised else KEPT_REVISIONS  # No change costs less.
+            oldest = store.ordinal(store.revision) - kept
             if oldest - store.ordinal(store.compacted) >= _STEP:
                 self._compact_to(store.numbered(oldest), at)
 
@@ -510,7 +534,7 @@ class Machine(StateMachine):
                 "grace_ends": self._grace_ends,
                 "unswept": [self._sweep_at, [*map(list, store.unswept)]],
                 "formats": self._formats.snapshot(),
-            }
+            } | ({"salt": self.salt} if self.salt else {})
         leases = [self._time_us, self._leases.snapshot()]
         return snapshots.State(header, self._values.snapshot(), leases, store.snapshot(split=bool(header)))
 
@@ -524,6 +548,7 @@ class Machine(StateMachine):
         self._sweep_at, unswept = header.get("unswept", (0, ()))
         self._store.unswept += map(tuple, unswept)
         self._version, self._grace_ends = header.get("version", 1), header.get("grace_ends")
+        self.salt = header.get("salt", "")
         self._formats = Formats(*header.get("formats", ()))
         if header:
             self._store.traces = Traces(*header["traces"])
@@ -569,6 +594,7 @@ class Machine(StateMachine):
                 {"op": "compact", "revision": self._store.revision - random.randrange(3)},
                 {"op": "lease_grant", "ttl": random.randrange(4), "id": random.randrange(9)},
                 {"op": "lease_keepalive", "id": lease},
+                {"op": "lease_keepalive_all", "ids": [lease, 99]},
                 {"op": "lease_revoke", "id": lease},
             ]
         )

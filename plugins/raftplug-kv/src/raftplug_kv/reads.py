@@ -185,7 +185,7 @@ def _events(store: Store, watch: Request, first: int, start: int) -> tuple[list[
                     least += len(each) + len(before) - HEAD + _ROW_BYTES
                 if whole and least > 2 * PAGE_BYTES:  # A large revision gets an answer of its own.
                     return found[:whole], [revision]
-                if least > ANSWER_BYTES:
+                if least > ANSWER_BYTES and not watch["fragment"]:
                     raise ResponseTooLarge("the events of one revision exceed 8 MiB: watch with fragments")
         keys += len(store.changed(revision))
         if size >= PAGE_BYTES or number == _MOST_REVISIONS or keys > _MOST_KEYS:

@@ -49,6 +49,7 @@ FIELDS: Final[dict[str, Request]] = {
     "lease_grant": {"id": 0, "ttl": 0},
     "lease_revoke": {"id": 0},
     "lease_keepalive": {"id": 0},
+    "lease_keepalive_all": {"ids": []},
     "lease": {"id": 0, "keys": False, "start": b""},
     "leases": {},
     "watch": {"key": b"", "range_end": b"", "cursor": 0, "no_put": False, "no_delete": False, "fragment": False},
@@ -64,7 +65,7 @@ _COMPARE: Final[Request] = {"key": b"", "range_end": b"", "target": COMPARED, "r
 _IN_TXN: Final = ("range", "put", "delete_range", "txn")
 
 
-def complete(request: Request) -> Request:
+def complete(request: Request, most_operations: int = MOST_OPERATIONS) -> Request:
     """A request with a value for each field.
 
     Raises:
@@ -79,7 +80,7 @@ def complete(request: Request) -> Request:
     if op == "put" and fields["ignore_lease"] and fields["lease"]:
         raise InvalidRequest("etcdserver: lease is provided")
     if op == "txn":
-        _complete_txn(fields, MOST_OPERATIONS)
+        _complete_txn(fields, most_operations)
         _written(fields["success"])
         _written(fields["failure"])
     return fields

@@ -9,14 +9,13 @@ import asyncio
 import errno
 import resource
 import socket
-import time
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from raftplug.problems import LASTS_S
+from raftplug.kit.listener.refusals import Refusals
 
 BACKLOG: Final = 2048
 _EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
@@ -39,6 +38,13 @@ class _Budget:
         used = len(self.open) - spare
         return used >= self.wanted or (files != resource.RLIM_INFINITY and used + self.extra_files >= files // 2)
 
+    def limit(self) -> str:
+        """Which limit applies."""
+        if len(self.open) + 1 >= self.wanted:
+            return f"the node allows {self.wanted:,} connections"
+        files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return f"connections may use half of the {files:,} file descriptors (ulimit -n)"
+
     def make_room(self) -> bool:
         """Drop one connection; False if all are busy.
 
@@ -47,7 +53,9 @@ class _Budget:
         candidates = self.new if not self.idle or len(self.new) > len(self.open) // 4 else self.idle
         if not candidates:
             return False
-        next(iter(candidates)).drop()
+        connection = next(iter(candidates))
+        connection.drop()
+        connection._listening.refusals.add(f"idle connections are closed to make room: {self.limit()}")
         return True
 
 
@@ -139,12 +147,7 @@ class Listening(socket.socket):
         self.budget.wanted += share
         self._share = share
         self._must_yield = False
-        self._refusal = "", 0.0
-
-    def refusal(self) -> str:
-        """Why a connection was not accepted in the last seconds; empty if all were.  Any thread."""
-        reason, until = self._refusal
-        return reason if time.monotonic() < until else ""
+        self.refusals = Refusals(self.getsockname()[1])
 
     def accept(self) -> tuple[socket.socket, Any]:
         """Accept within the budget.  asyncio takes both errors to mean "try again in the next iteration"."""
@@ -155,12 +158,12 @@ class Listening(socket.socket):
             accepted, peer = super().accept()
         except OSError as error:
             if error.errno in _EXHAUSTED:
-                self._refusal = str(error.strerror), time.monotonic() + LASTS_S
+                self.refusals.add(f"it accepts no connections: {error.strerror} (ulimit -n)")
                 self._must_yield = True  # Else asyncio logs it, and plans a retry, once per place in the backlog.
             raise
         self._must_yield = self.budget.is_full()
         if self._must_yield and not self.budget.make_room():
-            self._refusal = "all connections that the node allows are busy", time.monotonic() + LASTS_S
+            self.refusals.add(f"it accepts no connections, since all are busy: {self.budget.limit()}")
             accepted.close()
             raise ConnectionAbortedError
         return Connection(accepted, (accepted.getsockname()[:2], peer[:2]), self), peer

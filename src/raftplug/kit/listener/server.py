@@ -123,9 +123,12 @@ class Listener:
 
     def _problems(self) -> list[Problem]:
         problems = [Problem("reload_failed", f"reload failed: {error}")] if (error := self._reload_error) else []
-        if self._listening is not None and (reason := self._listening.refusal()):
-            problems.append(Problem("connections_refused", f"port {self.port} accepts no connections: {reason}"))
-        return problems
+        return problems + (self._listening.refusals.problems() if self._listening is not None else [])
+
+    def turned_away(self, reason: str) -> None:
+        """Report that a limit has refused or disconnected a client: in the log once a minute, and in `status`."""
+        if self._listening is not None:
+            self._listening.refusals.add(reason)
 
     @contextmanager
     def reloadable(self) -> Iterator[None]:

@@ -3,15 +3,20 @@
 requests.py     etcd's requests as those of the machine
 responses.py    the machine's answers and errors as etcd's
 backend.py      batches, headers, and the maintenance calls
+limits.py       the options that raise limits
+renewals.py     merges the renewals of leases
+addresses.py    the URLs in the member list
 watches.py      a stream of watches
+fanout.py       one reader of events for the watches that have caught up
 elections.py    locks and elections
 ranges.py       ranges of any size
 buffers.py      the memory of large answers
 """
 
-from raftplug_kv.etcd.backend import VERSION, Backend, checked, settle
+from raftplug_kv.etcd.backend import VERSION, VERSIONS, Backend, checked, settle
 from raftplug_kv.etcd.buffers import SMALL_BYTES, Budget, TooManyRequests, is_large
 from raftplug_kv.etcd.elections import Elections
+from raftplug_kv.etcd.limits import OPTIONS, Limits, limits_of
 from raftplug_kv.etcd.ranges import Pages, has_pages, small_answer
 from raftplug_kv.etcd.requests import Json, read, read_watch
 from raftplug_kv.etcd.responses import Responses, code_of, status_of
@@ -19,13 +24,16 @@ from raftplug_kv.etcd.watches import Watches
 from raftplug_kv.machine import QUERIES
 
 __all__ = [
+    "OPTIONS",
     "QUERIES",
     "SMALL_BYTES",
     "VERSION",
+    "VERSIONS",
     "Backend",
     "Budget",
     "Elections",
     "Json",
+    "Limits",
     "Pages",
     "Responses",
     "TooManyRequests",
@@ -34,6 +42,7 @@ __all__ = [
     "code_of",
     "has_pages",
     "is_large",
+    "limits_of",
     "read",
     "read_watch",
     "settle",

@@ -15,16 +15,24 @@ from zlib import crc32
 from raftplug import Node
 from raftplug.errors import ClusterError, RaftplugError, TransitionFailed
 from raftplug.kit.batching import Batcher, Ended, Waits, nothing, reads
+from raftplug.kit.listener import Listener
 from raftplug.problems import problems_in
 from raftplug_kv.errors import InvalidRequest
+from raftplug_kv.etcd.addresses import client_urls
 from raftplug_kv.etcd.buffers import Budget
+from raftplug_kv.etcd.fanout import Fanout
+from raftplug_kv.etcd.limits import Limits
+from raftplug_kv.etcd.renewals import Renewals
 from raftplug_kv.etcd.requests import Json
 from raftplug_kv.etcd.responses import AuthenticationOff, Responses, Unimplemented
 from raftplug_kv.machine import QUERIES
+from raftplug_kv.requests import MOST_OPERATIONS
 from raftplug_kv.together import outcome, several
 
-VERSION: Final = "3.4.31"
-"""The etcd version that is reported to clients.  Kubernetes requests watch progress from this version on."""
+VERSION: Final = "3.6.8"
+"""The etcd version that is reported to clients.  kubeadm requires 3.5.24, and etcd 3.7's Go client 3.6."""
+VERSIONS: Final = {"etcdserver": VERSION, "etcdcluster": "3.6.0", "storage": "3.6.0"}
+"""The answer to GET /version."""
 _STATUS_S: Final = 1.0
 _NUMBER: Final = (1 << 63) - 1
 
@@ -32,8 +40,12 @@ _NUMBER: Final = (1 << 63) - 1
 class Backend:
     """Batches requests to a group that runs "kv", and makes messages in the given `form`."""
 
-    def __init__(self, node: Node, group: str, form: Responses, budget: Budget) -> None:
+    def __init__(self, node: Node, group: str, form: Responses, budget: Budget, limits: Limits | None = None) -> None:
         self.form = form
+        self.limits = limits or Limits()
+        self.renewals = Renewals(partial(node.propose, group=group), node.settings.max_transition_bytes)
+        self.fanout = Fanout(self)
+        self._salt = ""
         self.budget = budget
         self.watches = 0
         self._node = node
@@ -50,7 +62,12 @@ class Backend:
 
     def submit(self, op: str, request: Any, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
         """Call `ended` with the answer of the state machine, or with an error."""
-        if op == "lease":  # The machine knows the time only from entries, so an empty one goes first.
+        if op == "txn" and self.limits.txn_ops > MOST_OPERATIONS and _operations(request) > MOST_OPERATIONS:
+            request["most_operations"] = self.limits.txn_ops
+        if op == "lease_keepalive":
+            id = request.get("id", 0)
+            self.renewals.renew([id]).add_done_callback(lambda done: done.cancelled() or ended(_renewal(id, done)))
+        elif op == "lease":  # The machine knows the time only from entries, so an empty one goes first.
             self._changes.submit({"op": "txn"}, lambda _: self._reads.submit(request, ended, size), size)
         elif op in QUERIES and not is_stale:
             self._reads.submit(request, ended, size)
@@ -103,24 +120,45 @@ class Backend:
             self._catching_up = asyncio.create_task(self._catch_up())
         try:
             status = await asyncio.to_thread(self._node.status, self._group)
+            if not self._salt and status.get("machine_version", 0) > 2:
+                with contextlib.suppress(RaftplugError):
+                    self._salt = await self._node.read_async(_salt_of, group=self._group, consistency="stale")
         except ClusterError:
             if self.own:
                 return
             raise
-        self._status, self._looked_at = status, time.monotonic() if may_cache else -math.inf
+        self._status, self._looked_at = (
+            status,
+            time.monotonic() if may_cache and not self._is_founding(status) else -math.inf,
+        )
         # Clients such as Patroni shun a node whose term is below one they have seen, and a restore sets terms back.
         epoch = status.get("epoch") or 0
         self.own = {
-            "cluster_id": self.form.scalar(_number(f"{self._group}/{epoch}" if epoch else self._group)),
-            "member_id": self.form.scalar(_number(self._node.id)),
+            "cluster_id": self.form.scalar(self._number(f"{self._group}/{epoch}" if epoch else self._group)),
+            "member_id": self.form.scalar(self._number(self._node.id)),
             "raft_term": self.form.scalar(epoch + status["term"]),
         }
+
+    def _is_founding(self, status: Json) -> bool:
+        """Whether the group is new, and may be about to get its own ids."""
+        return status.get("machine_version", 1) == 1 and not status["sizes"].get("state")
+
+    def _number(self, name: Any) -> int:
+        """An id as etcd has it: a number of 63 bits."""
+        return int.from_bytes(blake2b(f"{self._salt}{name}".encode(), digest_size=8).digest()) & _NUMBER
+
+    async def members_of(self, listener: Listener, schemes: Collection[str], local: Any) -> Json:
+        """Return `members`, with the URLs that lead to the service of `listener`, which a client reached at `local`."""
+        await self._refresh()
+        found = client_urls(self._status.get("addresses", {}), str(self._node.id), listener, schemes, local)
+        ids = *self._status["voters"], *self._status.get("learners", ())
+        return await self.members({id: found[str(id)] for id in ids if str(id) in found})
 
     async def members(self, urls: Mapping[Any, str]) -> Json:
         """Return the voters and learners, each with its URL if known."""
         header, learners = await self.header(), self._status.get("learners", ())
         members = [
-            self.form.fields({"ID": _number(id), "name": str(id), "isLearner": id in learners})
+            self.form.fields({"ID": self._number(id), "name": str(id), "isLearner": id in learners})
             | {"peerURLs": [], "clientURLs": [urls[id]] if id in urls else []}
             for id in (*self._status["voters"], *learners)
         ]
@@ -150,7 +188,7 @@ class Backend:
             dbSizeInUse=sizes.get("state", 0),
             isLearner=self._node.id in status.get("learners", ()),
             errors=["etcdserver: no leader", *errors] if leader is None else errors,
-        ) | {"leader": self.form.scalar(0 if leader is None else _number(leader))}
+        ) | {"leader": self.form.scalar(0 if leader is None else self._number(leader))}
 
     async def alarm(self, request: Json) -> Json:
         """Report NOSPACE while the state is at its quota.  The alarm clears by itself, so disarming has no effect."""
@@ -189,9 +227,22 @@ def checked(found: Any) -> Any:
     return found
 
 
-def _number(name: Any) -> int:
-    """An id as etcd has it: a number of 63 bits."""
-    return int.from_bytes(blake2b(str(name).encode(), digest_size=8).digest()) & _NUMBER
+def _salt_of(machine: Any) -> str:
+    return str(getattr(machine, "salt", ""))
+
+
+def _renewal(id: int, done: asyncio.Future[Any]) -> Any:
+    if (error := done.exception()) is not None:
+        return error
+    revision, ttls = done.result()
+    return {"revision": revision, "id": id, "ttl": ttls[id]}
+
+
+def _operations(txn: Json) -> int:
+    """At least what counts towards the limit of a txn."""
+    requests = [*txn.get("success", ()), *txn.get("failure", ())]
+    own = max(len(txn.get(name, ())) for name in ("compare", "success", "failure"))
+    return own + max((_operations(each) for each in requests if each["op"] == "txn"), default=0)
 
 
 def _has_small_answer(transition: Json) -> bool:

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, Final
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
 
+from raftplug.errors import Overloaded, TooLarge
 from raftplug.kit.listener import Connection
-from raftplug_kv.errors import KVError
+from raftplug_kv.errors import KVError, ResponseTooLarge
 
 SMALL_BYTES: Final = 32 << 10
 """A body up to this size never waits, and is never refused for lack of memory."""
 _ELEMENT_BYTES: Final = 16
 _POLL_S: Final = 0.02
+_FRESH_S: Final = 0.1  # After so long a response counts as not taken at once.
+_SLOW: Final = 8
 
 
 class TooManyRequests(KVError):
@@ -23,13 +27,25 @@ class TooManyRequests(KVError):
     code = 8
 
 
+class _Answer(NamedTuple):
+    connection: Connection | None
+    size: int
+    since: float
+    sent: Callable[[], int] | None
+
+
 class Budget:
-    """A memory budget: beyond it, large requests are refused and large responses wait.
+    """A memory budget: beyond it, large requests are refused or wait, and large responses wait.
+
+    A response that its client does not take at once holds up no other.  Those have room of their own, and when that is
+    used up, the clients that have fallen behind are disconnected.
+
+    Args:
+        turned_away: is told whenever a limit turns a client away.
 
     Attributes:
-        most_bytes: the budget of each direction.
-        patience_s, least_rate: while responses wait, a reader is disconnected if it falls `patience_s` behind
-            `least_rate`.
+        most_bytes: the budget of each direction.  Responses that are not taken at once may have eight times as much.
+        patience_s, least_rate: a client has fallen behind if it is `patience_s` behind `least_rate`.
         received, unsent: the bytes in use.
     """
 
@@ -37,10 +53,16 @@ class Budget:
     patience_s = 2.0
     least_rate = 512 << 10
 
-    def __init__(self) -> None:
+    def __init__(self, turned_away: Callable[[str], None] = lambda reason: None) -> None:
+        self.turned_away = turned_away
         self.received = self.unsent = 0
-        self._deadlines: dict[object, tuple[Connection, float]] = {}
+        self._answers: dict[object, _Answer] = {}  # The oldest comes first.
         self._turn = asyncio.Lock()
+
+    def note(self, error: BaseException) -> None:
+        """Report an error that a client gets, if a limit has caused it."""
+        if isinstance(error, Overloaded | ResponseTooLarge | TooLarge):
+            self.turned_away(str(error))
 
     def is_busy(self) -> bool:
         """Whether `turn` would wait for another answer."""
@@ -48,18 +70,34 @@ class Budget:
 
     def is_tight(self) -> bool:
         """Whether `turn` would wait, for another answer or for room."""
-        return self.is_busy() or self.unsent >= self.most_bytes
+        return self.is_busy() or self._is_full()
+
+    def _is_full(self) -> bool:
+        if self.unsent < self.most_bytes or len(self._answers) < 2:
+            return False
+        answers, fresh = self._answers.values(), time.monotonic() - _FRESH_S
+        recent = sum(each.size for each in takewhile(lambda each: each.since > fresh, reversed(answers)))
+        return recent >= self.most_bytes or self.unsent - max(each.size for each in answers) > _SLOW * self.most_bytes
+
+    def enforce(self) -> None:
+        """Disconnect clients that have fallen behind, the oldest first, as far as their responses exceed the room."""
+        excess, now = self.unsent - _SLOW * self.most_bytes, time.monotonic()
+        for connection, size, since, sent in list(self._answers.values()) if excess > 0 else ():
+            if connection and now > since + self.patience_s + (sent() if sent else size) / self.least_rate:
+                connection.drop()
+                self.turned_away("a client that does not take its large response was disconnected")
+                if (excess := excess - size) <= 0:
+                    break
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """Wait for room to build one large chunk of a response, which must be sent right after the block."""
         async with self._turn:
             await asyncio.sleep(0)  # Small requests go first.
-            while self.unsent >= self.most_bytes:
-                for connection, deadline in self._deadlines.values():
-                    if deadline < time.monotonic():
-                        connection.drop()
+            self.enforce()
+            while self._is_full():
                 await asyncio.sleep(_POLL_S)
+                self.enforce()
             yield
 
     async def room_for(self, answer: Any) -> None:
@@ -69,17 +107,18 @@ class Budget:
                 pass
 
     @contextmanager
-    def sending(self, connection: Connection | None, size: int) -> Iterator[None]:
-        """Count bytes until the socket has taken them."""
+    def sending(
+        self, connection: Connection | None, size: int, sent: Callable[[], int] | None = None
+    ) -> Iterator[None]:
+        """Count bytes until the socket has taken them.  `sent` tells how many it has taken so far."""
         self.unsent += size
         answer = object()  # With HTTP/2 a connection carries several.
-        if connection is not None:
-            self._deadlines[answer] = connection, time.monotonic() + self.patience_s + size / self.least_rate
+        self._answers[answer] = _Answer(connection, size, time.monotonic(), sent)
         try:
             yield
         finally:
             self.unsent -= size
-            self._deadlines.pop(answer, None)
+            del self._answers[answer]
 
 
 def is_large(answer: Any) -> bool:

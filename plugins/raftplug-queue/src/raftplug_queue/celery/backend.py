@@ -193,7 +193,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
     # -- chords ----------------------------------------------------------------------------------------------------
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        """A header with groups in it is stored, since the callback gets their results as lists.  A lazy one stays so."""
+        """A header with groups is stored, since the callback gets their results as lists.  A lazy one stays lazy."""
         members = header_result_args[1]
         if type(members) in (list, tuple) and any(isinstance(each, GroupResult) for each in members):
             self.app.GroupResult(*header_result_args).save(backend=self)

@@ -47,7 +47,8 @@ def check(url: str) -> Listener:
 
 async def serve(node: Node, group: str, url: str) -> None:
     """Serve until the node stops."""
-    listener, buffers = check(url), Buffers()
+    listener = check(url)
+    buffers = Buffers(listener.turned_away)
     statements = Statements(node, group, buffers)
     transfers = Transfers(node, group, reading.size(listener.options["max_load"]))
     members = Members(node, group, "https" if listener.tls else "http")

@@ -1,0 +1,62 @@
+"""`etcdctl snapshot save` and `defrag`, as raftplug's backup and snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import Callable
+from typing import Any, Final
+
+from aetcd.rpc import rpc_pb2
+from raftplug_kv.etcd import VERSION, Backend, Json
+
+from raftplug import Client, Node
+from raftplug.client.backup import Archive
+from raftplug_grpc.messages import TYPES
+from raftplug_grpc.rpc import Call
+
+_BLOB_BYTES: Final = 256 << 10
+_SIZE: Final = 512, 32  # etcd's clients take a file of another size, modulo 512, for one without its checksum.
+_SNAPSHOT_S: Final = 600.0
+
+
+class Maintenance:
+    """One of them works at a time."""
+
+    def __init__(self, node: Node, group: str, backend: Backend) -> None:
+        self._node, self._group, self._backend = node, group, backend
+        self._working = asyncio.Lock()
+        self._work: asyncio.Future[None] | None = None
+
+    async def _with_client(self, work: Callable[[Client], object]) -> None:
+        def run() -> None:
+            with Client(group=self._group, **self._node.client_options()) as client:
+                work(client)
+
+        async with self._working:
+            if self._work is not None:  # That of a cancelled call may go on.
+                await asyncio.wait([self._work])
+            self._work = asyncio.ensure_future(asyncio.to_thread(run))
+            self._work.add_done_callback(lambda done: done.cancelled() or done.exception())
+            await asyncio.shield(self._work)
+
+    async def defragment(self, message: Any) -> Json:
+        """Make a snapshot on this node, which frees its log."""
+        await self._with_client(lambda client: client.snapshot(self._node.id, _SNAPSHOT_S))
+        return {"header": await self._backend.header()}
+
+    async def snapshot(self, call: Call, message: Any) -> None:
+        """Send a backup of the group.  It goes through a temporary file, so that a slow client holds nothing else."""
+        with tempfile.TemporaryFile(prefix="raftplug-") as file:
+            await self._with_client(lambda client: _save(client, file))
+            left, more = file.tell(), TYPES["MoreSnapshot"](version=VERSION).SerializeToString()
+            file.seek(0)
+            while blob := await asyncio.to_thread(file.read, _BLOB_BYTES):
+                left -= len(blob)
+                call.put(rpc_pb2.SnapshotResponse(remaining_bytes=left, blob=blob).SerializeToString() + more)
+                await call.drained()
+
+
+def _save(client: Client, file: Any) -> None:
+    with Archive(file, size_modulo=_SIZE) as archive:
+        client.backup(archive)

@@ -1,0 +1,106 @@
+"""etcd's plain HTTP routes on the gRPC port, in HTTP/1.1 and HTTP/2: /version, /health, /livez and /readyz."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from http import HTTPStatus
+from typing import Any, Final
+
+from raftplug_kv.etcd import VERSIONS
+
+from raftplug import Node
+from raftplug.errors import RaftplugError
+from raftplug.kit.batching import nothing
+from raftplug_grpc.http2 import Connection, Stream, block
+
+_HEAD_BYTES: Final = 8 << 10
+_REQUEST_S: Final = 30.0
+_READ_S: Final = 5.0
+
+
+class Probes:
+    """They need no token, as those of raftplug-http.  Concurrent ones share a read."""
+
+    def __init__(self, node: Node, group: str) -> None:
+        self._node, self._group = node, group
+        self._reads: dict[bool, asyncio.Task[str]] = {}
+
+    async def answer(self, method: bytes, target: bytes) -> tuple[int, str, bytes]:
+        """Status, content type and body."""
+        path, _, query = target.partition(b"?")
+        if path not in (b"/version", b"/health", b"/livez", b"/readyz"):
+            return 404, "text/plain", b"this port serves etcd's gRPC API; raftplug-http has its JSON gateway\n"
+        if method not in (b"GET", b"HEAD"):
+            return 405, "text/plain", b"use GET\n"
+        if path == b"/version":
+            return 200, "application/json", json.dumps(VERSIONS).encode()
+        is_local = path == b"/livez" or b"serializable=true" in query.split(b"&")
+        if is_local not in self._reads or self._reads[is_local].done():
+            self._reads[is_local] = asyncio.create_task(self._obstacle(is_local))
+        reason = await asyncio.shield(self._reads[is_local])
+        if path != b"/health":
+            return 503 if reason else 200, "text/plain", f"{reason or 'ok'}\n".encode()
+        found = {"health": "false" if reason else "true", "reason": reason}
+        return 503 if reason else 200, "application/json", json.dumps(found, separators=(",", ":")).encode()
+
+    async def _obstacle(self, is_local: bool) -> str:
+        try:
+            level: Any = "stale" if is_local else "linearizable"
+            await self._node.read_async(nothing, group=self._group, consistency=level, timeout=_READ_S)
+        except RaftplugError as error:
+            return str(error)
+        return ""
+
+
+class Probe(Stream):
+    """A request in HTTP/2."""
+
+    def __init__(self, connection: Connection, id: int, probes: Probes, method: bytes, target: bytes) -> None:
+        super().__init__(connection, id)
+        self._task = asyncio.create_task(self._answer(probes, method, target))
+
+    async def _answer(self, probes: Probes, method: bytes, target: bytes) -> None:
+        status, kind, body = await probes.answer(method, target)
+        self.head = block([(":status", str(status)), ("content-type", kind)])
+        if method != b"HEAD":
+            self.send(body)
+        self.end()
+
+    def on_close(self) -> None:
+        self._task.cancel()
+
+
+class Http1(asyncio.Protocol):
+    """One request in HTTP/1.1."""
+
+    def __init__(self, probes: Probes) -> None:
+        self._probes, self._head = probes, b""
+        self._task: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self._timer = asyncio.get_running_loop().call_later(_REQUEST_S, transport.abort)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._timer.cancel()
+
+    def data_received(self, data: bytes) -> None:
+        if self._task is None:
+            self._head += data
+            if not self._head[:1].isupper():  # Such as TLS on a port without it.
+                self._transport.abort()
+            elif b"\r\n\r\n" in self._head or b"\n\n" in self._head or len(self._head) > _HEAD_BYTES:
+                self._task = asyncio.create_task(self._answer(*(*self._head.split(None, 2), b"")[:2]))
+
+    async def _answer(self, method: bytes, target: bytes) -> None:
+        status, kind, body = await self._probes.answer(method, target)
+        lines = (
+            f"HTTP/1.1 {status} {HTTPStatus(status).phrase}",
+            f"content-type: {kind}",
+            f"content-length: {len(body)}",
+        )
+        head = "\r\n".join((*lines, "connection: close", "", "")).encode()
+        if not self._transport.is_closing():
+            self._transport.write(head if method == b"HEAD" else head + body)
+            self._transport.close()

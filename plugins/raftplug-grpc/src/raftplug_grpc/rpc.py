@@ -1,0 +1,387 @@
+"""gRPC on HTTP/2's streams: messages, statuses and deadlines, and the memory that calls take."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+import zlib
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import ExitStack
+from functools import lru_cache
+from struct import Struct
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+
+from google.protobuf.message import DecodeError
+from raftplug_kv.errors import InvalidRequest, KVError
+from raftplug_kv.etcd import SMALL_BYTES, Budget, status_of
+
+from raftplug.errors import RaftplugError
+from raftplug.kit.listener import Connection as Socket
+from raftplug.kit.listener import Right
+from raftplug_grpc import frames
+from raftplug_grpc.frames import WINDOW
+from raftplug_grpc.http2 import Connection, Headers, Stream, block
+
+DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, INTERNAL = 4, 8, 12, 13
+_logger = logging.getLogger("raftplug.grpc")
+_PREFIX: Final = Struct(">BI")  # Whether a message is compressed, and its size.
+_HEAD: Final = block([(":status", "200"), ("content-type", "application/grpc")])
+_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_WINDOW_BITS: Final = {b"gzip": 31, b"deflate": 15}
+_BACKLOG_BYTES: Final = 1 << 20  # Of a stream's responses, beyond which it takes no more.
+_REQUEST_S: Final = 30.0  # For the message of a call that has only one.
+_SWEEP_S: Final = 0.1
+
+
+@lru_cache(64)
+def _status(code: int, text: str) -> bytes:
+    message = quote(text[:1000], safe="".join(map(chr, range(32, 127))).replace("%", ""), errors="replace")
+    return block([("grpc-status", str(code)), *[("grpc-message", message)] * bool(text)])
+
+
+_OK: Final = _status(0, "")
+
+
+class Method(NamedTuple):
+    """Attributes:
+    start: takes the call and its message; or only the call, if `takes_many`.
+    limit: the option of the service that counts it, "requests" or "streams".
+    """
+
+    right: Right
+    start: Callable[..., None]
+    request: Any
+    response: Any
+    limit: str = "requests"
+    takes_many: bool = False
+
+
+class Traffic:
+    """What the calls of a service share.  A message beyond a stream's window is received once the budget has room.
+
+    Attributes:
+        free: how many more calls each limit admits.
+        watched: the calls that may be late.
+    """
+
+    def __init__(self, budget: Budget, free: dict[str, int], message_bytes: int) -> None:
+        self.budget, self.free, self.message_bytes = budget, free, message_bytes
+        self.watched: dict[Call, None] = {}
+        self._waiting: dict[Call, int] = {}
+        self._is_sweeping = False
+
+    def watch(self, call: Call) -> None:
+        """Look at a call from time to time, until it closes."""
+        self.watched[call] = None
+        if not self._is_sweeping:
+            self._is_sweeping = True
+            asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep)
+
+    def _sweep(self) -> None:
+        now = time.monotonic()
+        for call in [each for each in self.watched if each.due <= now]:
+            call.check(now, bool(self._waiting))
+        self.budget.enforce()
+        self._is_sweeping = bool(self.watched)
+        if self._is_sweeping:
+            asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep)
+
+    def reserve(self, call: Call, size: int) -> None:
+        """Have `call.reserved` called, in order of arrival."""
+        self._waiting[call] = size
+        self._grant()
+
+    def release(self, call: Call, size: int) -> None:
+        """Give back what a call has reserved, or waits for."""
+        self._waiting.pop(call, None)
+        self.budget.received -= size
+        self._grant()
+
+    def _grant(self) -> None:
+        budget = self.budget
+        while self._waiting:
+            call, size = next(iter(self._waiting.items()))
+            if budget.received and budget.received + size > budget.most_bytes:
+                return
+            del self._waiting[call]
+            budget.received += size
+            call.reserved(size)
+
+
+class Call(Stream):
+    """A call that was admitted.  It counts against its limit until its handler has ended."""
+
+    due = math.inf
+    """When `check` has something to look at."""
+    _deadline = _request_until = math.inf
+    _partial: bytearray | None = None
+    _inbox: list[Any] | None = None
+    _task: asyncio.Task[None] | None = None
+    _changed: asyncio.Future[None] | None = None
+    _drained: asyncio.Future[None] | None = None
+    _unsent: ExitStack | None = None
+    _held = _reserved = 0  # The bytes of the messages in the inbox, and those of the budget.
+    _reserved_at = 0.0
+    _has_started = _has_head = _has_ended = _is_reserving = False
+
+    def __init__(
+        self, connection: Connection, id: int, headers: Headers, method: Method, traffic: Traffic, socket: Socket | None
+    ) -> None:
+        super().__init__(connection, id)
+        self.headers, self.method, self.socket, self._traffic = headers, method, socket, traffic
+        traffic.free[method.limit] -= 1
+        if socket is not None and method.right:  # A call without a token does not protect its connection.
+            socket.begin()
+        now = time.monotonic()
+        if (timeout := headers.get(b"grpc-timeout")) and timeout[:-1].isdigit() and len(timeout) < 10:
+            self._deadline = now + int(timeout[:-1]) * _UNITS.get(timeout[-1:], math.inf)
+        if method.takes_many:
+            self._inbox, self._has_started = [], True
+            method.start(self)
+        else:
+            self._request_until = now + _REQUEST_S
+        self.due = min(self._deadline, self._request_until)
+        if self.due < math.inf:
+            traffic.watch(self)
+
+    def check(self, now: float, is_crowded: bool) -> None:
+        """End the call if it is late."""
+        budget, received = self._traffic.budget, len(self._partial or b"")
+        if now >= self._deadline:
+            self.fail_with(DEADLINE_EXCEEDED, "context deadline exceeded")
+            self._cancel()
+        elif self._reserved and received:
+            if is_crowded and now > self._reserved_at + budget.patience_s + received / budget.least_rate:
+                budget.turned_away("a client sends a large request too slowly, and others wait")
+                self.fail_with(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+        elif not (self._has_started or self._is_reserving) and now >= self._request_until:
+            self.fail_with(DEADLINE_EXCEEDED, f"the request did not arrive within {_REQUEST_S:.0f} s")
+        else:
+            self.due = self._deadline if self._has_started else self.due
+
+    # -- the request -----------------------------------------------------------------------------------------------
+
+    def on_data(self, data: bytes) -> None:
+        if self.trailers is not None or (self._has_started and self._inbox is None):
+            return
+        buffer: bytes | bytearray = data
+        if self._partial is not None:
+            self._partial += data
+            buffer = self._partial
+        at = size = 0
+        while at + 5 <= len(buffer):
+            is_compressed, size = _PREFIX.unpack_from(buffer, at)
+            if size > self._traffic.message_bytes:
+                self._too_large(size)
+                return
+            if (end := at + 5 + size) > len(buffer):
+                break
+            message, at, size = bytes(buffer[at + 5 : end]), end, 0
+            if not self._receive(message, is_compressed):
+                self._partial = None
+                return
+        if at or self._partial is None:
+            self._partial = bytearray(buffer[at:]) if at < len(buffer) else None
+        if self.credit < WINDOW // 2 or size > WINDOW // 2:
+            self._invite()
+
+    def _invite(self) -> None:
+        """Keep the window open, as far as the messages before are taken."""
+        if self.trailers is not None or self.is_closed:
+            return
+        received = len(self._partial or b"")
+        size = 5 + _PREFIX.unpack_from(self._partial)[1] if self._partial and received >= 5 else 0
+        if size > WINDOW and not (self._reserved or self._is_reserving or self._held):
+            self._is_reserving = True
+            self._traffic.reserve(self, size)
+        room = max(WINDOW, 0 if self._held else self._reserved) - self._held - received
+        if room - self.credit >= WINDOW // 4 or self.credit < min(room, max(1, size - received)):
+            self.allow(room - self.credit)
+
+    def reserved(self, size: int) -> None:
+        """The budget has room for the message that is on its way."""
+        self._reserved, self._reserved_at, self._is_reserving, self.due = size, time.monotonic(), False, 0.0
+        self._traffic.watch(self)
+        self._invite()
+
+    def _release(self) -> None:
+        if self._reserved or self._is_reserving:
+            size, self._reserved, self._is_reserving = self._reserved, 0, False
+            self._traffic.release(self, size)
+
+    def _too_large(self, size: int) -> None:
+        most = self._traffic.message_bytes
+        self._traffic.budget.turned_away("a request is larger than max_transition_bytes")
+        self.fail_with(RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {most})")
+
+    def _receive(self, data: bytes, is_compressed: int) -> bool:
+        """Returns whether more messages are wanted."""
+        try:
+            held = 5 + len(data)
+            if is_compressed:
+                if (bits := _WINDOW_BITS.get(self.headers.get(b"grpc-encoding", b""))) is None:
+                    self.fail_with(UNIMPLEMENTED, "the only compressions are gzip and deflate")
+                    return False
+                most = self._traffic.message_bytes if self._inbox is None else WINDOW
+                if len(data := zlib.decompressobj(bits).decompress(data, most + 1)) > most:
+                    self._too_large(len(data))
+                    return False
+            message = self.method.request.FromString(data)
+        except (DecodeError, zlib.error):
+            self.fail(InvalidRequest(f"the message is not a valid {self.method.request.__name__}"))
+            return False
+        if self._inbox is not None:
+            self._inbox.append(message)
+            self._held += held
+            _wake(self._changed)
+            return True
+        self._has_started = True
+        try:
+            self.method.start(self, message)
+        except Exception as error:
+            self.fail(error)
+        return False
+
+    def on_end(self) -> None:
+        if self._partial is not None or not self._has_started:
+            self.fail_with(INTERNAL, "the request ends before its message does")
+        _wake(self._changed)
+
+    async def batches(self) -> AsyncIterator[list[Any]]:
+        """The messages that have arrived since the last batch was taken."""
+        while self._inbox or not self.has_request:
+            if not self._inbox:
+                self._changed = asyncio.get_running_loop().create_future()
+                await self._changed
+                continue
+            batch, self._inbox, held, self._held = self._inbox, [], self._held, 0
+            if held >= self._reserved:
+                self._release()
+            self._invite()
+            yield batch
+
+    # -- the response ----------------------------------------------------------------------------------------------
+
+    def put(self, response: Any) -> None:
+        """Queue a message: its bytes, or its fields."""
+        if self.trailers is None:
+            data = response if type(response) is bytes else self.method.response(**response).SerializeToString()
+            if not self._has_head:
+                self.head, self._has_head = _HEAD, True
+            if len(data) > SMALL_BYTES:
+                self.send(_PREFIX.pack(0, len(data)))
+                self.send(data)
+            else:
+                self.send(_PREFIX.pack(0, len(data)) + data)
+
+    def has_room(self) -> bool:
+        """Whether the client keeps up."""
+        return self.queued < _BACKLOG_BYTES
+
+    async def drained(self) -> None:
+        """Wait until little is left to send."""
+        while self.queued > SMALL_BYTES:
+            self._count_unsent()
+            self._drained = asyncio.get_running_loop().create_future()
+            await self._drained
+
+    def _count_unsent(self) -> None:
+        if self._unsent is None:
+            self._unsent, before = ExitStack(), self.sent
+            sending = self._traffic.budget.sending(self.socket, self.queued, lambda: self.sent - before)
+            self._unsent.enter_context(sending)
+            self._traffic.watch(self)
+
+    def on_sent(self) -> None:
+        if self.trailers is not None:
+            self._count_unsent()
+        elif self.queued <= SMALL_BYTES:
+            self._forget_unsent()
+            _wake(self._drained)
+
+    def _forget_unsent(self) -> None:
+        if self._unsent is not None:
+            self._unsent.close()
+            self._unsent = None
+
+    def answer(self, response: Any) -> None:
+        """End the call with its only message."""
+        self.put(response)
+        self._finish(_OK)
+        if self.queued > SMALL_BYTES:
+            self._count_unsent()
+
+    def fail(self, error: BaseException) -> None:
+        """End the call with etcd's status for an error."""
+        if isinstance(error, KVError | RaftplugError):
+            text, code = status_of(error)
+            self._traffic.budget.note(error)
+            self.fail_with(code, text)
+        else:
+            _logger.error("%s has failed", self.headers[b":path"].decode(), exc_info=error)
+            self.fail_with(INTERNAL, "internal error: see the node's log")
+
+    def fail_with(self, code: int, text: str) -> None:
+        """End the call with a status."""
+        self._partial, self.due = None, math.inf
+        self._finish(_status(code, text))
+
+    def _finish(self, status: bytes) -> None:
+        self.end(status if self._has_head else _HEAD + status)
+        self._leave()
+
+    def _leave(self) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._traffic.free[self.method.limit] += 1
+            self._release()
+
+    def run(self, work: Coroutine[Any, Any, Any]) -> None:
+        """Let a task go on with the call.  What it returns, unless None, is the only message."""
+
+        def ended(task: asyncio.Task[Any]) -> None:
+            if task.cancelled():
+                self._leave()
+            elif (error := task.exception()) is not None:
+                self.fail(error)
+            elif task.result() is None:
+                self._finish(_OK)
+            else:
+                self.answer(task.result())
+            self._task = None
+
+        self._task = asyncio.create_task(work)
+        self._task.add_done_callback(ended)
+        if self.is_closed:
+            self._task.cancel()
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        if self.queued:  # The status would wait behind them.
+            self.connection.reset(self.id, frames.CANCEL)
+
+    def on_close(self) -> None:
+        self._traffic.watched.pop(self, None)
+        self._forget_unsent()
+        if self.socket is not None and self.method.right:
+            self.socket.end()
+        if self._task is not None:
+            self._task.cancel()
+        elif not self._has_started:
+            self._leave()
+
+
+def refused(connection: Connection, id: int, code: int, text: str) -> Stream:
+    """The answer to a call whose message is never read."""
+    stream = Stream(connection, id)
+    stream.end(_HEAD + _status(code, text))
+    return stream
+
+
+def _wake(waiter: asyncio.Future[None] | None) -> None:
+    if waiter is not None and not waiter.done():
+        waiter.set_result(None)

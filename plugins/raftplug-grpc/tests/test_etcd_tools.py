@@ -1,0 +1,198 @@
+"""What etcd's tools rely on beside keys: ids, members, probes, locks, backups, and limits that can be raised."""
+
+import json
+import queue
+import random
+import shutil
+import subprocess
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from aetcd import rpc
+from etcd_nodes import Stubs, etcdctl, nodes
+from raftplug_grpc.messages import TYPES
+from raftplug_kv.etcd.addresses import client_urls
+from test_grpc_calls import put, refusal, watching
+
+from raftplug.kit.listener import Listener
+from support.processes import invoke, succeeded
+from support.waiting import wait_until
+
+pytestmark = [pytest.mark.process, pytest.mark.server]
+MOST, LEAST = (1 << 63) - 1, -(1 << 63)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with nodes() as found:
+        yield found
+
+
+@pytest.fixture
+def etcd(cluster):
+    return Stubs(cluster.address)
+
+
+def call(etcd, path, request, response, streams=False, **fields):
+    make = etcd.channel.unary_stream if streams else etcd.channel.unary_unary
+    method = make(path, lambda message: message.SerializeToString(), TYPES[f"{response}Response"].FromString)
+    return method(TYPES[f"{request}Request"](**fields), timeout=60)
+
+
+def test_probes_answer_on_the_same_port(cluster, etcd):
+    def get(path):
+        with urllib.request.urlopen(f"http://{cluster.address}{path}", timeout=60) as response:
+            return response.read()
+
+    assert json.loads(get("/version"))["etcdserver"] == etcd.Status(rpc.StatusRequest()).version
+    assert (json.loads(get("/health"))["health"], get("/livez"), get("/readyz")) == ("true", b"ok\n", b"ok\n")
+    assert call(etcd, "/grpc.health.v1.Health/Check", "HealthCheck", "HealthCheck").status == 1
+    assert refusal(call, etcd, "/grpc.health.v1.Health/Check", "HealthCheck", "HealthCheck", service="x")[0] == 5
+
+
+@pytest.mark.skipif(not shutil.which("nghttp"), reason="nghttp is not installed")
+def test_nghttp2_takes_padding_continuation_and_tiny_windows(cluster, etcd, tmp_path):
+    put(etcd, b"nghttp", bytes(100_000))
+    request = rpc.RangeRequest(key=b"nghttp").SerializeToString()
+    (tmp_path / "body").write_bytes(b"\0" + len(request).to_bytes(4) + request)
+    words = "nghttp --padding=200 --continuation --window-bits=10 --connection-window-bits=12 --header-table-size=0"
+
+    def run(path, *more):
+        return subprocess.check_output([*words.split(), *more, f"http://{cluster.address}{path}"], timeout=60)
+
+    answer = run("/etcdserverpb.KV/Range", "-H", "content-type: application/grpc", "-d", tmp_path / "body")
+    assert rpc.RangeResponse.FromString(answer[5:]).kvs[0].value == bytes(100_000)
+    assert run("/livez", "-m3") == b"ok\n" * 3
+
+
+def test_locks_and_elections_are_services(etcd):
+    one, two = (etcd.LeaseGrant(rpc.LeaseGrantRequest(TTL=600)).ID for _ in range(2))
+    held = call(etcd, "/v3lockpb.Lock/Lock", "Lock", "Lock", name=b"l", lease=one)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(call, etcd, "/v3lockpb.Lock/Lock", "Lock", "Lock", name=b"l", lease=two)
+        wait_until(lambda: etcd.Range(rpc.RangeRequest(key=b"l/", range_end=b"l0")).count == 2, "the second key")
+        assert not waiting.done()
+        call(etcd, "/v3lockpb.Lock/Unlock", "Unlock", "Header", key=held.key)
+        assert waiting.result().key == b"l/%x" % two
+    path = "/v3electionpb.Election/"
+    leader = call(etcd, path + "Campaign", "Campaign", "Campaign", name=b"e", lease=one, value=b"1").leader
+    seen = call(etcd, path + "Observe", "Leader", "Leader", True, name=b"e")
+    assert next(seen).kv.value == b"1"
+    call(etcd, path + "Proclaim", "Proclaim", "Header", leader=leader, value=b"2")
+    assert next(seen).kv.value == call(etcd, path + "Leader", "Leader", "Leader", name=b"e").kv.value == b"2"
+    call(etcd, path + "Resign", "Resign", "Header", leader=leader)
+    assert refusal(call, etcd, path + "Leader", "Leader", "Leader", name=b"e") == (2, "election: no leader")
+    seen.cancel()
+
+
+def test_the_extreme_values_of_etcd_are_accepted(etcd):
+    ids = [etcd.LeaseGrant(rpc.LeaseGrantRequest(ID=id, TTL=9_000_000_000)).ID for id in (MOST, LEAST, -1)]
+    assert [each.TTL for each in etcd.LeaseKeepAlive(rpc.LeaseKeepAliveRequest(ID=id) for id in ids)] == [9 * 10**9] * 3
+    assert etcd.LeaseTimeToLive(rpc.LeaseTimeToLiveRequest(ID=LEAST)).TTL > 8 * 10**9
+    assert etcd.LeaseGrant(rpc.LeaseGrantRequest(TTL=LEAST)).TTL == 2
+    with watching(etcd, key=b"x", start_revision=MOST, watch_id=MOST), watching(etcd, key=b"x", watch_id=LEAST) as now:
+        etcd.Put(rpc.PutRequest(key=b"x", lease=LEAST), timeout=99_999_999)
+        assert next(now).watch_id == LEAST
+    bounds = {"min_mod_revision": LEAST, "max_mod_revision": MOST, "max_create_revision": MOST}
+    for limit in (MOST, LEAST):
+        for more in ({}, bounds, {"sort_target": "MOD", "sort_order": "ASCEND"}):
+            assert (
+                etcd.Range(rpc.RangeRequest(key=b"x", range_end=b"y", limit=limit, revision=LEAST, **more)).count == 1
+            )
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_each_watcher_gets_its_events_once_and_in_order_whether_it_keeps_up_or_not(cluster, etcd, seed):
+    draw, prefix, log = random.Random(seed), b"fan%d/" % seed, []
+    first, streams, watches = put(etcd, b"other") + 1, [], {}
+    for _ in range(3):
+        requests = queue.SimpleQueue()
+        streams.append((requests, Stubs(cluster.address).Watch(iter(requests.get, None), timeout=100)))
+    for id in range(1, 60):
+        key = prefix + draw.choice((b"", b"a", b"ab", b"b"))
+        end = draw.choice((b"", b"\0", key[:-1] + bytes([key[-1] + 1]), prefix + b"c"))
+        start, filters = draw.randint(first, first + len(log) + 2), draw.choice(([], [], ["NOPUT"]))
+        options = {"key": key, "range_end": end, "start_revision": start, "filters": filters, "fragment": id % 2}
+        watches[id] = options
+        streams[id % 3][0].put(rpc.WatchRequest(create_request={"watch_id": id, **options}))
+        key = prefix + draw.choice((b"a", b"ab", b"b"))
+        if draw.random() < 0.8:
+            log.append((put(etcd, key, bytes(draw.choice((1, 1, 1, 300_000)))), key, 0))
+        elif (deleted := etcd.DeleteRange(rpc.DeleteRangeRequest(key=key))).deleted:
+            log.append((deleted.header.revision, key, 1))
+    last = [put(etcd, b"a") for _ in range(3)][-1]
+    seen = {id: [] for id in watches}
+    for requests, stream in streams:
+        requests.put(rpc.WatchRequest(progress_request={}))
+        while (response := next(stream)).watch_id != -1:
+            seen[response.watch_id] += [(each.kv.mod_revision, each.kv.key, each.type) for each in response.events]
+        assert response.header.revision >= last
+        stream.cancel()
+        requests.put(None)
+    for id, each in watches.items():
+        end = {b"": each["key"] + b"\0", b"\0": b"\xff"}.get(each["range_end"], each["range_end"])
+        wanted = [event for event in log if event[0] >= each["start_revision"] and each["key"] <= event[1] < end]
+        assert seen[id] == [event for event in wanted if event[2] or not each["filters"]], each
+
+
+def test_the_member_list_leads_to_the_same_service_of_each_member():
+    addresses = {
+        "n1": ["http://a:1", "etcd://a:2379", "etcd://0.0.0.0:2380"],
+        "n2": ["etcd://b:2380", "etcd://b:2379"],
+        "n3": ["etcd://c:5", "etcd://c:6"],
+        "n4": ["etcd://d:2379"],
+    }
+    listener = Listener("etcd://0.0.0.0:2380?insecure=yes")
+    found = client_urls(addresses, "n1", listener, ("etcd",), ("10.0.0.1", 2380))
+    assert found == {"n1": "http://10.0.0.1:2380", "n2": "http://b:2380", "n3": "http://c:6"}
+
+
+@pytest.mark.slow
+def test_a_new_cluster_has_its_own_ids_and_keeps_them_and_its_absent_members(etcd):
+    def members(stubs):
+        answer = stubs.MemberList(rpc.MemberListRequest(), wait_for_ready=True, timeout=60)
+        return answer.header.cluster_id, [(each.ID, *each.clientURLs) for each in answer.members]
+
+    with nodes(3) as other:
+        wait_until(lambda: other.client.status()["machine_version"] == 3, "the group's version")
+        stubs = Stubs(other.address)
+        wait_until(lambda: all(len(each) == 2 for each in members(stubs)[1]), "the addresses")
+        before = members(stubs)
+        assert before[0] != members(etcd)[0] and before[1][0][0] != members(etcd)[1][0][0]
+        other.kill("n3")
+        other.kill("n1")
+        other.start("n1")
+        Stubs(other.address).Put(rpc.PutRequest(key=b"a"), wait_for_ready=True, timeout=60)
+        assert members(Stubs(other.address)) == before
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcd is not installed")
+def test_etcdctl_saves_a_backup_that_restores_and_defragments(cluster, etcd, tmp_path):
+    put(etcd, b"saved", bytes(700_000))
+    assert "Snapshot saved" in etcdctl(cluster.address, f"snapshot save {tmp_path}/file")
+    assert (tmp_path / "file").stat().st_size % 512 == 32
+    succeeded(
+        invoke("restore", str(tmp_path / "file"), "--data-dir", str(tmp_path / "n1"), "--id", "n1", "--peers", "n1")
+    )
+    assert "Finished defragmenting" in etcdctl(cluster.address, "defrag")
+
+
+@pytest.mark.slow
+def test_options_and_settings_raise_the_limits_and_a_refusal_is_told():
+    options, settings = "?txn_ops=1000&watches=1&progress_interval=100ms", "max_transition_bytes = 8000000"
+    with nodes(options=options, settings=settings) as cluster:
+        etcd, value = Stubs(cluster.address), bytes(7 << 20)
+        puts = [{"request_put": {"key": b"%d" % number}} for number in range(1001)]
+        assert etcd.Txn(rpc.TxnRequest(success=puts[:1000])).succeeded
+        assert "too many operations" in refusal(etcd.Txn, rpc.TxnRequest(success=puts))[1]
+        with watching(etcd, key=b"big", progress_notify=True, prev_kv=True) as stream:
+            assert not next(stream).events
+            for _ in range(2):
+                put(etcd, b"big", value)
+                assert next(each for each in stream if each.events).events[0].kv.value == value
+            assert etcd.Range(rpc.RangeRequest(key=b"big")).kvs[0].value == value
+            stream.send(create_request={"key": b"a"})
+            assert next(each for each in stream if each.created).canceled
+        assert "watches=" in cluster.log() and "watches=" in str(cluster.client.status()["nodes"][0]["problems"])

@@ -1,0 +1,282 @@
+"""HTTP/2 and gRPC's framing, on a transport in memory."""
+
+import asyncio
+import gzip
+import time
+
+import hpack
+import pytest
+from aetcd import rpc
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from raftplug_grpc import frames as f
+from raftplug_grpc import http2
+from raftplug_grpc.frames import frame
+from raftplug_grpc.rpc import Call, Method, Traffic
+from raftplug_kv.etcd import Budget
+
+from raftplug.kit.listener import Right
+
+quick = settings(max_examples=60, derandomize=True, deadline=None)
+
+
+def echo(call, message):
+    call.answer(message.SerializeToString())
+
+
+async def echo_all(call):
+    async for batch in call.batches():
+        for each in batch:
+            call.put(each.SerializeToString())
+        await call.drained()
+
+
+METHODS = {
+    b"/one": Method(Right.READ, echo, rpc.PutRequest, None),
+    b"/never": Method(Right.READ, lambda call, _: call.run(asyncio.Event().wait()), rpc.PutRequest, None),
+    b"/many": Method(Right.READ, lambda call: call.run(echo_all(call)), rpc.PutRequest, None, "streams", True),
+}
+
+
+def message(size, fill=b"x"):
+    data = rpc.PutRequest(value=fill * size).SerializeToString()
+    return b"\0" + len(data).to_bytes(4) + data
+
+
+class Peer:
+    """The service, the transport, and a client that checks flow control."""
+
+    most_streams = 50
+
+    def __init__(self, window=f.WINDOW, traffic=None):
+        self.reasons, self.is_closed = [], False
+        self.traffic = traffic or Traffic(Budget(self.reasons.append), {"requests": 99, "streams": 99}, 1 << 20)
+        self.turned_away, self.encoder, self.decoder = self.reasons.append, hpack.Encoder(), hpack.Decoder()
+        self.data, self.headers, self.resets, self.goaway, self.pings = {}, {}, {}, None, 0
+        self.window, self.credit, self.room = window, {0: f.WINDOW}, {0: f.WINDOW}
+        self.connection = http2.Connection(self)
+        self.connection.connection_made(self)
+        self.send(f.PREFACE + frame(f.SETTINGS, 0, 0, f.SETTING.pack(f.INITIAL_WINDOW_SIZE, window)))
+
+    def open(self, connection, id, headers):
+        return Call(connection, id, headers, METHODS.get(headers[b":path"], METHODS[b"/one"]), self.traffic, None)
+
+    def is_closing(self):
+        return self.is_closed
+
+    def close(self):
+        self.is_closed = True
+
+    abort = close
+
+    def write(self, data):
+        while data:
+            word, _, id = f.HEAD.unpack_from(data)
+            kind, payload, data = word & 0xFF, data[9 : 9 + (word >> 8)], data[9 + (word >> 8) :]
+            assert len(payload) == word >> 8 <= f.FRAME_BYTES
+            if kind == f.DATA:
+                self.data[id] = self.data.get(id, b"") + payload
+                for each in (0, id):
+                    self.room[each] = self.room.get(each, f.MOST) - len(payload)
+            elif kind == f.HEADERS:
+                self.headers.setdefault(id, {}).update(self.decoder.decode(payload))
+            elif kind == f.WINDOW_UPDATE:
+                self.credit[id] = self.credit.get(id, 0) + int.from_bytes(payload)
+            elif kind == f.RST_STREAM:
+                self.resets[id] = int.from_bytes(payload)
+            elif kind == f.GOAWAY:
+                self.goaway = int.from_bytes(payload[4:8])
+            self.pings += kind == f.PING
+
+    def send(self, data, cut=1 << 30):
+        for start in range(0, len(data), cut):
+            self.connection.data_received(data[start : start + cut])
+
+    def begin(self, id, path="/one", cut=1 << 30, pieces=1 << 14, **more):
+        self.credit[id], self.room[id] = f.WINDOW, self.window
+        more = [(name.replace("_", "-"), value) for name, value in more.items()]
+        block = self.encoder.encode([(":method", "POST"), (":path", path), *more])
+        parts = [block[start : start + pieces] for start in range(0, len(block), pieces)]
+        for number, part in enumerate(parts, 1):
+            self.send(
+                frame(f.CONTINUATION if number > 1 else f.HEADERS, f.END_HEADERS * (number == len(parts)), id, part),
+                cut,
+            )
+
+    def upload(self, id, data, size=f.FRAME_BYTES, padding=0, cut=1 << 30):
+        """Send what the windows allow, and return the rest."""
+        while (
+            data and (room := min(self.credit[0], self.credit[id], size + bool(padding) + padding, f.FRAME_BYTES)) > 0
+        ):
+            pads = padding if room > padding + 1 else 0
+            count = room - pads - bool(pads)
+            part, data = data[:count], data[count:]
+            payload = bytes([pads]) + part + bytes(pads) if pads else part
+            self.credit[0], self.credit[id] = self.credit[0] - len(payload), self.credit[id] - len(payload)
+            self.send(frame(f.DATA, f.PADDED * bool(pads) | f.END_STREAM * (not data), id, payload), cut)
+        return data
+
+    def allow(self, id, size):
+        self.room[id] += size
+        self.send(frame(f.WINDOW_UPDATE, 0, id, size.to_bytes(4)))
+
+    def status(self, id):
+        return self.headers.get(id, {}).get("grpc-status")
+
+
+async def settle():
+    for _ in range(8):
+        await asyncio.sleep(0)
+
+
+@quick
+@given(
+    st.lists(
+        st.lists(st.sampled_from([0, 1, 300, 40_000, 65_526, 70_000, 300_000]), min_size=1, max_size=3), max_size=4
+    ),
+    st.sampled_from([0, 7, f.WINDOW, 1 << 20]),
+    st.sampled_from([1000, f.FRAME_BYTES]),
+    st.sampled_from([0, 1, 255]),
+    st.sampled_from([997, 1 << 30]),
+    st.sampled_from([1, 1 << 14]),
+)
+def test_messages_arrive_whole_within_the_windows_however_they_are_framed(calls, window, size, padding, cut, pieces):
+    async def run():
+        peer = Peer(window)
+        peer.traffic.budget.most_bytes = 100_000
+        sent = {2 * n + 1: b"".join(message(each, b"%d" % n) for each in sizes) for n, sizes in enumerate(calls)}
+        for id, sizes in zip(sent, calls, strict=True):
+            peer.begin(id, "/one" if len(sizes) == 1 else "/many", cut=1, pieces=pieces)
+        left = dict(sent)
+        for _ in range(400):
+            left = {id: peer.upload(id, data, size, padding, cut) for id, data in left.items()}
+            await settle()
+            assert min(peer.room.values()) >= 0
+            if not (running := [id for id in sent if peer.status(id) is None]):
+                break
+            for id in (0, *running):
+                peer.allow(id, 30_000)
+        assert (peer.data, peer.goaway, peer.resets) == (sent, None, {})
+        assert_nothing_is_held(peer)
+
+    asyncio.run(run())
+
+
+def assert_nothing_is_held(peer):
+    traffic = peer.traffic
+    assert (traffic.budget.received, traffic.budget.unsent, traffic.watched, peer.connection.streams) == (0, 0, {}, {})
+    assert traffic.free == {"requests": 99, "streams": 99}
+
+
+BLOCKS = [hpack.Encoder().encode([(":method", "POST"), (":path", path)]) for path in ("/one", "/many", "/never")]
+PAYLOADS = st.sampled_from(
+    [*BLOCKS, message(3), message(70_000)[:9000], bytes(4), b"\0\0\0\1", bytes(8), b"\x7f\xff\xff\xff"]
+)
+FRAMES = st.builds(
+    frame,
+    st.sampled_from([0, 0, 0, 1, 1, 1, 3, 8, *range(11)]),
+    st.sampled_from([0, 1, 4, 4, 4, 5, 8, 0x2C]),
+    st.sampled_from([0, 1, 1, 1, 2, 3, 3, 5]),
+    PAYLOADS | st.binary(max_size=12),
+)
+
+
+@settings(quick, max_examples=300)
+@given(st.lists(FRAMES, max_size=12), st.integers(1, 100))
+def test_any_frames_get_an_answer_or_an_error_and_leave_nothing_behind(some, cut):
+    async def run():
+        peer = Peer()
+        peer.begin(1, "/many")
+        for each in some:
+            peer.send(each, cut)
+            await asyncio.sleep(0)
+        peer.send(frame(f.PING, 0, 0, bytes(8)))
+        await settle()
+        assert peer.pings or peer.is_closed
+        peer.connection.connection_lost(None)
+        await settle()
+        assert_nothing_is_held(peer)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("data", "code"),
+    [
+        (f.HEAD.pack((f.FRAME_BYTES + 1) << 8, 0, 1), f.FRAME_SIZE_ERROR),
+        (frame(f.DATA, 0, 9, b"x"), f.PROTOCOL_ERROR),
+        (frame(f.HEADERS, f.END_HEADERS, 2, BLOCKS[0]), f.PROTOCOL_ERROR),
+        (frame(f.HEADERS, f.END_HEADERS | f.PADDED, 1, b"\x05ab"), f.PROTOCOL_ERROR),
+        (frame(f.HEADERS, f.END_HEADERS, 1, b"\xfe"), f.COMPRESSION_ERROR),
+        (frame(f.HEADERS, 0, 1, b"") + frame(f.PING, 0, 0, bytes(8)), f.PROTOCOL_ERROR),
+        (frame(f.HEADERS, 0, 1, b"") + frame(f.CONTINUATION, 0, 1, bytes(1 << 14)) * 5, f.ENHANCE_YOUR_CALM),
+        (frame(f.HEADERS, 0, 1, b"") + frame(f.CONTINUATION, 0, 1, b"") * 25_000, f.ENHANCE_YOUR_CALM),
+        (frame(f.PING, f.ACK, 0, bytes(8)) * 25_000, f.ENHANCE_YOUR_CALM),
+        (frame(f.HEADERS, 4, 1, BLOCKS[0]) + frame(f.RST_STREAM, 0, 1, bytes(4)) * 25_000, f.ENHANCE_YOUR_CALM),
+        (frame(f.WINDOW_UPDATE, 0, 0, f.MOST.to_bytes(4)), f.FLOW_CONTROL_ERROR),
+        (frame(f.SETTINGS, 0, 0, f.SETTING.pack(f.MAX_FRAME_SIZE, 1)), f.PROTOCOL_ERROR),
+    ],
+    ids=lambda each: str(each if type(each) is int else len(each)),
+)
+def test_a_fault_ends_the_connection_with_its_code(data, code, monkeypatch):
+    async def run():
+        peer = Peer()
+        peer.send(data)
+        assert (peer.goaway, peer.is_closed, bool(peer.reasons)) == (code, True, code == f.ENHANCE_YOUR_CALM)
+
+    monkeypatch.setattr(http2, "_IDLE_FRAMES_PER_S", 0)
+    asyncio.run(run())
+
+
+def test_streams_messages_and_deadlines_are_bounded():
+    async def run():
+        peer = Peer()
+        for id in range(1, 103, 2):
+            peer.begin(id, "/never", grpc_timeout="1n" if id == 1 else "1H")
+        peer.upload(3, message(2 << 20)[:100])
+        peer.upload(5, message(10)[:-1])
+        peer.send(frame(f.DATA, 0, 7, message(100_000)[:5]) + frame(f.DATA, 0, 7, bytes(1 << 14)) * 6)
+        peer.send(frame(f.DATA, 0, 7, bytes(1 << 14)))
+        peer.traffic._sweep()
+        await settle()
+        assert [peer.status(id) for id in (1, 3, 5)] == ["4", "8", "13"]
+        assert (peer.resets[7], peer.resets[101]) == (f.FLOW_CONTROL_ERROR, f.REFUSED_STREAM)
+
+    asyncio.run(run())
+
+
+def test_a_block_that_is_repeated_means_what_the_table_holds_now():
+    async def run():
+        peer = Peer()
+        for id, value in zip(range(1, 99, 2), "aaabbb", strict=False):
+            peer.begin(id, token=value)
+            assert peer.connection.streams[id].headers[b"token"] == value.encode()
+
+    asyncio.run(run())
+
+
+def test_a_compressed_request_is_read_within_the_limit():
+    async def run():
+        peer = Peer()
+        for id, size in ((1, 10), (3, 2 << 20)):
+            peer.begin(id, grpc_encoding="gzip")
+            data = gzip.compress(message(size)[5:])
+            peer.upload(id, b"\1" + len(data).to_bytes(4) + data)
+        await settle()
+        assert (peer.data[1], peer.status(3)) == (message(10), "8")
+
+    asyncio.run(run())
+
+
+def test_a_stalled_upload_makes_room_for_one_that_waits():
+    async def run():
+        slow = Peer()
+        slow.traffic.budget.most_bytes, other = 100_000, Peer(traffic=slow.traffic)
+        for peer in (slow, other):
+            peer.begin(1)
+            peer.send(frame(f.DATA, 0, 1, message(90_000)[:5]))
+        slow.connection.streams[1].check(time.monotonic() + 3, True)
+        await settle()
+        assert (slow.status(1), other.credit[1] > 90_000, len(slow.reasons)) == ("8", True, 1)
+
+    asyncio.run(run())

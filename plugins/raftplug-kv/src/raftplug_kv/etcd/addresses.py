@@ -1,0 +1,48 @@
+"""The URLs in the member list, which must lead a client back to the service that it has asked."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+from urllib.parse import SplitResult, urlsplit
+
+from raftplug import urls
+from raftplug.kit.listener import Listener
+
+_ANY: Final = ("0.0.0.0", "::")
+
+
+def client_urls(
+    addresses: Mapping[str, list[str]], own_id: str, listener: Listener, schemes: Collection[str], local: Any
+) -> dict[str, str]:
+    """The URL of each member that has one, by the text of its id.
+
+    Args:
+        addresses: the URLs of each member's services, also while it is down.
+        own_id: this node.
+        listener: the service that was asked.
+        schemes: those of its kind.
+        local: the address at which the client has reached it.
+    """
+    own = urlsplit(listener.options["advertise"] or urls.build(next(iter(schemes)), listener.host, listener.port))
+    served = {id: [url for url in map(urlsplit, each) if url.scheme in schemes] for id, each in addresses.items()}
+    ours = [url.netloc for url in served.get(own_id, ())]
+    found = {own_id: own}
+    for id, theirs in served.items():
+        if id == own_id:
+            continue
+        # Of several services, that on the same port; else the one at the same place in the node's list.
+        fitting = [url for url in theirs if url.port == own.port]
+        if not fitting and len(theirs) == len(ours) and own.netloc in ours:
+            fitting = [theirs[ours.index(own.netloc)]]
+        if fitting and fitting[0].hostname not in _ANY:
+            found[id] = fitting[0]
+    if own.hostname in _ANY:
+        found[own_id] = urlsplit(urls.build(own.scheme, *local[:2]))
+    return {id: _for_clients(url, listener) for id, url in found.items()}
+
+
+def _for_clients(url: SplitResult, listener: Listener) -> str:
+    if url.scheme.startswith("http"):
+        return url.geturl()
+    return f"{'https' if listener.tls else 'http'}://{url.netloc}{'' if url.port else ':2379'}"

@@ -1,0 +1,36 @@
+"""The options that the gateway and the gRPC service have for what etcd's flags can raise."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from raftplug import reading
+from raftplug.errors import InvalidArgument
+from raftplug_kv.requests import MOST_OPERATIONS
+
+OPTIONS: Final[dict[str, Any]] = {"watches": 100_000, "txn_ops": MOST_OPERATIONS, "progress_interval": ""}
+"""The options of a service's URL, with their defaults."""
+
+
+class Limits(NamedTuple):
+    """The values of `OPTIONS`.  A `progress_s` of 0 leaves the default."""
+
+    watches: int = OPTIONS["watches"]
+    txn_ops: int = MOST_OPERATIONS
+    progress_s: float = 0.0
+
+
+def limits_of(options: Mapping[str, Any]) -> Limits:
+    """Read the options of a listener.
+
+    Raises:
+        InvalidArgument: one is out of range.
+    """
+    if options["watches"] < 1 or not MOST_OPERATIONS <= options["txn_ops"] < 1 << 63:
+        raise InvalidArgument(f"service option watches must be at least 1, and txn_ops at least {MOST_OPERATIONS}")
+    try:
+        progress_s = reading.duration(options["progress_interval"] or "0")
+    except InvalidArgument as error:
+        raise InvalidArgument(f"service option progress_interval: {error}") from None
+    return Limits(options["watches"], options["txn_ops"], progress_s and max(progress_s, 0.1))

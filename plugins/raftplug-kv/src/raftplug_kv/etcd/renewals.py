@@ -1,0 +1,59 @@
+"""`Renewals`: the renewals of leases that arrive during one commit are the next one, with each lease once."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Any, Final
+
+from raftplug import Future
+from raftplug.errors import TransitionFailed
+
+Renewed = tuple[int, dict[int, int]]
+"""The revision, and the TTL of each lease, which is 0 if it has ended."""
+_ID_BYTES: Final = 10
+_MOST: Final = 10_000  # Leases of one transition.
+_OLD_S: Final = 10.0  # So long a group that has refused the transition is not asked again.
+
+
+class Renewals:
+    """Args:
+    propose: to the group.
+    transition_bytes: the most that a transition may have.
+    """
+
+    def __init__(self, propose: Callable[[Any], Future], transition_bytes: int) -> None:
+        self._propose, self._most = propose, max(1, min(_MOST, transition_bytes // _ID_BYTES - 10))
+        self._ids: dict[int, None] = {}
+        self._next: asyncio.Task[Renewed] | None = None
+        self._turn = asyncio.Lock()
+        self._old_until = 0.0
+
+    def renew(self, ids: Iterable[int]) -> asyncio.Future[Renewed]:
+        """The answer also has the leases of other callers."""
+        self._ids.update(dict.fromkeys(ids))
+        if self._next is None:
+            self._next = asyncio.create_task(self._send())
+            self._next.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return asyncio.shield(self._next)
+
+    async def _send(self) -> Renewed:
+        async with self._turn:
+            rest, self._ids, self._next = iter(self._ids), {}, None
+            revision, ttls = 0, dict[int, int]()
+            while ids := list(islice(rest, self._most)):
+                revision, found = await self._part(ids)
+                ttls.update(zip(ids, found, strict=True))
+            return revision, ttls
+
+    async def _part(self, ids: list[int]) -> tuple[int, list[int]]:
+        if time.monotonic() >= self._old_until:
+            try:
+                answer = await self._propose({"op": "lease_keepalive_all", "ids": ids})
+                return answer["revision"], answer["ttls"]
+            except TransitionFailed:  # A member runs release 0.2.0.
+                self._old_until = time.monotonic() + _OLD_S
+        answers = [await each for each in [self._propose({"op": "lease_keepalive", "id": id}) for id in ids]]
+        return answers[-1]["revision"], [each["ttl"] for each in answers]
