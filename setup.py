@@ -8,9 +8,11 @@ import runpy
 import sys
 import sysconfig
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from setuptools import Extension, setup
+from setuptools.command.build_ext import build_ext
 
 PACKAGE = Path("src/raftplug")
 
@@ -45,13 +47,24 @@ def why_not() -> str:
 def compile_arguments() -> list[str]:
     """Of the compiler.  Without debug information the build takes a fifth less time, and a seventh of the space.
 
-    Python's own flags ask for it; CFLAGS="-g" keeps it.  An optimization level in CFLAGS replaces -O3.
+    Python's own flags ask for it; CFLAGS="-g" keeps it.  An optimization level in CFLAGS replaces -O1, which
+    takes under a third of the time of -O3.  CFLAGS replaces Python's flags, so those that the core needs are repeated.
     """
     if sys.platform == "win32":
         return []
     given = os.environ.get("CFLAGS", "").split()
-    levels = [flag for flag in given if flag.startswith("-O")] or ["-O3"]
-    return levels[-1:] if "-g" in given else [levels[-1], "-g0"]
+    levels = [flag for flag in given if flag.startswith("-O")] or ["-O1"]
+    usual = {"-g0": "-g", "-fwrapv": "-fno-wrapv", "-DNDEBUG": "-UNDEBUG"}
+    return [levels[-1], *(flag for flag, opposite in usual.items() if opposite not in given)]
+
+
+class BuildCore(build_ext):
+    """Says what takes the time.  pip hides a build's output, so the line goes to the terminal, if there is one."""
+
+    def run(self) -> None:
+        with suppress(OSError), open("/dev/tty", "w") as terminal:
+            print("\nraftplug: compiling the Cython core, for one or two minutes", file=terminal)
+        super().run()
 
 
 def extensions() -> list[Extension]:
@@ -80,4 +93,4 @@ def extensions() -> list[Extension]:
     return cythonize([extension], build_dir="build/cython")
 
 
-setup(ext_modules=extensions())
+setup(ext_modules=extensions(), cmdclass={"build_ext": BuildCore})
