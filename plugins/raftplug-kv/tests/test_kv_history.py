@@ -134,10 +134,10 @@ def test_layout_1_is_loaded(items):
 
 def test_layout_2_is_written_until_the_upgrade_and_a_newer_one_is_named():
     assert b"".join(Machine().stream_snapshot(1, 1)) == b"".join(map(msgpack.packb, [None, [0, []], [1, -1, 2, 0]]))
-    with pytest.raises(ValueError, match="layout 4"):
-        Machine().load_snapshot(1, 1, iter([msgpack.packb({"layout": 4})]))
-    with pytest.raises(ValueError, match="layout 4"):
-        Machine().set_snapshot(Snapshot(1, 1, [{"layout": 4}]))
+    with pytest.raises(ValueError, match="layout 5"):
+        Machine().load_snapshot(1, 1, iter([msgpack.packb({"layout": 5})]))
+    with pytest.raises(ValueError, match="layout 5"):
+        Machine().set_snapshot(Snapshot(1, 1, [{"layout": 5}]))
 
 
 def test_a_transition_that_the_first_release_refused_is_refused_when_replayed():

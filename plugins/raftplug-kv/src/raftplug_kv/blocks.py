@@ -56,7 +56,7 @@ class Block:
 
     def retire(self, key: bytes, *records: bytes) -> None:
         """Append to a key's old records."""
-        old = self.old
+        old = self.old if self._past[1] else self._past[0]
         found = old.get(key, ())
         if type(found) is list:
             found += records

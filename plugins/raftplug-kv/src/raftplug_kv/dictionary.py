@@ -21,6 +21,7 @@ from raftplug_kv.store import ALL, prefix_end
 
 _MISSING: Final[Any] = object()
 _MOST_REMEMBERED: Final = 4_096
+_PART_ITEMS: Final = 5_000  # Of an update that has to be split; more would hold up other writes.
 _RETRY_S: Final = 1.0  # While the group is at a version that records no prefixes, or is full.
 _record_at: WeakKeyDictionary[Client, dict[bytes, float]] = WeakKeyDictionary()
 
@@ -136,7 +137,8 @@ class DistributedDict(MutableMapping[str, Any]):
             except TooLarge as error:
                 if error.executed or len(part) == 1 or not self._can_split(part):
                     raise
-                parts += [part[len(part) // 2 :], part[: len(part) // 2]]
+                size = min(_PART_ITEMS, (len(part) + 1) // 2)
+                parts += [part[start : start + size] for start in range(0, len(part), size)][::-1]
             else:
                 stored += len(part)
 

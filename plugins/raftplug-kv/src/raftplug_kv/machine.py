@@ -19,7 +19,7 @@ from raftplug.kit.state import digest_of
 from raftplug.leases import LeaseExists, Leases, UnknownLease
 from raftplug_kv import background, errors, quota, reads, snapshots, values
 from raftplug_kv.formats import MOST_PREFIX_BYTES, Formats
-from raftplug_kv.records import HEAD, numbers, row
+from raftplug_kv.records import HEAD, numbers, pack_with_crc, row
 from raftplug_kv.requests import Request, complete
 from raftplug_kv.store import ALL, Store
 from raftplug_kv.traces import Traces
@@ -80,7 +80,12 @@ class Machine(StateMachine):
         """Switch to the behaviour and the snapshot layout of the group's new version."""
         if self._version == 1 and at.version > 2 and self._store.revision == 1 and not self.size():
             self.salt = at.random().randbytes(8).hex()
-        self._version = at.version
+        self._set_version(at.version)
+
+    def _set_version(self, version: int) -> None:
+        self._version = version
+        if version > 2:
+            self._store.pack = pack_with_crc
 
     def restored(self, at: ApplyContext) -> None:
         """Skip every revision that the group may have handed out before it was restored."""
@@ -98,6 +103,8 @@ class Machine(StateMachine):
         if not at.wall_us and not at.time_us and at.client:  # Logged without time, so by a release with text keys only.
             _op(transition, frozenset(values.CHANGES))
             return self._values.apply(transition)
+        if self._version > 2 and _is_plain_put(transition) and self._has_room([transition], at):
+            return self._put_each([transition], at)[0]
         op = _op(transition, _KNOWN[self._version])
         if op in values.CHANGES and (op != "put" or type(transition.get("key")) is not bytes):
             return self._values.apply(transition, partial(self._admit, at=at) if self._version >= 2 else None)
@@ -112,6 +119,8 @@ class Machine(StateMachine):
 
     def _several(self, several: Request, at: ApplyContext) -> list[Any]:
         """Apply transitions one after the other, as if each had come by itself."""
+        if self._version > 2 and all(map(_is_plain_put, puts := several["requests"])) and self._has_room(puts, at):
+            return self._put_each(puts, at)
         return self._each(several["requests"], IN_SEVERAL, lambda transition: self.apply_at(transition, at))
 
     def _each(self, requests: list[Any], known: frozenset[str], execute: Callable[[Any], Any]) -> list[Any]:
@@ -140,12 +149,25 @@ class Machine(StateMachine):
         if self._version >= 2:
             quota.admit(growth, self.size(), at.max_state_bytes)
 
-    def _admit_puts(self, requests: list[Request], at: ApplyContext) -> None:
+    def _has_room(self, requests: list[Request], at: ApplyContext) -> bool:
+        """Whether the quota would allow the puts even if all their keys were new."""
         most = self.size()
         for each in requests:
             most += len(each["key"]) + len(each.get("value", b"")) + quota.KEY_BYTES
-        if 0 < at.max_state_bytes < most:
+        return not 0 < at.max_state_bytes < most
+
+    def _admit_puts(self, requests: list[Request], at: ApplyContext) -> None:
+        if not self._has_room(requests, at):
             self._admit(quota.growth(self._store, requests), at)
+
+    def _put_each(self, puts: list[Request], at: ApplyContext) -> list[Any]:
+        """Give each plain put a revision.  The history is tended once for all."""
+        store, first = self._store, self._store.revision + 1
+        for put in puts:
+            self._store_value(put["key"], put["value"], 0)
+            store.end()
+        self._tend([put["key"] for put in puts], at)
+        return [{"revision": revision} for revision in range(first, store.revision + 1)]
 
     def _txn(self, txn: Request, at: ApplyContext) -> Request:
         """Execute one of two lists of requests."""
@@ -361,11 +383,14 @@ class Machine(StateMachine):
 
     def _end(self, at: ApplyContext) -> None:
         """Give the changes a revision, and compact what is too old."""
+        self._tend(self._store.end(), at)
+
+    def _tend(self, changed: list[bytes], at: ApplyContext) -> None:
         self._time_us = at.time_us
         store = self._store
-        changed = store.end()
         at.touch(*(changed if len(changed) <= _MOST_TOPICS else [_COMPACTION]))
-        if store.unswept and changed and not store.revision % max(1, _SWEEP_KEYS // 2 // len(changed)):
+        is_batch = self._version > 2 and len(changed) > 1  # Its last revision says nothing of how many it has.
+        if store.unswept and changed and (is_batch or not store.revision % max(1, _SWEEP_KEYS // 2 // len(changed))):
             self._sweep(
                 at, min(2 * len(changed), 10 * _SWEEP_KEYS)
             )  # Keeps pace with the writes, however rare ticks are.
@@ -527,7 +552,7 @@ class Machine(StateMachine):
         store, header = self._store, {}
         if self._version >= 2 or store.gaps:  # Until then a member may run a release that reads only layout 2.
             header = {
-                "layout": snapshots.LAYOUT,
+                "layout": snapshots.LAYOUT if self._version > 2 else 3,
                 "version": self._version,
                 "gaps": store.gaps,
                 "traces": [store.traces.horizon, store.traces.spans],
@@ -536,7 +561,8 @@ class Machine(StateMachine):
                 "formats": self._formats.snapshot(),
             } | ({"salt": self.salt} if self.salt else {})
         leases = [self._time_us, self._leases.snapshot()]
-        return snapshots.State(header, self._values.snapshot(), leases, store.snapshot(split=bool(header)))
+        parts = store.raw_snapshot() if self._version > 2 else store.snapshot(split=bool(header))
+        return snapshots.State(header, self._values.snapshot(), leases, parts)
 
     def _adopt(self, state: snapshots.State) -> None:
         header = state.header
@@ -544,10 +570,11 @@ class Machine(StateMachine):
         self._time_us, leases = state.leases
         self._leases.restore(leases)
         self._store = Store()
-        self._store.restore(state.store, header.get("gaps", []))
+        self._store.restore(state.store, header.get("gaps", []), header.get("layout", 0) > 3)
         self._sweep_at, unswept = header.get("unswept", (0, ()))
         self._store.unswept += map(tuple, unswept)
-        self._version, self._grace_ends = header.get("version", 1), header.get("grace_ends")
+        self._grace_ends = header.get("grace_ends")
+        self._set_version(header.get("version", 1))
         self.salt = header.get("salt", "")
         self._formats = Formats(*header.get("formats", ()))
         if header:
@@ -625,6 +652,18 @@ def _op(request: Any, known: frozenset[str]) -> str:
     if type(op) is not str or op not in known:
         raise ValueError(f"op must be one of {', '.join(sorted(known))}, not {short(op)}")
     return op
+
+
+def _is_plain_put(request: Any) -> bool:
+    """Whether it is a valid put without a lease or an option."""
+    return (
+        type(request) is dict
+        and request.get("op") == "put"
+        and type(request.get("value")) is bytes
+        and type(key := request.get("key")) is bytes
+        and bool(key)
+        and (len(request) == 3 or (len(request) == 4 and type(request.get("lease")) is int and not request["lease"]))
+    )
 
 
 def _taken(txn: Request, path: Iterator[bool]) -> Iterator[Request]:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from operator import itemgetter
 from struct import Struct
 from typing import Any, Final
+from zlib import crc32
 
 from raftplug.kit.state import hashed
 
@@ -38,6 +39,12 @@ def pack(key: bytes, value: bytes, create: int, mod: int, version: int, lease: i
     """The record of a version; version 0 is a deletion."""
     head = _NUMBERS.pack(mod, create, version, lease)
     return head + hashed(key, (value, create, mod, version, lease)).to_bytes(16) + value if version else head
+
+
+def pack_with_crc(key: bytes, value: bytes, create: int, mod: int, version: int, lease: int) -> bytes:
+    """The record of a present version, from version 3 of the machine on."""
+    head = _NUMBERS.pack(mod, create, version, lease)
+    return b"".join((head, crc32(value, crc32(head + key)).to_bytes(16), value))
 
 
 def deletion(revision: int) -> bytes:

@@ -4,13 +4,15 @@
 2. As 1, then None, `[time, leases]`, and the parts of `Store.snapshot`.
 3. A header, `{"layout": 3, ...}`, then as 2, but the versions of a key may fill several parts.
    Every later layout begins with such a header.
+4. As 3, with the parts of `Store.raw_snapshot`.
 
-As plain data, 1 is the dict of text keys, 2 is `{"values", "leases", "store"}`, and 3 is `[header, that dict]`.
+As plain data, 1 is the dict of text keys, 2 is `{"values", "leases", "store"}`, and the rest `[header, that dict]`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import copy
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +20,7 @@ from raftplug.kit.ops import short
 from raftplug.kit.state import check_layout, packed, unpacked
 from raftplug_kv.store import Store
 
-LAYOUT: Final = 3
+LAYOUT: Final = 4
 
 
 class State(NamedTuple):
@@ -27,7 +29,7 @@ class State(NamedTuple):
     header: dict[str, Any]
     values: dict[str, Any]
     leases: list[Any]
-    store: Iterator[list[Any]]
+    store: Iterator[Any]
 
 
 def to_plain(state: State) -> Any:
@@ -45,7 +47,7 @@ def from_plain(data: Any) -> State:
         raise ValueError("this is not a snapshot of a kv machine")
     match data:
         case {"values": dict(), "leases": [int(), list()], "store": [[int(), int(), int(), int()], *_]}:
-            return State(header, dict(data["values"]), data["leases"], map(list, data["store"]))
+            return State(header, dict(data["values"]), data["leases"], map(copy, data["store"]))
     return _text_only(header, dict(data))
 
 

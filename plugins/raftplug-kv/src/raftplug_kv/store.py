@@ -27,6 +27,8 @@ ALL: Final = b"\0"
 _PART_BYTES: Final = 32 << 10
 _FEW: Final = 32  # Revisions that are quicker to visit than to select.
 _MANY: Final = 1_000  # Keys of a revision that are quicker to bisect than to visit.
+_RAW_BYTES: Final = 48 << 10
+_number: Final = int.from_bytes
 
 Event = tuple[bytes, bytes, bytes | None]
 """A key, its new record, and its previous one unless there was none or it was compacted."""
@@ -44,6 +46,7 @@ class Store:
         sum, size: the hashes and the bytes of the present versions.
         history: the bytes of the versions that were replaced after `first`.
         unswept: groups of keys that may still have versions which `forget` gave up.
+        pack: makes the records of new versions.  Those that exist keep their hashes.
     """
 
     def __init__(self) -> None:
@@ -54,6 +57,7 @@ class Store:
         self.traces = Traces()
         self.sum = self.size = self.history = 0
         self.unswept: deque[tuple[bytes, ...]] = deque()
+        self.pack = pack
         self._blocks = Blocks()
         self._count = 0
         self._changes: list[tuple[bytes, ...]] = []  # The keys that each revision changed, from `first` on.
@@ -224,26 +228,25 @@ class Store:
         block, revision = self._blocks.own(key), self.revision + 1
         before = block.live.get(key)
         self._changing.append(key)
-        if before is None:
-            self._insert(block, key, pack(key, value, revision, revision, 1, lease))
-        else:
-            _, create, version, _ = numbers(before)
-            record = block.live[key] = pack(key, value, create, revision, version + 1, lease)
-            block.retire(key, before)
-            self._replaced += len(key) + len(before) + OVERHEAD
-            self._add(block, int.from_bytes(record[HASH]) - int.from_bytes(before[HASH]), len(record) - len(before))
         block.newest = revision
         if lease:
             block.has_leases = True
         if before is None:
+            self._insert(block, key, self.pack(key, value, revision, revision, 1, lease))
             self._blocks.split(block)
+        else:
+            _, create, version, _ = numbers(before)
+            record = block.live[key] = self.pack(key, value, create, revision, version + 1, lease)
+            block.retire(key, before)
+            self._replaced += len(key) + len(before) + OVERHEAD
+            self._add(block, _number(record[HASH]) - _number(before[HASH]), len(record) - len(before))
         return before
 
     def _insert(self, block: Block, key: bytes, record: bytes) -> None:
         block.live[key] = record
         insort(block.keys, key)
         self._count += 1
-        self._add(block, int.from_bytes(record[HASH]), len(key) + len(record) + OVERHEAD)
+        self._add(block, _number(record[HASH]), len(key) + len(record) + OVERHEAD)
 
     def _add(self, block: Block, total: int, size: int) -> None:
         block.sum += total
@@ -380,9 +383,16 @@ class Store:
         head = [self.revision, self.compacted, self.first]
         return _parts(head, list(self._changes), self._blocks.share(), split)
 
-    def restore(self, parts: Iterator[list[Any]], gaps: list[list[int]]) -> None:
-        """Fill an empty store with what `snapshot` returned, which it consumes."""
+    def raw_snapshot(self) -> Iterator[Any]:
+        """As `snapshot`, with the records as they lie in memory, and many parts packed into each `bytes`."""
+        head = [self.revision, self.compacted, self.first, len(self._changes)]
+        return chain([head], _raw_changes(list(self._changes)), _raw_parts(self._blocks.share()))
+
+    def restore(self, parts: Iterator[Any], gaps: list[list[int]], is_raw: bool = False) -> None:
+        """Fill an empty store with what `snapshot` or `raw_snapshot` returned, which it consumes."""
         self.revision, self.compacted, self.first, count = next(parts)
+        if is_raw:
+            parts = chain.from_iterable(map(msgpack.unpackb, parts))
         changes = deque([msgpack.packb(next(parts)) for _ in range(count)])  # Until their keys can be shared.
         self.gaps, self._costs = gaps, [0] * count
         base = self.ordinal(self.first)
@@ -390,11 +400,15 @@ class Store:
             block, records = self._blocks.own(key), list[bytes]()
             for part in those:
                 for place in range(1, len(part)):
-                    value, create, mod, version, lease = part[place]
+                    if is_raw:
+                        mod, create, version, lease = numbers(record := part[place])
+                    else:
+                        value, create, mod, version, lease = part[place]
+                        record = pack(key, value, create, mod, version, lease)
                     part[place] = None  # A key's history may be most of the store: never hold it twice.
                     if records and mod > self.first and len(records[-1]) >= HEAD:
                         self._costs[self.ordinal(mod) - base] += cost(key, records[-1])
-                    records.append(pack(key, value, create, mod, version, lease))
+                    records.append(record)
             block.newest, block.has_leases = max(block.newest, mod), block.has_leases or bool(lease)
             if version:
                 self._insert(block, key, records.pop())
@@ -429,6 +443,36 @@ def _parts(head: list[int], changes: list[tuple[bytes, ...]], blocks: list[Block
             size += len(record)
         if part:
             yield part
+
+
+def _raw_changes(changes: list[tuple[bytes, ...]]) -> Iterator[bytes]:
+    for start in range(0, len(changes), 256):
+        some = changes[start : start + 256]
+        if sum(map(len, some)) <= _MANY:
+            yield msgpack.packb(some)
+        else:
+            yield from (msgpack.packb([each]) for each in some)
+
+
+def _raw_parts(blocks: list[Block]) -> Iterator[bytes]:
+    """Lists of parts, each with a key and some of its records."""
+    parts: list[tuple[bytes, ...]] = []
+    size = 0
+    blocks.reverse()
+    while blocks:
+        block = blocks.pop()
+        old, live = block.old, block.live
+        for key in block.known():
+            records = [*old.get(key, ()), live[key]] if key in live else old[key]
+            step = max(1, _RAW_BYTES // max(map(len, records)))
+            for start in range(0, len(records), step):
+                parts.append(part := (key, *records[start : start + step]))
+                size += sum(map(len, part))
+                if size >= _RAW_BYTES:
+                    yield msgpack.packb(parts)
+                    parts, size = [], 0
+    if parts:
+        yield msgpack.packb(parts)
 
 
 def _items(block: Block) -> deque[tuple[bytes, bytes]]:
