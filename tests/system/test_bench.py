@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 
 from raftplug import bench, codec
 from raftplug.bench import plot
@@ -38,7 +39,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]
     """The file of one very short run, and what was printed."""
     EmbeddedServer(real=True)  # Without one, the tests are skipped.
     file = tmp_path_factory.mktemp("bench") / "b.json"
-    done = raftplug("bench", "--quick", "--seconds", "0.02", "--json", str(file))
+    done = raftplug("bench", "--quick", "--full", "--seconds", "0.02", "--json", str(file))
     assert not done.stderr, done.stderr
     succeeded(done)
     return json.loads(file.read_text()), done.stdout
@@ -57,7 +58,7 @@ def compiled() -> None:
 @pytest.mark.slow
 def test_every_record_has_its_fields_and_its_spread(made: tuple[dict[str, Any], str]) -> None:
     records = made[0]["records"]
-    assert {record["suite"] for record in records} == {"core", "parts", "e2e"}  # Peers take longer than a minute.
+    assert {record["suite"] for record in records} == {"comparison", "core", "parts", "e2e"}
     for record in records:
         assert set(record) == FIELDS
         assert record["runs"] and all(run >= 0 for run in record["runs"])
@@ -145,6 +146,27 @@ def test_the_table_shows_the_range(made: tuple[dict[str, Any], str]) -> None:
     assert "e2e.w1.p50_over_floor" in printed
 
 
+@pytest.mark.slow
+def test_one_screen_compares_the_cores_for_a_machine_on_a_given_redis(compiled, server):
+    pytest.importorskip("raftplug_kv")
+    done = raftplug("bench", "--quick", "--seconds", "0.02", "--machine", "kv", "--url", server.url)
+    succeeded(done)
+    lines = done.stdout.splitlines()
+    assert len(lines) <= 24 and lines[0].split() == ["pure", "Python", "Cython", "speed-up"]
+    assert sum(bool(re.search(r"( +[\d,.]+){3}x$", line)) for line in lines) == 6
+    with redis.Redis.from_url(server.url) as connection:
+        assert all(key.startswith(b"bench-") and connection.ttl(key) > 0 for key in connection.scan_iter())
+
+
+@pytest.mark.slow
+def test_a_machine_that_refuses_every_transition_is_not_measured(server):
+    pytest.importorskip("raftplug_kv")
+    done = raftplug(
+        "bench", "--quick", "--seconds", "0.01", "--machine", "kv", "--transition", "1", "--url", server.url
+    )
+    assert done.returncode == 1 and "refuses every transition" in done.stderr and "Durable" not in done.stdout
+
+
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -153,6 +175,7 @@ def test_the_table_shows_the_range(made: tuple[dict[str, Any], str]) -> None:
         (("--plot", "b.png"), ("b.svg",)),
         (("--json", "no/such/directory/b.json"), ("no/such/directory",)),
         (("--directory", "no/such/directory"), ("no/such/directory",)),
+        (("--transition", "1"), ("--machine",)),
         (("--fast",), ("--fast",)),
         (("level",), ("level",)),
     ],

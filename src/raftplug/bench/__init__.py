@@ -1,4 +1,4 @@
-"""`raftplug bench`: one module a level, `core`, `parts`, `e2e`, `transports`, and a checkout's `benchmarks/peers.py`.
+"""`raftplug bench`: one module a level, `comparison`, `core`, `parts`, `e2e`, `transports`, and `benchmarks/peers.py`.
 
 `record` holds the figures, `plot` draws them.  `e2e` starts `members`, each a process of `member`, beside the `floor`.
 """

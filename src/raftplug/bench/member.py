@@ -12,12 +12,15 @@ import shutil
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
+from itertools import cycle
 from pathlib import Path
 from time import perf_counter
 from typing import Any
 
 from raftplug import codec
 from raftplug.core import Future
+from raftplug.errors import TransitionFailed
 from raftplug.node.node import Node
 from raftplug.state_machine import Snapshot, StateMachine
 
@@ -49,38 +52,53 @@ def transition_of(payload_bytes: int) -> bytes:
     return bytes(size)
 
 
+def _wait(future: Future) -> None:
+    try:
+        future.result(_PATIENCE_S)
+    except TransitionFailed:  # It was written like any other.
+        pass
+
+
 class _Tasks:
     def __init__(self, node: Node) -> None:
         self._node = node
+        self._given: list[Any] = []
+
+    def use(self, encoded: list[str]) -> None:
+        """Propose these transitions from now on, in turn."""
+        self._given = [codec.decode(bytes.fromhex(each)) for each in encoded]
+
+    def _transitions(self, payload_bytes: int) -> Callable[[], Any]:
+        return cycle(self._given or [transition_of(payload_bytes)]).__next__
 
     def state(self) -> dict[str, Any]:
         return {"leader": self._node.leader, "cpu_s": time.process_time()}
 
     def loop(self, count: int, payload_bytes: int) -> dict[str, Any]:
         """Propose one transition at a time."""
-        transition, propose, elapsed = transition_of(payload_bytes), self._node.propose, []
+        transition, propose, elapsed = self._transitions(payload_bytes), self._node.propose, []
         for _ in range(count):
             begin = perf_counter()
-            propose(transition).result(_PATIENCE_S)
+            _wait(propose(transition()))
             elapsed.append(perf_counter() - begin)
         return {"elapsed": elapsed, "led": self._node.is_leader}
 
     def window(self, window: int, seconds: float, payload_bytes: int) -> dict[str, Any]:
         """Keep `window` transitions outstanding for `seconds`, and count the answers."""
-        transition, propose = transition_of(payload_bytes), self._node.propose
+        transition, propose = self._transitions(payload_bytes), self._node.propose
         waiting: deque[Future] = deque()
         count = 0
         begin = perf_counter()
         while (now := perf_counter()) < begin + seconds:
             for _ in range(window - len(waiting)):
-                waiting.append(propose(transition, timeout=_PATIENCE_S))
-            waiting[0].result(_PATIENCE_S)
+                waiting.append(propose(transition(), timeout=_PATIENCE_S))
+            _wait(waiting[0])
             while waiting and waiting[0].done():
-                waiting.popleft().result()
+                _wait(waiting.popleft())
                 count += 1
         result = {"per_s": count / (now - begin), "count": count + len(waiting)}
         for future in waiting:
-            future.result(_PATIENCE_S)
+            _wait(future)
         return {**result, "led": self._node.is_leader}
 
 
@@ -88,7 +106,7 @@ def main() -> None:
     options = json.loads(sys.argv[1])
     directory = Path(options["data_dir"])
     try:
-        with Node(state_machine=Counter(), bootstrap=True, **options) as node:
+        with Node(state_machine=None if "machine" in options else Counter(), bootstrap=True, **options) as node:
             tasks = _Tasks(node)
             for line in sys.stdin:
                 task = json.loads(line)

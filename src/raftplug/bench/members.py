@@ -10,8 +10,9 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, Final, Self
+from typing import IO, Any, Final, NamedTuple, Self
 
+from raftplug import codec
 from raftplug.bench.floor import server_cpu_s
 from raftplug.errors import Unavailable
 from raftplug.urls import each_of
@@ -114,17 +115,25 @@ class Processes:
         raise Unavailable(f"the processes elected no leader within {_START_S:.0f} s")
 
 
+class Workload(NamedTuple):
+    """A plugin's state machine, with its options, and the transitions that are proposed to it in turn."""
+
+    machine: str
+    options: Mapping[str, str]
+    transitions: Sequence[Any]
+
+
 class Members(Processes):
     """Three node processes of one cluster.
 
     Each has its own directory under `directory`, which must be empty.  The last one to end removes `directory`.
     """
 
-    def __init__(self, url: str, directory: Path, core: str) -> None:
+    def __init__(self, url: str, directory: Path, core: str, workload: Workload | None = None) -> None:
         self.url, self.prefix = url, f"bench-{directory.name}"
         commands = {}
         for id in _IDS:
-            options = {
+            options: dict[str, Any] = {
                 "id": id,
                 "peers": _IDS,
                 "redis": list(each_of(url)),
@@ -132,8 +141,14 @@ class Members(Processes):
                 "prefix": self.prefix,
                 "data_dir": str(directory / id),
             }
+            if workload:
+                options["machine"] = workload.machine
+                options["machine_options"] = {GROUP: workload.options} if workload.options else None
             commands[id] = [sys.executable, "-m", "raftplug.bench.member", json.dumps(options)]
         super().__init__(commands, {"RAFTPLUG_CORE": core})
+        if workload:
+            for id in _IDS:
+                self.tell(id, "use", encoded=[codec.encode(each).hex() for each in workload.transitions])
 
     def cpu_s(self) -> float:
         """The CPU time of the members and the server so far, s."""

@@ -60,9 +60,9 @@ def _parts() -> dict[str, Callable[[Any, bytes], float]]:
         "acknowledge": _acknowledge,
     }
     for voters in VOTERS:
-        parts[f"commit.{voters}"] = _commit_over(voters)
+        parts[f"commit.{voters}"] = commit_over(voters)
     for voters in VOTERS:
-        parts[f"vote_count.{voters}"] = _vote_count_over(voters)
+        parts[f"vote_count.{voters}"] = vote_count_over(voters)
     return parts
 
 
@@ -134,7 +134,7 @@ def _acknowledge(core: Any, payload: bytes) -> float:
     return _steps(leader, _answers(core, leader, base, range(3, 4)))
 
 
-def _commit_over(voters: int) -> Callable[[Any, bytes], float]:
+def commit_over(voters: int) -> Callable[[Any, bytes], float]:
     """As many acknowledgements per entry as commit it; the leader's own disk was first."""
 
     def run(core: Any, payload: bytes) -> float:
@@ -147,7 +147,7 @@ def _commit_over(voters: int) -> Callable[[Any, bytes], float]:
     return run
 
 
-def _vote_count_over(voters: int) -> Callable[[Any, bytes], float]:
+def vote_count_over(voters: int) -> Callable[[Any, bytes], float]:
     """Check a majority without a spare vote."""
 
     def run(core: Any, payload: bytes) -> float:

@@ -6,18 +6,18 @@ import socket
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
-from itertools import product
+from contextlib import ExitStack, suppress
+from itertools import cycle, product
 from pathlib import Path
 from statistics import median
 from time import perf_counter
 from typing import Final
 
 from raftplug.bench.member import transition_of
-from raftplug.bench.members import GROUP, Members
+from raftplug.bench.members import GROUP, Members, Workload
 from raftplug.bench.record import Report, present_cores
 from raftplug.client.client import Client
-from raftplug.errors import RaftplugError, TransportError
+from raftplug.errors import InvalidArgument, RaftplugError, TransitionFailed, TransportError
 from raftplug.plugins import default
 from raftplug.transport.cluster import transport_url
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -55,7 +55,7 @@ def measure(
             for name, url in list(transports.items()):
                 try:
                     for core in present_cores():
-                        for load, value in _loads(url, core, directory, seconds or (0.2 if quick else 0.7)):
+                        for load, value in loads(url, core, directory, seconds or (0.2 if quick else 0.7)):
                             runs[name, load, core].append(value)
                 except RaftplugError as error:
                     report.failed.append(f"transport {name} was not measured: {error}")
@@ -91,20 +91,39 @@ def _local(report: Report, stack: ExitStack) -> Iterator[tuple[str, str]]:
             report.skipped.append(f"transport {scheme}: give --url {scheme}://…")
 
 
-def _loads(url: str, core: str, directory: Path | None, seconds: float) -> Iterator[tuple[str, float]]:
-    transition = transition_of(_PAYLOAD)
+def loads(
+    url: str, core: str, directory: Path | None, seconds: float, workload: Workload | None = None
+) -> Iterator[tuple[str, float]]:
+    """Start a cluster, and yield three runs of each load."""
+    transitions = cycle(workload.transitions if workload else [transition_of(_PAYLOAD)])
     with (
         tempfile.TemporaryDirectory(prefix="raftplug-bench-", dir=directory, ignore_cleanup_errors=True) as made,
-        Members(url, Path(made), core) as members,
+        Members(url, Path(made), core, workload) as members,
         Client(url, GROUP, prefix=members.prefix) as client,
     ):
-        client.propose(transition)
+        if workload:
+            _check_one_is_accepted(client, workload)
+        else:
+            client.propose(next(transitions))
         for _ in range(3):
             elapsed: list[float] = []
             end = perf_counter() + seconds
             while (begin := perf_counter()) < end or not elapsed:
-                client.propose(transition)
+                with suppress(TransitionFailed):  # It was written like any other.
+                    client.propose(next(transitions))
                 elapsed.append(perf_counter() - begin)
             yield "client_p50", 1e6 * median(elapsed)
             yield "loop_p50", 1e6 * median(members.lead("loop", count=len(elapsed), payload_bytes=_PAYLOAD)["elapsed"])
             yield "throughput", members.lead("window", window=_WINDOW, seconds=seconds, payload_bytes=_PAYLOAD)["per_s"]
+
+
+def _check_one_is_accepted(client: Client, workload: Workload) -> None:
+    reasons = []
+    for transition in workload.transitions:
+        try:
+            client.propose(transition)
+        except TransitionFailed as error:
+            reasons.append(error)
+        else:
+            return
+    raise InvalidArgument(f"machine {workload.machine} refuses every transition: {reasons[0]}")

@@ -62,7 +62,7 @@ _SHORT_HELP: Final = {
     "skip": "Turn an entry that stops every replica into a failed transition.",
     "verify": "Check a backup, or a stopped node's data directory, for corruption.",
     "plugins": "List, check and create plugins.",
-    "bench": "Measure throughput and latency.",
+    "bench": "Compare the pure-Python core with the Cython core.",
     "sim": "Run deterministic simulations with fault injection.",
     "doctor": "Check the Redis server, the disk and the installation.",
     "config": "Check a configuration file.",

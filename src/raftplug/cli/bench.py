@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import json
 import sys
+import tempfile
+from contextlib import ExitStack
 from functools import partial
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
+from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 import raftplug
 from raftplug.cli import options, output
-from raftplug.errors import RaftplugError, Unavailable
+from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
 
 if TYPE_CHECKING:
+    from raftplug.bench.members import Workload
     from raftplug.bench.record import Report
 
-_SUITES: Final = ("core", "parts", "e2e", "transports", "peers")
+_EXAMPLES: Final = 1_000
+_SUITES: Final = ("comparison", "core", "parts", "e2e", "transports", "peers")
 _NO_PEERS: Final = "level peers is measured only in a checkout of raftplug's repository: run `raftplug bench` there"
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
@@ -27,19 +32,27 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 @click.option(
     "--quick",
     is_flag=True,
-    help="Run only the main benchmarks, in about a minute. Skips `transports` and `peers` unless --only names them.",
+    help="Make fewer and shorter runs. Skips `transports` and `peers` unless --only names them.",
 )
-@click.option("--only", type=click.Choice(_SUITES), multiple=True, help="Run only this level. Repeatable.")
+@click.option("--machine", metavar="NAME", help="Compare the durable writes with this plugin's state machine.")
+@click.option("--machine-option", "machine_option", metavar="NAME=VALUE", multiple=True, help="Its option. Repeatable.")
+@click.option(
+    "--transition",
+    "transitions",
+    metavar="JSON",
+    multiple=True,
+    help="What to propose to --machine. Repeatable. Default: the machine's example transitions.",
+)
+@click.option("--full", is_flag=True, help="Run all levels, and print every figure with its range.")
+@click.option("--only", type=click.Choice(_SUITES), multiple=True, help="As --full, for this level. Repeatable.")
 @click.option(
     "--seconds",
     type=options.SECONDS,
     metavar="DURATION",
     help="Duration of each run, such as 2s. The default depends on the level.",
 )
-@click.option(
-    "--json", "json_file", type=_FILE, metavar="FILE", help="Write all runs, the hardware and the versions to FILE."
-)
-@click.option("--plot", "plot_file", type=_FILE, metavar="FILE.svg", help="Plot the results as SVG.")
+@click.option("--json", "json_file", type=_FILE, metavar="FILE", help="Run all levels, and write their runs to FILE.")
+@click.option("--plot", "plot_file", type=_FILE, metavar="FILE.svg", help="Run all levels, and plot them.")
 @click.option(
     "--directory",
     type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
@@ -51,10 +64,14 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
     "urls",
     metavar="URL",
     multiple=True,
-    help="Measure this transport instead of the local ones. Repeatable. Implies --only transports.",
+    help="Use this Redis or other transport, not a local one. With several, the level `transports` compares them.",
 )
 def command(
     quick: bool,
+    machine: str | None,
+    machine_option: tuple[str, ...],
+    transitions: tuple[str, ...],
+    full: bool,
     only: tuple[str, ...],
     seconds: float | None,
     json_file: Path | None,
@@ -62,9 +79,12 @@ def command(
     directory: Path | None,
     urls: tuple[str, ...],
 ) -> None:
-    """Measure throughput and latency.
+    """Compare the pure-Python core with the Cython core.
 
-    There are five levels. `core` runs three voters in one process, on the Cython and the Python core. `parts` times the
+    Measures log replication, vote counting and durable writes, in about a minute. With --url, the nodes use keys that
+    begin with `bench-` on that server.
+
+    --full adds five levels. `core` runs three voters in one process, on both cores. `parts` times the
     cores' components in nanoseconds. `e2e` runs three durable node processes over an embedded server, and compares them
     with the floor: the same network hops and disk sync without raftplug. `transports` runs such nodes on both cores
     over one Redis, two Redis servers and each installed transport. `peers` compares raftplug with PySyncObj, etcd and
@@ -74,11 +94,12 @@ def command(
 
     \b
     Example:
-      raftplug bench --quick
+      raftplug bench
+      raftplug bench --machine kv --url redis://localhost:6379
       raftplug bench --json bench.json --plot bench.svg
     """
-    from raftplug.bench import core, e2e, parts, plot, transports
-    from raftplug.bench.record import Report
+    from raftplug.bench import comparison, core, e2e, parts, plot, transports
+    from raftplug.bench.record import Report, caption, present_cores
 
     if plot_file is not None and plot_file.suffix != ".svg":
         raise click.UsageError(f"--plot writes SVG: name it {plot_file.stem}.svg")
@@ -87,10 +108,17 @@ def command(
             raise click.UsageError(f"there is no directory for {str(file)!r}")
     if plot_file is not None:
         plot.check_installed()
+    if machine is None and (transitions or machine_option):
+        raise click.UsageError("--transition and --machine-option need --machine")
+    has_table = full or bool(only) or len(urls) > 1
+    wanted = {*only, *(("comparison",) if machine or not (only or len(urls) > 1) else ())}
+    if has_table or json_file or plot_file:
+        wanted.update(("transports",) if urls else () if only else _SUITES[:-2] if quick else _SUITES)
+    chosen = [name for name in _SUITES if name in wanted]
+    suites: dict[str, Any] = {"comparison": comparison, "core": core, "parts": parts, "e2e": e2e}
+    suites["transports"] = transports
+    workload = None if machine is None else _workload(machine, machine_option, transitions)
     report = Report()
-    suites: dict[str, Any] = {"core": core, "parts": parts, "e2e": e2e, "transports": transports, "peers": None}
-    only += ("transports",) if urls else ()
-    chosen = [name for name in _SUITES if name in (only or (_SUITES[:-2] if quick else _SUITES))]
     if "peers" in chosen:
         suites["peers"] = _peers()
         if suites["peers"] is None:
@@ -106,6 +134,8 @@ def command(
             more: dict[str, Any] = {} if name in ("core", "parts") else {"directory": directory}
             if name == "transports":
                 more["urls"] = urls
+            elif name == "comparison":
+                more.update(url=urls[0] if urls else None, workload=workload)
             try:
                 suites[name].measure(report, quick=quick, seconds=seconds, step=partial(bar.update, 1), **more)
             except RaftplugError as error:  # The figures of other levels are still valid.
@@ -114,7 +144,13 @@ def command(
         json_file.write_text(json.dumps(report.plain(), indent=1) + "\n")
     if plot_file is not None:
         plot.draw(report, plot_file)
-    _print(report)
+    if has_table:
+        _print(report)
+    if lines := comparison.screen(report):
+        click.echo("\n" * has_table + "\n".join(lines))
+        if "cython" not in present_cores():
+            output.note("the Cython core is not compiled: `raftplug doctor` says why")
+    click.echo(f"\n{caption(report.machine)}" + (f"; machine {machine}" if machine else ""))
     for line in report.skipped:
         output.note(f"skipped: {line}")
     for failure in report.failed:
@@ -123,9 +159,32 @@ def command(
         raise click.exceptions.Exit(1)
 
 
-def _print(report: Report) -> None:
-    from raftplug.bench.record import caption
+def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str, ...]) -> Workload:
+    """The machine with the given transitions, or with examples for its initial state."""
+    from raftplug import machine_factory
+    from raftplug.adapters import driven
+    from raftplug.bench.members import GROUP, Workload
+    from raftplug.plugins import default
+    from raftplug.testing.kits.history import examples
 
+    own = options.machine_options(given_options, GROUP).get(GROUP, {})
+    factory = default().machine_factory(name)
+    if own:
+        machine_factory.require_options(factory, f"state machine {name!r}")
+    if transitions:
+        return Workload(name, own, [options.parse_json(each, "the transition") for each in transitions])
+    with tempfile.TemporaryDirectory(prefix="raftplug-bench-") as directory, ExitStack() as stack:
+        made = default().machine(name, node_id="n1", group=GROUP, directory=Path(directory), options=own)
+        stack.callback(machine_factory.close, made)
+        machine, random = driven(made), Random(0)
+        try:
+            example = examples(None, machine, "example_transition")()
+        except InvalidArgument:
+            raise InvalidArgument(f"machine {name} has no example transitions: give --transition JSON") from None
+        return Workload(name, own, [example(machine, random) for _ in range(_EXAMPLES)])
+
+
+def _print(report: Report) -> None:
     output.table(
         ("level", "what", "core", "bytes", "window", "median", "from", "to", "unit"),
         [
@@ -150,7 +209,6 @@ def _print(report: Report) -> None:
     if report.promises:
         click.echo()
         output.table(("who", "promises"), list(report.promises.items()))
-    click.echo(f"\n{caption(report.machine)}")
 
 
 def _range(runs: list[float]) -> tuple[float, float]:

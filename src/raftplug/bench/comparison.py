@@ -1,0 +1,136 @@
+"""Level `comparison`: the pure-Python core beside the Cython core, from the rules to durable writes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raftplug import core as cores
+from raftplug.bench import parts, transports
+from raftplug.bench.core import Group, entries_per_s
+from raftplug.bench.members import Workload
+from raftplug.bench.record import Report, present_cores, rounds
+from raftplug.errors import TransportError
+from raftplug.transport.embedded_server import EmbeddedServer
+
+SUITE: Final = "comparison"
+_PAYLOAD: Final = bytes(16)
+
+
+class Row(NamedTuple):
+    """A figure's place on the screen.  With the unit "ms", less is better."""
+
+    heading: str
+    label: str
+    unit: str
+
+
+_LOG: Final = "Log replication: three voters in one process, no disk"
+_VOTES: Final = "Vote counting: five voters"
+_DURABLE: Final = "Durable writes: three node processes, each syncs its disk"
+ROWS: Final = {
+    "replication_single": Row(_LOG, "one entry at a time", "entries/s"),
+    "replication_batch": Row(_LOG, "in batches of 1,024", "entries/s"),
+    "election_votes": Row(_VOTES, "votes of an election", "counts/s"),
+    "commit_votes": Row(_VOTES, "acknowledgements of an entry", "commits/s"),
+    "client_p50": Row(_DURABLE, "median latency of a client", "ms"),
+    "throughput": Row(_DURABLE, "throughput, 1,024 in flight", "writes/s"),
+}
+
+
+def steps(*, quick: bool) -> int:
+    """The number of times that `measure` calls `step`."""
+    return 2 + _clusters(quick) * len(present_cores())
+
+
+def measure(
+    report: Report,
+    *,
+    quick: bool,
+    seconds: float | None = None,
+    step: Callable[[], None],
+    directory: Path | None = None,
+    url: str | None = None,
+    workload: Workload | None = None,
+) -> None:
+    """Measure every row on both cores alternately.  The arguments are those of level `e2e`.
+
+    Args:
+        url: the transport of the durable writes; None starts a server.
+        workload: their state machine and transitions; None is a counter, with transitions of 16 bytes.
+    """
+    _record(report, _replication(7 if quick else 15, seconds or 0.1))
+    step()
+    _record(report, _votes(7 if quick else 21))
+    step()
+    with ExitStack() as stack:
+        if url is None:
+            try:
+                server = stack.enter_context(EmbeddedServer(real=True))
+            except TransportError as error:
+                report.skipped.append(f"durable writes: {error}")
+                return
+            url, report.machine["server"] = server.url, server.version
+        runs = []
+        for _, core in rounds(_clusters(quick), present_cores()):
+            for load, value in transports.loads(url, core, directory, seconds or (0.4 if quick else 1.0), workload):
+                if load in ROWS:
+                    runs.append((load, core, value / 1000 if ROWS[load].unit == "ms" else value))
+            step()
+        _record(report, iter(runs))
+
+
+def _clusters(quick: bool) -> int:
+    return 1 if quick else 3
+
+
+def _replication(count: int, seconds: float) -> Iterator[tuple[str, str, float]]:
+    for name, window in (("replication_single", 1), ("replication_batch", 1024)):
+        groups = {core: Group(cores.load(core)) for core in present_cores()}
+        for _, core in rounds(count, list(groups)):
+            yield name, core, entries_per_s(groups[core], window, _PAYLOAD, seconds)
+
+
+def _votes(count: int) -> Iterator[tuple[str, str, float]]:
+    for name, nanoseconds in (("election_votes", parts.vote_count_over(5)), ("commit_votes", parts.commit_over(5))):
+        for _, core in rounds(count, present_cores()):
+            yield name, core, 1e9 / nanoseconds(cores.load(core), _PAYLOAD)
+
+
+def _record(report: Report, measured: Iterator[tuple[str, str, float]]) -> None:
+    runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for name, core, value in measured:
+        runs[name][core].append(value)
+    for name, of in runs.items():
+        for core, values in of.items():
+            report.add(SUITE, name, values, ROWS[name].unit, core=core)
+        if "cython" in of:
+            above, below = ("python", "cython") if ROWS[name].unit == "ms" else ("cython", "python")
+            report.add_ratio(f"{SUITE}.{name}.speedup", of[above], of[below])
+
+
+def screen(report: Report) -> list[str]:
+    """The lines of the comparison; none if it was not measured."""
+    values = {(each.name, each.core): each.value for each in report.records if each.suite == SUITE}
+    lines, heading = [f"{'':42}{'pure Python':>12}{'Cython':>12}{'speed-up':>12}"], ""
+    for name, row in ROWS.items():
+        if (name, "python") not in values:
+            continue
+        if row.heading != heading:
+            lines += ["", heading := row.heading]
+        python, cython = (_figure(values.get((name, core))) for core in ("python", "cython"))
+        ratio = report.ratios.get(f"{SUITE}.{name}.speedup")
+        speedup = "-" if ratio is None else f"{ratio:.{2 if ratio < 10 else 0}f}x"
+        lines.append(f"  {f'{row.label}, {row.unit}':40}{python:>12}{cython:>12}{speedup:>12}")
+    return lines if values else []
+
+
+def _figure(value: float | None) -> str:
+    """Three significant digits."""
+    if value is None:
+        return "-"
+    rounded = float(f"{value:.3g}")
+    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"
