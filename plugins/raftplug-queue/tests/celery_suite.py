@@ -20,6 +20,11 @@ EXCLUDED = {
     "test_nested_chain_group_lone": "is marked as timing out, and passes here",
     "test_nested_group_chord_body_chain": "expects a timeout that this backend does not have",
     "test_chord_header_id_duplicated": "publishes a property that is not JSON; with the Redis broker it is skipped",
+    "test_chord_on_error": "reads the Redis backend's own keys",
+    "cancels_subscription": "reads the Redis backend's own channels",
+    "test_error_propagates_from_chord and not chord2": "Celery's issue 6437; it is an expected failure with Redis",
+    "test_revoked_by_headers_complex_canvas": "sleeps for longer than its own timeout, also with the Redis broker",
+    "test_replaced_task_nesting_level_0": "resets its flag after `delay()`, by which time the worker may have set it",
 }
 
 
@@ -41,11 +46,12 @@ if __name__ == "__main__":
         environment = {
             "TEST_BROKER": f"raftplug+{server.url}",
             "TEST_BACKEND": f"redisraftplug+{server.url}",
+            "WORKER_LOGLEVEL": "INFO",
             "REDIS_HOST": "127.0.0.1",  # The tasks record their runs there.
             "REDIS_PORT": str(server.port),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])),
         }
-        chosen = ["-k", f"not ({' or '.join(EXCLUDED)})"]
+        chosen = ["-k", f"not ({' or '.join(f'({each})' for each in EXCLUDED)})"]
         options = [
             "-q",
             "--tb=short",
