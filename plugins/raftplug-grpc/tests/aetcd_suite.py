@@ -1,7 +1,7 @@
 """aetcd's integration tests against a node: `python aetcd_suite.py DIRECTORY`.
 
 DIRECTORY is the unpacked result of `pip download --no-deps --no-binary aetcd aetcd==1.0.0`.  The tests need etcdctl,
-pytest-asyncio and pytest-mock.
+pytest-asyncio and pytest-mock.  aetcd has no TLS, and its fixtures give no password.
 """
 
 import os

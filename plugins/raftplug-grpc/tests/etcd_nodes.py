@@ -14,13 +14,20 @@ from raftplug.testing import NodeProcesses
 sys.path += [str(Path(__file__).parents[3] / each) for each in ("tests", "plugins/raftplug-http/tests")]
 from support.ports import free_ports
 
+TOKEN = "t" * 16
+
 
 class Stubs(rpc.KVStub, rpc.WatchStub, rpc.LeaseStub, rpc.ClusterStub, rpc.MaintenanceStub, rpc.AuthStub):
     """All of etcd's methods, on a connection of their own."""
 
-    def __init__(self, address):
+    def __init__(self, address, pem=None, token=None):
         options = {"max_receive_message_length": -1, "use_local_subchannel_pool": 1, "enable_http_proxy": 0}
-        self.channel = grpc.insecure_channel(address, [(f"grpc.{name}", value) for name, value in options.items()])
+        options = [(f"grpc.{name}", value) for name, value in options.items()]
+        if pem is None:
+            self.channel = grpc.insecure_channel(address, options)
+        else:
+            credentials = grpc.ssl_channel_credentials(pem.read_bytes()), grpc.access_token_call_credentials(token)
+            self.channel = grpc.secure_channel(address, grpc.composite_channel_credentials(*credentials), options)
         for stub in Stubs.__bases__:
             stub.__init__(self, self.channel)
 
@@ -48,6 +55,17 @@ def nodes(count=1, options="", settings=""):
         yield cluster
         for id in cluster.nodes:
             assert "Traceback" not in cluster.log(id), cluster.log(id)
+
+
+@contextmanager
+def credentials():
+    """A file with a certificate for 127.0.0.1 and its key, and a file with TOKEN."""
+    with tempfile.TemporaryDirectory() as directory:
+        words = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+        pem, tokens = Path(directory, "pem"), Path(directory, "tokens")
+        pem.write_bytes(subprocess.run([*words.split(), "-keyout", "-"], check=True, capture_output=True).stdout)
+        tokens.write_text(TOKEN)
+        yield pem, tokens
 
 
 def etcdctl_command(address, words):

@@ -4,14 +4,14 @@ import sys
 
 import grpc
 from aetcd import rpc
-from etcd_nodes import Stubs, nodes
+from etcd_nodes import TOKEN, Stubs, credentials, nodes
 from etcd_oracle import EVERYTHING, compare, etcd
 from google.protobuf.json_format import MessageToDict, ParseDict
 
 
 class OverGrpc:
-    def __init__(self, address):
-        self.stubs, self.first = Stubs(address), 1
+    def __init__(self, *stubs):
+        self.stubs, self.first = Stubs(*stubs), 1
 
     def ask(self, op, request):
         name = {"lease": "LeaseTimeToLive", "leases": "LeaseLeases"}.get(op, op.title().replace("_", ""))
@@ -37,8 +37,11 @@ class OverGrpc:
 
 
 def compare_seed(seed, count):
-    with etcd() as url, nodes() as cluster:
-        return compare(url, seed, count, OverGrpc(cluster.address))
+    """Odd seeds use TLS and a token."""
+    with etcd() as url, credentials() as (pem, tokens):
+        options = f"?certificate={pem}&tokens={tokens}" * (seed % 2)
+        with nodes(options=options) as cluster:
+            return compare(url, seed, count, OverGrpc(cluster.address, *(pem, TOKEN) * (seed % 2)))
 
 
 if __name__ == "__main__":

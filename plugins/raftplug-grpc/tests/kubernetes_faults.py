@@ -1,13 +1,12 @@
 """kube-apiserver on three nodes misses no event: `python kubernetes_faults.py KUBE_APISERVER [OBJECTS]`.
 
 It creates, lists and watches ConfigMaps while the API server compacts every ten seconds and leaders are killed.
-Everything listens on loopback.
+Everything listens on loopback, and the nodes require TLS with a client certificate.
 """
 
 import json
 import secrets
 import ssl
-import subprocess
 import sys
 import threading
 import time
@@ -15,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http.client import HTTPSConnection
 
-from etcd_nodes import etcdctl, free_ports, nodes, running
+from etcd_nodes import credentials, etcdctl, free_ports, nodes, running
 
 from support.waiting import wait_until
 
@@ -81,22 +80,22 @@ def exercise(cluster, api, count):
     assert [each["metadata"]["name"] for each in api.get(MAPS)["items"]] == names
     print(f"{count} objects, each seen once, in {written - began:.0f} s; listed in {time.monotonic() - written:.2f} s")
     api.create("largest", (1 << 20) - 10)
-    assert "compacted" in etcdctl(cluster.address, "get a --rev 2")
 
 
 def main(program, count=5_000):
-    with nodes(3) as cluster:
+    with credentials() as (pem, _), nodes(3, f"?certificate={pem}&clients={pem}") as cluster:
         directory, (port,) = cluster.directory, free_ports(1)
-        words = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-        subprocess.run(f"{words} -keyout key -out pem".split(), cwd=directory, check=True, capture_output=True)
         (directory / "tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
-        flags = f"""--etcd-servers={",".join(f"http://{each}" for each in cluster.addresses.values())}
+        flags = f"""--etcd-servers={",".join(f"https://{each}" for each in cluster.addresses.values())}
+            --etcd-cafile={pem} --etcd-certfile={pem} --etcd-keyfile={pem}
             --etcd-compaction-interval=10s --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}
-            --endpoint-reconciler-type=none --tls-cert-file=pem --tls-private-key-file=key --token-auth-file=tokens
-            --service-account-key-file=key --service-account-signing-key-file=key
+            --endpoint-reconciler-type=none --tls-cert-file={pem} --tls-private-key-file={pem} --token-auth-file=tokens
+            --service-account-key-file={pem} --service-account-signing-key-file={pem}
             --service-account-issuer=https://127.0.0.1:{port} --service-cluster-ip-range=10.0.0.0/24"""
         with running([program, *flags.split()], cwd=directory):
-            exercise(cluster, Api(port, directory / "pem"), int(count))
+            exercise(cluster, Api(port, pem), int(count))
+        tls = f"--cacert {pem} --cert {pem} --key {pem}"
+        assert "compacted" in etcdctl(f"https://{cluster.address}", f"{tls} get a --rev 2")
 
 
 if __name__ == "__main__":

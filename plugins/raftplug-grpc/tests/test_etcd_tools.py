@@ -4,13 +4,17 @@ import json
 import queue
 import random
 import shutil
+import signal
+import socket
 import subprocess
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
+import grpc
 import pytest
 from aetcd import rpc
-from etcd_nodes import Stubs, etcdctl, nodes
+from etcd_nodes import TOKEN, Stubs, credentials, etcdctl, nodes
 from raftplug_grpc.messages import TYPES
 from raftplug_kv.etcd.addresses import client_urls
 from test_grpc_calls import put, refusal, watching
@@ -196,3 +200,48 @@ def test_options_and_settings_raise_the_limits_and_a_refusal_is_told():
             stream.send(create_request={"key": b"a"})
             assert next(each for each in stream if each.created).canceled
         assert "watches=" in cluster.log() and "watches=" in str(cluster.client.status()["nodes"][0]["problems"])
+
+
+def test_a_revoked_token_loses_its_streams_and_mistakes_are_logged():
+    with credentials() as (pem, tokens):
+        tokens.write_text(f"{TOKEN}\n{'k' * 16}")
+        with nodes(options=f"?certificate={pem}&tokens={tokens}") as cluster:
+            node, revoked, kept = (
+                cluster.nodes["n1"],
+                *(Stubs(cluster.address, pem, each) for each in (TOKEN, "k" * 16)),
+            )
+            with watching(revoked, key=b"a") as ends, watching(kept, key=b"a") as goes_on:
+                tokens.write_text("k" * 16)
+                node.process.send_signal(signal.SIGHUP)
+                assert refusal(next, ends)[0] == 14
+                assert refusal(put, revoked, b"a")[0] == 16
+                put(kept, b"a")
+                assert next(goes_on).events
+            assert refusal(put, Stubs(cluster.address), b"a")[0] == 14
+            node.wait_for_line("a client does not use TLS")
+            assert "a client has an unknown token" in cluster.log()
+
+
+def test_tls_on_a_plain_port_is_logged(cluster):
+    host, port = cluster.address.split(":")
+    with socket.create_connection((host, int(port))) as connection:
+        connection.sendall(b"\x16\x03\x01")
+        assert "certificate=FILE" in cluster.nodes["n1"].wait_for_line("a client uses TLS")
+
+
+@pytest.mark.slow
+def test_a_node_that_stops_answers_every_put_that_it_applies():
+    with nodes(3) as cluster, ThreadPoolExecutor(16) as pool:
+        etcd, answered = Stubs(cluster.address), []
+
+        def write():
+            with suppress(grpc.RpcError):
+                while True:
+                    answered.append(put(etcd, b"a"))
+
+        writers = [pool.submit(write) for _ in range(16)]
+        wait_until(lambda: len(answered) > 200, "puts are answered")
+        assert cluster.nodes["n1"].end(signal.SIGTERM) == 0
+        for each in writers:
+            each.result()
+        assert put(Stubs(cluster.addresses["n2"]), b"b") == len(answered) + 2

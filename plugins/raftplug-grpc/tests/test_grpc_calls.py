@@ -4,6 +4,8 @@ import queue
 import random
 import resource
 import socket
+import urllib.error
+import urllib.request
 from contextlib import ExitStack, contextmanager
 
 import grpc
@@ -146,6 +148,9 @@ def test_the_quota_raises_an_alarm_and_streams_are_limited():
         put(etcd, b"a", bytes(95_000))
         assert refusal(put, etcd, b"b", bytes(9_000)) == (8, "etcdserver: mvcc: database space exceeded")
         assert [each.alarm for each in etcd.Alarm(rpc.AlarmRequest()).alarms] == [1]
+        with pytest.raises(urllib.error.HTTPError, match="503"):
+            urllib.request.urlopen(f"http://{cluster.address}/health", timeout=60)
+        urllib.request.urlopen(f"http://{cluster.address}/health?exclude=NOSPACE", timeout=60).close()
         assert 95_000 < etcd.Status(rpc.StatusRequest()).dbSizeInUse < 100_000
         etcd.DeleteRange(rpc.DeleteRangeRequest(key=b"a"))
         assert not etcd.Alarm(rpc.AlarmRequest()).alarms

@@ -3,7 +3,7 @@
 import random
 import re
 from contextlib import ExitStack, closing
-from http.client import HTTPConnection
+from http.client import HTTPConnection, IncompleteRead
 
 import pytest
 from raftplug_http import application
@@ -141,4 +141,7 @@ def test_idle_connections_make_room_and_a_reload_revokes_a_token(tmp_path, monke
         file.write_text(ADMIN)
         assert reload_all() == []
         assert (put(client, WRITER), put(client, ADMIN)) == (401, 200)
+        with pytest.raises(IncompleteRead) as cut:
+            events.read()
+        assert b"events" not in cut.value.partial
     assert has_fast_path or "slower with uvicorn 0.999.0" in caplog.text

@@ -135,6 +135,10 @@ class Calls:
         """Whether this node knows a leader."""
         return self._node.leaders().get(self._group) is not None
 
+    async def is_full(self) -> bool:
+        """Whether the alarm NOSPACE is raised."""
+        return bool((await self._backend.alarm({})).get("alarms"))
+
     # -- keys and leases -------------------------------------------------------------------------------------------
 
     def _ask(self, op: str, call: Call, message: Any) -> None:
@@ -176,8 +180,8 @@ class Calls:
         """Concatenated protobuf messages read as one, with the elements of all their lists."""
         joined += message.SerializeToString()
         if len(joined) > self._response_bytes:
-            most = self._response_bytes >> 20
-            raise ResponseTooLarge(f"the response would exceed {most} MiB: use a limit, fragments, or response_bytes=")
+            most = self._listener.options["response_bytes"]
+            raise ResponseTooLarge(f"the response would exceed {most}: use a limit, fragments, or response_bytes=")
 
     async def _watch(self, call: Call) -> None:
         requires_leader = call.headers.get(b"hasleader") == b"true"

@@ -128,6 +128,7 @@ class Connection(asyncio.Protocol):
         self._rest = b""
         self._continued: tuple[int, int, bytearray] | None = None  # Stream, flags and block.
         self._last_id = self._received = 0
+        self._final_id = MOST  # Later streams are not served.
         self._out: list[bytes] = []
         self._ready: deque[Stream] = deque()
         self._starved: deque[Stream] = deque()  # They wait for the connection's window.
@@ -153,13 +154,21 @@ class Connection(asyncio.Protocol):
             self.transport.resume_reading()
             self.write(b"")
 
+    def go_away(self) -> None:
+        """Serve no further stream.  The client repeats elsewhere those that were on their way."""
+        self._final_id = self._last_id
+        if self._has_preface and not self._is_closed:
+            self.write(self._goodbye(frames.NO_ERROR))
+
+    def _goodbye(self, code: int, text: str = "") -> bytes:
+        last = min(self._last_id, self._final_id)
+        return frame(frames.GOAWAY, 0, 0, last.to_bytes(4) + code.to_bytes(4) + text.encode())
+
     def close(self, code: int = frames.NO_ERROR, text: str = "") -> None:
         """Say GOAWAY, and end all streams."""
         if not self._is_closed:
             if self._has_preface:
-                self._out.append(
-                    frame(frames.GOAWAY, 0, 0, self._last_id.to_bytes(4) + code.to_bytes(4) + text.encode())
-                )
+                self._out.append(self._goodbye(code, text))
                 self.transport.write(b"".join(self._out))
             self._end()
             self._timer.cancel()
@@ -319,6 +328,8 @@ class Connection(asyncio.Protocol):
                 return
         else:
             self._last_id = id
+            if id > self._final_id:
+                return
             if b":path" not in headers or b":method" not in headers:
                 self._fail(id, PROTOCOL_ERROR)
                 return

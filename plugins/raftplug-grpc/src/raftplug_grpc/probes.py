@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Any, Final
 
+from raftplug_kv.errors import KVError
 from raftplug_kv.etcd import VERSIONS
 
 from raftplug import Node
@@ -22,9 +24,9 @@ _READ_S: Final = 5.0
 class Probes:
     """They need no token, as those of raftplug-http.  Concurrent ones share a read."""
 
-    def __init__(self, node: Node, group: str) -> None:
-        self._node, self._group = node, group
-        self._reads: dict[bool, asyncio.Task[str]] = {}
+    def __init__(self, node: Node, group: str, is_full: Callable[[], Awaitable[bool]]) -> None:
+        self._node, self._group, self._is_full = node, group, is_full
+        self._reads: dict[tuple[bool, bool], asyncio.Task[str]] = {}
 
     async def answer(self, method: bytes, target: bytes) -> tuple[int, str, bytes]:
         """Status, content type and body."""
@@ -36,21 +38,22 @@ class Probes:
         if path == b"/version":
             return 200, "application/json", json.dumps(VERSIONS).encode()
         is_local = path == b"/livez" or b"serializable=true" in query.split(b"&")
-        if is_local not in self._reads or self._reads[is_local].done():
-            self._reads[is_local] = asyncio.create_task(self._obstacle(is_local))
-        reason = await asyncio.shield(self._reads[is_local])
+        kind = is_local, path == b"/health" and not is_local and b"exclude=NOSPACE" not in query.split(b"&")
+        if kind not in self._reads or self._reads[kind].done():
+            self._reads[kind] = asyncio.create_task(self._obstacle(*kind))
+        reason = await asyncio.shield(self._reads[kind])
         if path != b"/health":
             return 503 if reason else 200, "text/plain", f"{reason or 'ok'}\n".encode()
         found = {"health": "false" if reason else "true", "reason": reason}
         return 503 if reason else 200, "application/json", json.dumps(found, separators=(",", ":")).encode()
 
-    async def _obstacle(self, is_local: bool) -> str:
+    async def _obstacle(self, is_local: bool, needs_room: bool) -> str:
         try:
             level: Any = "stale" if is_local else "linearizable"
             await self._node.read_async(nothing, group=self._group, consistency=level, timeout=_READ_S)
-        except RaftplugError as error:
+            return "ALARM NOSPACE" if needs_room and await self._is_full() else ""
+        except (KVError, RaftplugError) as error:
             return str(error)
-        return ""
 
 
 class Probe(Stream):
@@ -74,8 +77,8 @@ class Probe(Stream):
 class Http1(asyncio.Protocol):
     """One request in HTTP/1.1."""
 
-    def __init__(self, probes: Probes) -> None:
-        self._probes, self._head = probes, b""
+    def __init__(self, probes: Probes, refused: Callable[[str], None]) -> None:
+        self._probes, self._refused, self._head = probes, refused, b""
         self._task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: Any) -> None:
@@ -88,7 +91,9 @@ class Http1(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._task is None:
             self._head += data
-            if not self._head[:1].isupper():  # Such as TLS on a port without it.
+            if not self._head[:1].isupper():
+                if self._head.startswith(b"\x16"):
+                    self._refused("a client uses TLS, which needs certificate=FILE")
                 self._transport.abort()
             elif b"\r\n\r\n" in self._head or b"\n\n" in self._head or len(self._head) > _HEAD_BYTES:
                 self._task = asyncio.create_task(self._answer(*(*self._head.split(None, 2), b"")[:2]))

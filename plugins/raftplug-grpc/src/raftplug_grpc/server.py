@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import closing
+from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -20,6 +20,7 @@ from raftplug_grpc.rpc import RESOURCE_EXHAUSTED, UNIMPLEMENTED, Call, Traffic, 
 
 _logger = logging.getLogger("raftplug.grpc")
 _BACKLOG: Final = 2048
+_FINISH_S: Final = 2.0
 _OVERHEAD_BYTES: Final = 448 << 10  # A request that is only a little too large gets etcd's error, not gRPC's.
 _INSTEAD: Final = {
     "MemberAdd": "`raftplug members add`",
@@ -51,22 +52,35 @@ class _Service:
         free = {name: listener.options[name] for name in ("requests", "streams")}
         self.most_streams = min(MOST, sum(free.values()) + 100)  # The limits refuse first, with etcd's text.
         self._traffic = Traffic(budget, free, node.settings.max_transition_bytes + _OVERHEAD_BYTES)
-        self._calls, self._probes = Calls(node, group, listener, budget), Probes(node, group)
+        self._calls = Calls(node, group, listener, budget)
+        self._probes = Probes(node, group, self._calls.is_full)
+
+    async def finish(self) -> None:
+        """Let the calls that were accepted get their answers, and send clients to other nodes."""
+        for client in list(self.clients):
+            client.go_away()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_FINISH_S):
+                while self._traffic.free["requests"] < self.listener.options["requests"]:
+                    await asyncio.sleep(0.01)
 
     def other_protocol(self) -> asyncio.Protocol:
-        return Http1(self._probes)
+        return Http1(self._probes, self.listener.refused)
 
     def open(self, connection: Any, id: int, headers: Headers) -> Stream:
         if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
             return Probe(connection, id, self._probes, headers[b":method"], headers[b":path"])
         method = self._calls.methods.get(headers[b":path"])
         right = Right.READ if method is None else method.right
+        token = b""
         if right and (tokens := self.listener.tokens):
-            token = headers.get(b"token") or headers.get(b"authorization", b"")
-            if Right.NONE < (granted := tokens.right(token_of(token))) < right:
+            given = headers.get(b"token") or headers.get(b"authorization", b"")
+            if Right.NONE < (granted := tokens.right(token := token_of(given))) < right:
+                self.listener.refused(f"a client's token lacks the right {right.name.lower()}")
                 return refused(connection, id, 7, "etcdserver: permission denied")
             if granted < right:
-                code, text = (16, "etcdserver: invalid auth token") if token else (3, "etcdserver: user name is empty")
+                self.listener.refused("a client has an unknown token" if given else "a client has no token")
+                code, text = (16, "etcdserver: invalid auth token") if given else (3, "etcdserver: user name is empty")
                 return refused(connection, id, code, text)
         if method is None:
             service, _, name = headers[b":path"][1:200].decode(errors="replace").partition("/")
@@ -78,6 +92,8 @@ class _Service:
         if self._traffic.free[method.limit] < 1:
             self.turned_away(f"it has {self.listener.options[method.limit]:,} calls, which {method.limit}= allows")
             return refused(connection, id, RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+        if token and method.limit == "streams" and connection.socket is not None:
+            connection.socket.relies_on(token, right)
         return Call(connection, id, headers, method, self._traffic, connection.socket)
 
 
@@ -86,10 +102,14 @@ async def serve(node: Node, group: str, listener: Listener) -> None:
     service, loop = _Service(node, group, listener), asyncio.get_running_loop()
     with listener.listen(service.most_streams) as listening:
         server = await loop.create_server(lambda: _Client(service), sock=listening, ssl=listener.tls, backlog=_BACKLOG)
-        with closing(server):
-            _logger.info("serves etcd://%s:%d", listener.host, listener.port)
+        _logger.info("serves etcd://%s:%d", listener.host, listener.port)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            loop.remove_reader(listening)
             try:
-                await asyncio.Event().wait()
+                await service.finish()
             finally:
                 for client in list(service.clients):
                     client.close()
+                server.close()

@@ -59,6 +59,8 @@ class Access:
         if not self.enter(connection, is_stream):
             await self.refuse("etcdserver: too many requests", 8)(scope, receive, send)
             return
+        if is_stream and connection is not None and endpoint is not None and self._tokens:
+            connection.relies_on(token_of(headers.get(b"authorization", b""), basic=self.basic), endpoint.right)
         try:
             if endpoint is not None and endpoint.is_upload:
                 await self._application(scope, receive, send)

@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from raftplug.kit.listener.credentials import Right, Tokens
 from raftplug.kit.listener.refusals import Refusals
 
 BACKLOG: Final = 2048
@@ -68,6 +69,7 @@ class Connection(socket.socket):
         self._listening = listening
         self._budget = listening.budget
         self._requests = self._extra_files = 0
+        self._grants: set[tuple[str | bytes, Right]] = set()
         listening.connections[ends] = self
         self._budget.open.add(self)
         self._budget.new[self] = None
@@ -82,7 +84,12 @@ class Connection(socket.socket):
         """Undo one `begin`."""
         self._requests -= 1
         if not self._requests and self in self._budget.open:
+            self._grants.clear()
             self._budget.idle[self] = None
+
+    def relies_on(self, token: str | bytes, right: Right) -> None:
+        """For a stream that has begun: drop the connection if a reload takes that right from the token."""
+        self._grants.add((token, right))
 
     @contextmanager
     def busy(self) -> Iterator[None]:
@@ -148,6 +155,14 @@ class Listening(socket.socket):
         self._share = share
         self._must_yield = False
         self.refusals = Refusals(self.getsockname()[1])
+        self.mistakes = Refusals(self.getsockname()[1])  # Those of clients, which are no problem of the node.
+        self.loop = asyncio.get_running_loop()
+
+    def drop_revoked(self, tokens: Tokens) -> None:
+        """Drop the connections with a stream whose token has lost its right."""
+        for connection in list(self.connections.values()):
+            if any(tokens.right(token) < right for token, right in connection._grants):
+                connection.drop()
 
     def accept(self) -> tuple[socket.socket, Any]:
         """Accept within the budget.  asyncio takes both errors to mean "try again in the next iteration"."""

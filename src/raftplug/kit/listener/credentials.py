@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import ssl
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from enum import IntEnum
 from hashlib import blake2s
 from itertools import takewhile
@@ -104,10 +104,27 @@ class ReloadableContext(ssl.SSLContext):
         return self.current.wrap_bio(*args, **kwargs)
 
 
+def reporting_handshakes(report: Callable[[str], None]) -> type[ssl.SSLObject]:
+    """A context's `sslobject_class` that says why handshakes fail, which asyncio keeps to itself."""
+
+    class Reporting(ssl.SSLObject):
+        def do_handshake(self) -> None:
+            try:
+                super().do_handshake()
+            except ssl.SSLError as error:
+                if error.errno == ssl.SSL_ERROR_SSL:
+                    reason = str(error.reason).lower().replace("_", " ")
+                    is_plain = reason in ("wrong version number", "http request")
+                    report("a client does not use TLS" if is_plain else f"a TLS handshake has failed: {reason}")
+                raise
+
+    return Reporting
+
+
 def load_context(certificate: str, key: str, clients: str) -> ssl.SSLContext:
     """A server context from PEM files; `key` and `clients` may be empty.  Raises InvalidArgument."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    files = f"certificate {certificate} with key {key or certificate}"
+    files = f"certificate {certificate} with key {key}" if key else f"certificate {certificate} without key=FILE"
     try:
         context.load_cert_chain(certificate, key or None, password="")  # Never prompts.
         if clients:

@@ -16,7 +16,7 @@ from raftplug import reading, urls
 from raftplug._util.reporters import Certificate, reporting
 from raftplug.errors import InvalidArgument
 from raftplug.kit.listener.connections import BACKLOG, Connection, Listening
-from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens
+from raftplug.kit.listener.credentials import ReloadableContext, Tokens, load_context, read_tokens, reporting_handshakes
 from raftplug.kit.listener.expiry import expiries
 from raftplug.problems import Problem
 
@@ -115,11 +115,15 @@ class Listener:
             context = load_context(*(self.options[name] for name in _TLS_FILES))
             if self._alpn:
                 context.set_alpn_protocols([self._alpn])
+            context.sslobject_class = reporting_handshakes(self.refused)
             self.tls.current = context
             self._expiries = expiries(self.options["certificate"], self.options["clients"])
         self.tokens.replace(rights)
         self.generation += 1
         self._reload_error = ""
+        if (listening := self._listening) is not None and rights:
+            with suppress(RuntimeError):  # Its loop has ended.
+                listening.loop.call_soon_threadsafe(listening.drop_revoked, self.tokens)
 
     def _problems(self) -> list[Problem]:
         problems = [Problem("reload_failed", f"reload failed: {error}")] if (error := self._reload_error) else []
@@ -129,6 +133,11 @@ class Listener:
         """Report that a limit has refused or disconnected a client: in the log once a minute, and in `status`."""
         if self._listening is not None:
             self._listening.refusals.add(reason)
+
+    def refused(self, reason: str) -> None:
+        """Log a client's own mistake, such as a wrong token, once a minute."""
+        if self._listening is not None:
+            self._listening.mistakes.add(reason)
 
     @contextmanager
     def reloadable(self) -> Iterator[None]:

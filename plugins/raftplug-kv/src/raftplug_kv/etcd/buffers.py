@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, contextmanager
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
-from raftplug.errors import Overloaded, TooLarge
+from raftplug.errors import Overloaded, QueryFailed, TooLarge, TransitionFailed
 from raftplug.kit.listener import Connection
 from raftplug_kv.errors import KVError, ResponseTooLarge
 
@@ -63,6 +63,8 @@ class Budget:
         """Report an error that a client gets, if a limit has caused it."""
         if isinstance(error, Overloaded | ResponseTooLarge | TooLarge):
             self.turned_away(str(error))
+        elif isinstance(error, TransitionFailed | QueryFailed) and error.kind == ResponseTooLarge.__name__:
+            self.turned_away(error.message)
 
     def is_busy(self) -> bool:
         """Whether `turn` would wait for another answer."""

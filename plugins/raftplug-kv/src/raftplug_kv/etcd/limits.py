@@ -27,8 +27,9 @@ def limits_of(options: Mapping[str, Any]) -> Limits:
     Raises:
         InvalidArgument: one is out of range.
     """
-    if options["watches"] < 1 or not MOST_OPERATIONS <= options["txn_ops"] < 1 << 63:
-        raise InvalidArgument(f"service option watches must be at least 1, and txn_ops at least {MOST_OPERATIONS}")
+    for name, least in (("watches", 1), ("txn_ops", MOST_OPERATIONS)):
+        if not least <= options[name] < 1 << 63:
+            raise InvalidArgument(f"service option {name} must be at least {least}, and below 2**63")
     try:
         progress_s = reading.duration(options["progress_interval"] or "0")
     except InvalidArgument as error:
