@@ -11,6 +11,8 @@ for Ctrl-C.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -78,6 +80,12 @@ def __getattr__(name: str) -> Any:
 
 class _Commands(click.Group):
     """The built-in commands by name, then those of plugins."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """As the whole program: a start makes many objects and no garbage, and an exit needs no collection."""
+        gc.set_threshold(50_000)
+        atexit.register(gc.freeze)
+        return super().__call__(*args, **kwargs)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [*built_in_commands(), *sorted(_given())]

@@ -27,33 +27,35 @@ errors.py       NotAcquired, LockLost, NotHeld
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from raftplug import hookimpl
-from raftplug_primitives.barrier import AsyncBarrier, AsyncDoubleBarrier, Barrier, DoubleBarrier
-from raftplug_primitives.contender import Holder
-from raftplug_primitives.counter import AsyncCounter, Counter
-from raftplug_primitives.election import AsyncElection, AsyncGroup, Election, Group
-from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
-from raftplug_primitives.lease import AsyncLease, Lease
-from raftplug_primitives.locks import (
-    AsyncLock,
-    AsyncReadLock,
-    AsyncRLock,
-    AsyncSemaphore,
-    AsyncWriteLock,
-    Lock,
-    ReadLock,
-    RLock,
-    Semaphore,
-    WriteLock,
-)
-from raftplug_primitives.machine import Primitives
-from raftplug_primitives.maps import AsyncMap, AsyncSet, AsyncValue, Map, Set, Value
-from raftplug_primitives.queue import AsyncLockingQueue, AsyncQueue, LockingQueue, Queue
 
 if TYPE_CHECKING:
     import click
+
+    from raftplug_primitives.barrier import AsyncBarrier, AsyncDoubleBarrier, Barrier, DoubleBarrier
+    from raftplug_primitives.contender import Holder
+    from raftplug_primitives.counter import AsyncCounter, Counter
+    from raftplug_primitives.election import AsyncElection, AsyncGroup, Election, Group
+    from raftplug_primitives.errors import LockLost, NotAcquired, NotHeld
+    from raftplug_primitives.lease import AsyncLease, Lease
+    from raftplug_primitives.locks import (
+        AsyncLock,
+        AsyncReadLock,
+        AsyncRLock,
+        AsyncSemaphore,
+        AsyncWriteLock,
+        Lock,
+        ReadLock,
+        RLock,
+        Semaphore,
+        WriteLock,
+    )
+    from raftplug_primitives.machine import Primitives
+    from raftplug_primitives.maps import AsyncMap, AsyncSet, AsyncValue, Map, Set, Value
+    from raftplug_primitives.queue import AsyncLockingQueue, AsyncQueue, LockingQueue, Queue
 
 __all__ = [
     "AsyncBarrier",
@@ -96,10 +98,41 @@ __all__ = [
     "raftplug_commands",
     "raftplug_state_machines",
 ]
+_HOMES = {
+    "barrier": "AsyncBarrier AsyncDoubleBarrier Barrier DoubleBarrier",
+    "contender": "Holder",
+    "counter": "AsyncCounter Counter",
+    "election": "AsyncElection AsyncGroup Election Group",
+    "errors": "LockLost NotAcquired NotHeld",
+    "lease": "AsyncLease Lease",
+    "locks": "AsyncLock AsyncReadLock AsyncRLock AsyncSemaphore AsyncWriteLock Lock ReadLock RLock Semaphore WriteLock",
+    "machine": "Primitives",
+    "maps": "AsyncMap AsyncSet AsyncValue Map Set Value",
+    "queue": "AsyncLockingQueue AsyncQueue LockingQueue Queue",
+}
+
+
+def _public(name: str) -> Any:
+    """Import a public name, or its module, at the first use: every raftplug process loads this package."""
+    for home, names in _HOMES.items():
+        if name == home or name in names.split():
+            module = import_module(f"{__name__}.{home}")
+            return globals().setdefault(name, module if name == home else getattr(module, name))
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # A type checker would accept every name of a module with `__getattr__`.
+    __getattr__ = _public
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
 
 
 @hookimpl
 def raftplug_state_machines() -> dict[str, type[Primitives]]:
+    from raftplug_primitives.machine import Primitives
+
     return {"primitives": Primitives}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import click
@@ -12,10 +13,8 @@ from raftplug.cli import Target, emit, request_options, target
 from raftplug.errors import InvalidArgument
 from raftplug.facade import sync
 from raftplug_primitives.arguments import seconds_of
-from raftplug_primitives.demo import demo
 from raftplug_primitives.errors import NotAcquired
 from raftplug_primitives.fields import MOST_TTL_S
-from raftplug_primitives.locks import Lock
 from raftplug_primitives.requests import proposed, read
 
 
@@ -107,6 +106,7 @@ def run(
     cannot be run.
     """
     from raftplug_primitives.job import run_locked  # POSIX only.
+    from raftplug_primitives.locks import Lock
 
     if hold_at_least > MOST_TTL_S:
         raise click.BadParameter("the maximum is 24h", param_hint="--hold-at-least")
@@ -139,7 +139,18 @@ def primitives() -> None:
     """Demonstrate fencing tokens."""
 
 
-primitives.add_command(demo)
+@primitives.command("demo")
+@click.option("--redis", "url", metavar="URL", help="Use this Redis instead of starting one.")
+@click.option("--svg", type=click.Path(dir_okay=False, path_type=Path), help="Draw what happened.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+def run_demo(url: str | None, svg: Path | None, as_json: bool) -> None:
+    """Pause the holder of a lock, and see who writes.
+
+    Two processes add 1 to a balance, each under the same lock.  One is paused for longer than the lock's TTL.
+    """
+    from raftplug_primitives.demo import demo
+
+    demo(url, svg, as_json)
 
 
 def _list(kind: str, target: Target, timeout: float, as_json: bool) -> None:

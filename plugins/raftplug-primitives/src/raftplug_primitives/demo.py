@@ -185,15 +185,8 @@ def _outcome(run: Run) -> str:
     return f"both have added 1, and the balance is {run.balance}{lost}"
 
 
-@click.command("demo")
-@click.option("--redis", "url", metavar="URL", help="Use this Redis instead of starting one.")
-@click.option("--svg", type=click.Path(dir_okay=False, path_type=Path), help="Draw what happened.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def demo(url: str | None, svg: Path | None, as_json: bool) -> None:
-    """Pause the holder of a lock, and see who writes.
-
-    Two processes add 1 to a balance, each under the same lock.  One is paused for longer than the lock's TTL.
-    """
+    """Run the scene with each lock, and print it."""
     from raftplug.cli import emit
 
     if svg is not None:
