@@ -63,7 +63,8 @@ def credentials():
     with tempfile.TemporaryDirectory() as directory:
         words = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
         pem, tokens = Path(directory, "pem"), Path(directory, "tokens")
-        pem.write_bytes(subprocess.run([*words.split(), "-keyout", "-"], check=True, capture_output=True).stdout)
+        done = subprocess.run([*words.split(), "-keyout", pem], check=True, capture_output=True)
+        pem.write_bytes(done.stdout + pem.read_bytes())
         tokens.write_text(TOKEN)
         yield pem, tokens
 
