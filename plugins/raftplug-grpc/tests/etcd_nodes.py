@@ -59,12 +59,13 @@ def nodes(count=1, options="", settings=""):
 
 @contextmanager
 def credentials():
-    """A file with a certificate for 127.0.0.1 and its key, and a file with TOKEN."""
+    """A file with a certificate for 127.0.0.1 and its key, and one with TOKEN.  "ca" beside them lacks the key."""
     with tempfile.TemporaryDirectory() as directory:
         words = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
         pem, tokens = Path(directory, "pem"), Path(directory, "tokens")
         done = subprocess.run([*words.split(), "-keyout", pem], check=True, capture_output=True)
         pem.write_bytes(done.stdout + pem.read_bytes())
+        pem.with_name("ca").write_bytes(done.stdout)
         tokens.write_text(TOKEN)
         yield pem, tokens
 

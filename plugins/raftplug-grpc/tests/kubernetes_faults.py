@@ -84,17 +84,17 @@ def exercise(cluster, api, count):
 
 def main(program, count=5_000):
     with credentials() as (pem, _), nodes(3, f"?certificate={pem}&clients={pem}") as cluster:
-        directory, (port,) = cluster.directory, free_ports(1)
+        directory, (port,), ca = cluster.directory, free_ports(1), pem.with_name("ca")
         (directory / "tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
         flags = f"""--etcd-servers={",".join(f"https://{each}" for each in cluster.addresses.values())}
-            --etcd-cafile={pem} --etcd-certfile={pem} --etcd-keyfile={pem}
+            --etcd-cafile={ca} --etcd-certfile={pem} --etcd-keyfile={pem}
             --etcd-compaction-interval=10s --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}
             --endpoint-reconciler-type=none --tls-cert-file={pem} --tls-private-key-file={pem} --token-auth-file=tokens
             --service-account-key-file={pem} --service-account-signing-key-file={pem}
             --service-account-issuer=https://127.0.0.1:{port} --service-cluster-ip-range=10.0.0.0/24"""
         with running([program, *flags.split()], cwd=directory):
             exercise(cluster, Api(port, pem), int(count))
-        tls = f"--cacert {pem} --cert {pem} --key {pem}"
+        tls = f"--cacert {ca} --cert {pem} --key {pem}"
         assert "compacted" in etcdctl(f"https://{cluster.address}", f"{tls} get a --rev 2")
 
 
