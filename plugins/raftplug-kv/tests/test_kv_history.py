@@ -156,3 +156,23 @@ def test_kv_without_a_client_is_a_machine_that_can_be_subclassed():
         machine = Doubling()
     machine.apply_at({"op": "put", "key": "a", "value": 2}, ApplyContext())
     assert machine.query({"op": "get", "key": "a"}) == 4
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_plain_puts_and_raw_snapshots_keep_the_history_of_version_2(seed):
+    random, old, new = Random(seed), Group(), Group()
+    for step in range(60):
+        if step == 20:
+            new.at.version = 3
+            new.machine.upgraded(new.at)
+        key = b"%d" % random.randrange(6)
+        puts = [{"op": "put", "key": key, "value": random.randbytes(random.choice((0, 9, 30_000)))} for _ in range(3)]
+        odd = random.choice(({"op": "put", "key": b"", "value": b""}, {"op": "delete_range", "key": key}))
+        request = random.choice((puts[0], *({"op": "several", "requests": each} for each in (puts, [*puts, odd]))))
+        assert new.machine.apply_at(request, new.at) == old.machine.apply_at(request, old.at)
+        if random.random() < 0.3:
+            assert new.restart()[:9].endswith(b"layout\x04") == (step >= 20)
+    for revision in range(1, old.ask("status")["revision"] + 1):
+        everything = {"key": b"\0", "range_end": b"\0", "revision": revision}
+        assert new.ask("range", **everything) == old.ask("range", **everything)
+    assert new.machine.state_sizes() == old.machine.state_sizes()
