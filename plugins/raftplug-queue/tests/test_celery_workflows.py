@@ -1,6 +1,7 @@
 """Workflows, results and options under real Celery workers, in a group of one node."""
 
 import asyncio
+import itertools
 import logging
 import sys
 import time
@@ -17,6 +18,7 @@ from queue_cluster import Wire, kill
 from raftplug_queue import Draining, NoJob
 from raftplug_queue.celery import confirm
 from raftplug_queue.celery.options import parse
+from raftplug_queue.celery.outbox import Outbox
 from test_celery_broker import connect
 
 from support.waiting import wait_until
@@ -125,17 +127,34 @@ def test_a_producer_fails_as_its_policy_says_while_the_redis_is_down(cluster, jo
     wait_until(lambda: jobs.stats().ready == 2, "the task that was under way")
 
 
-def test_groups_batches_and_later_confirmation_share_commits(cluster, jobs, make):
-    app, before = make(broker_transport_options={"confirm": "later"}), commits(cluster)
-    usual = make()
-    group([usual.signature("total") for _ in range(100)], app=usual).delay()
-    assert jobs.stats().ready == 100
+def test_groups_batches_and_later_confirmation_share_commits(cluster, jobs, make, monkeypatch):
+    app, usual = make(broker_transport_options={"confirm": "later"}), make()
+    submit, puts = Outbox.submit, itertools.count()
+
+    def during_one_commit(outbox, request, insists):
+        """The Redis stands still from the second to the last of a hundred messages; the first is confirmed alone."""
+        number = next(puts) % 100 if request["op"] == "put" else None
+        if number == 1:
+            cluster.server.pause()
+        future = submit(outbox, request, insists)
+        if number == 99:
+            cluster.server.resume()
+        return future
+
     with connect(cluster) as connection:
         producer = connection.Producer()
+        producer.publish(0, jobs.tube)  # Both connect.
+        usual.send_task("total")
+        jobs.purge()
+        monkeypatch.setattr(Outbox, "submit", during_one_commit)
+        before = commits(cluster)
+        group([usual.signature("total") for _ in range(100)], app=usual).delay()
+        assert jobs.stats().ready == 100
         with producer.batch():
             for number in range(100):
                 producer.publish(number, jobs.tube)
-    assert jobs.stats().ready == 200 and commits(cluster) - before < 200
+    assert jobs.stats().ready == 200 and commits(cluster) - before < 50
+    monkeypatch.undo()
     app.send_task("note")
     confirm(app)
     assert jobs.stats().ready == 201

@@ -141,7 +141,7 @@ def test_the_quick_start_runs_as_written(url, tmp_path):
 def test_the_bench_measures_each_core_over_it(url):
     from raftplug.bench.record import present_cores
 
-    printed = succeeded(invoke("bench", "--quick", "--seconds", "0.01", "--url", url)).stdout
+    printed = succeeded(invoke("bench", "--quick", "--full", "--seconds", "0.01", "--url", url)).stdout
     assert re.findall(r"tcp#1\.throughput +(\w+) +16 +1,?024 +[1-9]", printed) == present_cores()
 
 
