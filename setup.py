@@ -48,7 +48,7 @@ def compile_arguments() -> list[str]:
     """Of the compiler.  Without debug information the build takes a fifth less time, and a seventh of the space.
 
     Python's own flags ask for it; CFLAGS="-g" keeps it.  An optimization level in CFLAGS replaces -O1, which
-    takes under a third of the time of -O3.  CFLAGS replaces Python's flags, so those that the core needs are repeated.
+    compiles much sooner than -O3.  CFLAGS replaces Python's flags, so those that the core needs are repeated.
     """
     if sys.platform == "win32":
         return []

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 import sys
 import time
@@ -24,6 +25,7 @@ from raftplug.errors import TransitionFailed
 from raftplug.node.node import Node
 from raftplug.state_machine import Snapshot, StateMachine
 
+OPTIONS_VARIABLE = "BENCH_NODE_OPTIONS"
 _PATIENCE_S = 10.0
 
 
@@ -103,7 +105,7 @@ class _Tasks:
 
 
 def main() -> None:
-    options = json.loads(sys.argv[1])
+    options = json.loads(sys.argv[1]) | json.loads(os.environ.get(OPTIONS_VARIABLE, "{}"))
     directory = Path(options["data_dir"])
     try:
         with Node(state_machine=None if "machine" in options else Counter(), bootstrap=True, **options) as node:

@@ -14,6 +14,7 @@ from typing import IO, Any, Final, NamedTuple, Self
 
 from raftplug import codec
 from raftplug.bench.floor import server_cpu_s
+from raftplug.bench.member import OPTIONS_VARIABLE
 from raftplug.errors import Unavailable
 from raftplug.urls import each_of
 
@@ -133,19 +134,19 @@ class Members(Processes):
         self.url, self.prefix = url, f"bench-{directory.name}"
         commands = {}
         for id in _IDS:
-            options: dict[str, Any] = {
+            options = {
                 "id": id,
                 "peers": _IDS,
-                "redis": list(each_of(url)),
                 "group": GROUP,
                 "prefix": self.prefix,
                 "data_dir": str(directory / id),
             }
-            if workload:
-                options["machine"] = workload.machine
-                options["machine_options"] = {GROUP: workload.options} if workload.options else None
             commands[id] = [sys.executable, "-m", "raftplug.bench.member", json.dumps(options)]
-        super().__init__(commands, {"RAFTPLUG_CORE": core})
+        private: dict[str, Any] = {"redis": list(each_of(url))}  # Other users can read a command line.
+        if workload:
+            private["machine"] = workload.machine
+            private["machine_options"] = {GROUP: workload.options} if workload.options else None
+        super().__init__(commands, {"RAFTPLUG_CORE": core, OPTIONS_VARIABLE: json.dumps(private)})
         if workload:
             for id in _IDS:
                 self.tell(id, "use", encoded=[codec.encode(each).hex() for each in workload.transitions])

@@ -1,5 +1,6 @@
 """Allocator and garbage collector of a process that runs nothing but a node."""
 
+import atexit
 import contextlib
 import gc
 import os
@@ -12,6 +13,7 @@ def tune() -> None:
     """Call it before threads are started."""
     # Few objects are in cycles, and a full collection stops all threads: for 0.2 s with a million keys.
     gc.set_threshold(50_000, 20, 100)
+    atexit.unregister(gc.freeze)  # A state machine's objects are finalized at the exit.
     # glibc gives each thread a heap.  A state that one thread loads and another overwrites would occupy both.
     with contextlib.suppress(ImportError, OSError, ValueError, AttributeError):
         if "MALLOC_ARENA_MAX" not in os.environ and os.confstr("CS_GNU_LIBC_VERSION"):
