@@ -138,7 +138,7 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
             check(broker.propose(request))
         elif is_task and options.confirms_later and not (broker.is_refusing or worker.is_worker()):
             _send_unconfirmed(broker, request, check)
-        elif is_task and _here.pending is not None:
+        elif _here.pending is not None:
             _here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check))
             if len(_here.pending) > _window(request):
                 _settle(_window(request) // 2)
