@@ -245,3 +245,8 @@ def test_a_node_that_stops_answers_every_put_that_it_applies():
         for each in writers:
             each.result()
         assert put(Stubs(cluster.addresses["n2"]), b"b") == len(answered) + 2
+
+
+def test_a_password_is_refused_as_by_etcd_while_there_are_no_tokens(etcd):
+    refused = refusal(etcd.Authenticate, rpc.AuthenticateRequest(name="a", password="b"))
+    assert refused == (9, "etcdserver: authentication is not enabled")

@@ -105,7 +105,7 @@ class Calls:
             "HashKV": (Right.READ, _awaited(lambda message: backend.hash(message.revision))),
             "Snapshot": (Right.ADMIN, _streamed(maintenance.snapshot)),
             "Defragment": (Right.ADMIN, _awaited(maintenance.defragment)),
-            "Authenticate": (Right.NONE, _awaited(lambda given: backend.authenticate(given.password, listener.tokens))),
+            "Authenticate": (Right.NONE, _streamed(self._authenticate)),
             "AuthStatus": (Right.READ, _awaited(self._auth_status)),
         }
         self.methods: dict[bytes, Method] = {}
@@ -233,6 +233,11 @@ class Calls:
         more = TYPES["MoreStatus"](storageVersion=VERSIONS["storage"], dbSizeQuota=quota, downgradeInfo=b"\x08\x00")
         data: bytes = rpc_pb2.StatusResponse(**found).SerializeToString() + more.SerializeToString()
         return data
+
+    async def _authenticate(self, call: Call, message: Any) -> Json:
+        if not self._listener.tokens:
+            call.put(b"")  # Release 0.2.0 sent an empty message before the error; a unary client discards it.
+        return await self._backend.authenticate(message.password, self._listener.tokens)
 
     async def _auth_status(self, message: Any) -> Json:
         return {"header": await self._backend.header(), "enabled": bool(self._listener.tokens)}
