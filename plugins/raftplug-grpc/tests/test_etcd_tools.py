@@ -27,17 +27,6 @@ pytestmark = [pytest.mark.process, pytest.mark.server]
 MOST, LEAST = (1 << 63) - 1, -(1 << 63)
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    with nodes() as found:
-        yield found
-
-
-@pytest.fixture
-def etcd(cluster):
-    return Stubs(cluster.address)
-
-
 def call(etcd, path, request, response, streams=False, **fields):
     make = etcd.channel.unary_stream if streams else etcd.channel.unary_unary
     method = make(path, lambda message: message.SerializeToString(), TYPES[f"{response}Response"].FromString)

@@ -18,17 +18,6 @@ from support.waiting import wait_until
 pytestmark = [pytest.mark.process, pytest.mark.server]
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    with nodes() as found:
-        yield found
-
-
-@pytest.fixture
-def etcd(cluster):
-    return Stubs(cluster.address)
-
-
 def put(etcd, key, value=b""):
     return etcd.Put(rpc.PutRequest(key=key, value=value)).header.revision
 

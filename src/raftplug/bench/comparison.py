@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -80,7 +80,7 @@ def measure(
                 if load in ROWS:
                     runs.append((load, core, value / 1000 if ROWS[load].unit == "ms" else value))
             step()
-        _record(report, iter(runs))
+        _record(report, runs)
 
 
 def _clusters(quick: bool) -> int:
@@ -100,7 +100,7 @@ def _votes(count: int) -> Iterator[tuple[str, str, float]]:
             yield name, core, 1e9 / nanoseconds(cores.load(core), _PAYLOAD)
 
 
-def _record(report: Report, measured: Iterator[tuple[str, str, float]]) -> None:
+def _record(report: Report, measured: Iterable[tuple[str, str, float]]) -> None:
     runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for name, core, value in measured:
         runs[name][core].append(value)

@@ -110,13 +110,23 @@ def command(
         plot.check_installed()
     if machine is None and (transitions or machine_option):
         raise click.UsageError("--transition and --machine-option need --machine")
-    has_table = full or bool(only) or len(urls) > 1
-    wanted = {*only, *(("comparison",) if machine or not (only or len(urls) > 1) else ())}
+    names_levels = bool(only) or len(urls) > 1
+    has_table, wanted = full or names_levels, set(only)
+    if machine or not names_levels:
+        wanted.add("comparison")
     if has_table or json_file or plot_file:
-        wanted.update(("transports",) if urls else () if only else _SUITES[:-2] if quick else _SUITES)
+        if urls:
+            wanted.add("transports")
+        elif not only:
+            wanted.update(_SUITES[:-2] if quick else _SUITES)
     chosen = [name for name in _SUITES if name in wanted]
-    suites: dict[str, Any] = {"comparison": comparison, "core": core, "parts": parts, "e2e": e2e}
-    suites["transports"] = transports
+    suites: dict[str, Any] = {
+        "comparison": comparison,
+        "core": core,
+        "parts": parts,
+        "e2e": e2e,
+        "transports": transports,
+    }
     workload = None if machine is None else _workload(machine, machine_option, transitions)
     report = Report()
     if "peers" in chosen:

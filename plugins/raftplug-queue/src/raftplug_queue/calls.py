@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, TypeVar
@@ -93,3 +93,8 @@ def insist(client: Client, request: Request, timeout: float = 10.0) -> Future:
     first = client.propose_async(request, timeout)
     first.when_done(ended)
     return first
+
+
+def later(client: Client, seconds: float, call: Callable[[], object]) -> None:
+    """Make a call in the client's thread after a pause, unless the client is closed by then."""
+    client.sleep_async(seconds).when_done(lambda pause: pause.exception() or call())

@@ -101,10 +101,7 @@ class Broker:
             if self.version < 2:
                 self._follow_version()
 
-        self._after(_VERSION_S, lambda: self.client.read_async({"op": "version"}).when_done(answered))
-
-    def _after(self, seconds: float, call: Callable[[], object]) -> None:
-        self.client.sleep_async(seconds).when_done(lambda pause: pause.exception() or call())
+        calls.later(self.client, _VERSION_S, lambda: self.client.read_async({"op": "version"}).when_done(answered))
 
     def require_results(self) -> None:
         """Wait for a version that stores results: a new group has it once all its nodes have started."""
@@ -223,7 +220,7 @@ class Broker:
             self.client.wait_async(query, calls.WAIT_S).when_done(partial(self._follow_bound, exchange))
 
         if answer.exception():
-            self._after(calls.PAUSE_S, ask)
+            calls.later(self.client, calls.PAUSE_S, ask)
         else:
             ask()
 

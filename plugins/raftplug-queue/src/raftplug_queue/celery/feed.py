@@ -225,7 +225,7 @@ class Feed:
         self.pump()
 
     def _later(self, call: Callable[[], object]) -> None:
-        self._client.sleep_async(calls.PAUSE_S).when_done(lambda pause: pause.exception() or call())
+        calls.later(self._client, calls.PAUSE_S, call)
 
     def _wait(self, query: Request) -> None:
         ticket = query["ticket"]

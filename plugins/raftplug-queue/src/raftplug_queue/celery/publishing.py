@@ -145,7 +145,7 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
         else:
             check(broker.write(request))
             broker.is_refusing = False
-            if _here.is_together and _here.pending is None:
+            if _here.is_together:
                 _here.pending = []
     except RaftplugError as error:
         if not isinstance(error, ClusterError):

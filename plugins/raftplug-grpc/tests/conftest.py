@@ -1,0 +1,18 @@
+"""The fixtures import late: this directory is not yet on the path when pytest loads the file."""
+
+import pytest
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    from etcd_nodes import nodes
+
+    with nodes() as found:
+        yield found
+
+
+@pytest.fixture
+def etcd(cluster):
+    from etcd_nodes import Stubs
+
+    return Stubs(cluster.address)
