@@ -185,8 +185,8 @@ def test_the_snapshot_layout_is_numbered_after_the_upgrade_and_a_newer_one_is_re
     for snapshot in (new, old):
         copy.set_snapshot(snapshot)
         assert copy.create_snapshot(1, 1) == snapshot
-    new.data["layout"] = 3
-    with pytest.raises(ValueError, match="layout 3 is not supported"):
+    new.data["layout"] = 4
+    with pytest.raises(ValueError, match="layout 4 is not supported"):
         copy.set_snapshot(new)
     assert copy.digest() == log.machine.digest()
 

@@ -6,7 +6,7 @@ import math
 from hashlib import blake2b
 from typing import Any, Final
 
-from raftplug.kit.ops import Ops, anything, list_of, of_type, one_of, or_none, short, whole
+from raftplug.kit.ops import Check, Ops, anything, list_of, of_type, one_of, or_none, short, whole
 
 LEAST_TTL_S: Final = 1.0
 MOST_TTL_S: Final = 86_400.0
@@ -57,39 +57,42 @@ def number(value: Any, what: str) -> int | float:
     raise ValueError(f"{what} must be an int from -2^63 to 2^64 - 1, or a finite float, not {short(value)}")
 
 
-TRANSITIONS: Final = Ops(
-    {
-        "acquire": {
-            "kind": _resource_kind,
-            "name": _text,
-            "ticket": whole,
-            "ttl": _ttl,
-            "limit": whole,
-            "holder": _text,
-            "value": anything,
-            "wait": of_type(bool, "true or false"),
-        },
-        "release": {"ticket": whole},
-        "renew": {"tickets": list_of(whole)},
-        "extend": {"ticket": whole, "ttl": _ttl},
-        "break": {"kind": _resource_kind, "name": _text},
-        "group_create": {"name": _text},
-        "group_delete": {"name": _text},
-        "join": {"name": _text, "ticket": whole, "ttl": _ttl, "holder": _text, "value": anything},
-        "update": {"ticket": whole, "value": anything},
-        "put": {"name": _text, "values": _list, "priority": whole},
-        "consume": {"ticket": whole},
-        "counter_add": {"name": _text, "amount": number, "default": number},
-        "counter_set": {"name": _text, "expect": or_none(number), "value": number, "default": number},
-        "store": {
-            "name": _text,
-            "expect": _expected,
-            "put": _pairs,
-            "remove": or_none(list_of(_key)),
-            "owner": or_none(whole),
-        },
-    }
+_FIELDS: Final[dict[str, dict[str, Check]]] = {
+    "acquire": {
+        "kind": _resource_kind,
+        "name": _text,
+        "ticket": whole,
+        "ttl": _ttl,
+        "limit": whole,
+        "holder": _text,
+        "value": anything,
+        "wait": of_type(bool, "true or false"),
+    },
+    "release": {"ticket": whole},
+    "renew": {"tickets": list_of(whole)},
+    "extend": {"ticket": whole, "ttl": _ttl},
+    "break": {"kind": _resource_kind, "name": _text},
+    "group_create": {"name": _text},
+    "group_delete": {"name": _text},
+    "join": {"name": _text, "ticket": whole, "ttl": _ttl, "holder": _text, "value": anything},
+    "update": {"ticket": whole, "value": anything},
+    "put": {"name": _text, "values": _list, "priority": whole},
+    "consume": {"ticket": whole},
+    "counter_add": {"name": _text, "amount": number, "default": number},
+    "counter_set": {"name": _text, "expect": or_none(number), "value": number, "default": number},
+    "store": {
+        "name": _text,
+        "expect": _expected,
+        "put": _pairs,
+        "remove": or_none(list_of(_key)),
+        "owner": or_none(whole),
+    },
+}
+TRANSITIONS: Final = Ops(_FIELDS)
+TRANSITIONS_3: Final = Ops(
+    _FIELDS | {"stage": {"id": whole, "start": whole, "write": anything}, "commit": {"id": whole, "count": whole}}
 )
+"""From version 3 of the machine on."""
 QUERIES: Final = Ops(
     {
         "ticket": {"ticket": whole},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftplug.kit.state import hash_of, size_of
@@ -10,8 +11,12 @@ from raftplug.kit.state import hash_of, size_of
 Key = str | int | bytes
 Place = tuple[str, Key]
 """The name of a map, and a key in it."""
+FIRST_STAGED: Final = -(1 << 31)
+"""The place of the first item that a staged write puts into a queue.  Other places are not negative."""
 _SIZE_BITS: Final = 64
 _SIZE: Final = (1 << _SIZE_BITS) - 1
+_owner: Final = itemgetter(1)
+_weight: Final = itemgetter(2)
 
 
 class Item(NamedTuple):
@@ -20,10 +25,12 @@ class Item(NamedTuple):
     Attributes:
         value: plain data.
         owner: the ticket with which it ends; None if it stays.
+        weight: see `weigh`.  It is kept, so that replacing an item hashes nothing.
     """
 
     value: Any
     owner: int | None
+    weight: int
 
 
 class _Part:
@@ -52,7 +59,7 @@ class Maps:
 
     def sum(self) -> int:
         """The sum of the hashes of all items."""
-        return self._weight >> _SIZE_BITS
+        return sum_of(self._weight)
 
     def size(self, name: str | None = None) -> int:
         """The encoded bytes of a map, or of all."""
@@ -70,24 +77,16 @@ class Maps:
         """The index of the entry that changed the map last; 0 if it is empty."""
         return self._maps[name].changed_at if name in self._maps else 0
 
-    def weights(self, name: str, keys: Iterable[Key]) -> dict[Key, int]:
-        """The weight of each of these keys that the map has."""
-        items = self.items(name)
-        return {key: _weight(name, key, *items[key]) for key in keys if key in items}
-
-    def set_all(
-        self, name: str, values: dict[Key, Any], owner: int | None, weight: int, replaced: dict[Key, int], index: int
-    ) -> None:
-        """Store values, given their `weight_of` and the `weights` of their keys."""
-        if not values:
+    def set_all(self, name: str, items: dict[Key, Item], weight: int, index: int) -> None:
+        """Store items that have one owner, given their weight."""
+        if not items:
             return
-        present, freed = self.items(name), 0
-        for key, each in replaced.items():
-            if key in present:
-                freed += each
-                self._disown(name, key, present[key].owner, each)
-        items = {key: Item(value, owner) for key, value in values.items()}
-        self._change(name, weight - freed, index).update(items)
+        present, owner = self.items(name), next(iter(items.values())).owner
+        replaced = [*filter(None, map(present.get, items))] if present else []
+        if not {None}.issuperset(map(_owner, replaced)):
+            for key in filter(present.__contains__, items):
+                self._disown(name, key, present[key])
+        self._change(name, weight - sum(map(_weight, replaced)), index).update(items)
         if owner is not None:
             owned = self._owned.setdefault(owner, {}).setdefault(name, _Part({}))
             owned.items.update(items)
@@ -97,9 +96,8 @@ class Maps:
         """Remove an item.  Returns whether it was there."""
         (name, key), item = place, self.get(place)
         if item is not None:
-            weight = _weight(name, key, *item)
-            self._disown(name, key, item.owner, weight)
-            self._remove(name, (key,), weight, index)
+            self._disown(name, key, item)
+            self._remove(name, (key,), item.weight, index)
         return item is not None
 
     def clear(self, name: str) -> None:
@@ -120,7 +118,7 @@ class Maps:
         """`[name, index, rows]` of each map as it is now.  Values are replaced, never modified: they need no copy."""
         self._captures += 1
         return (
-            [name, part.changed_at, ([key, *item] for key, item in part.items.items())]
+            [name, part.changed_at, ([key, *item[:2]] for key, item in part.items.items())]
             for name, part in dict(self._maps).items()
         )
 
@@ -129,7 +127,8 @@ class Maps:
         self._maps, self._owned, self._weight = {}, {}, 0
         for name, index, rows in snapshot:
             for key, value, owner in rows:
-                self.set_all(name, {key: value}, owner, _weight(name, key, value, owner), {}, index)
+                items = items_of(name, {key: value}, owner)
+                self.set_all(name, items, items[key].weight, index)
 
     def _change(self, name: str, weight: int, index: int) -> dict[Key, Item]:
         """Account for a change, and return the items in which to make it."""
@@ -148,23 +147,35 @@ class Maps:
         if not items:
             del self._maps[name]
 
-    def _disown(self, name: str, key: Key, owner: int | None, weight: int) -> None:
-        if owner is not None:
-            owned = self._owned[owner][name]
-            owned.weight -= weight
+    def _disown(self, name: str, key: Key, item: Item) -> None:
+        if item.owner is not None:
+            owned = self._owned[item.owner][name]
+            owned.weight -= item.weight
             del owned.items[key]
             if not owned.items:
-                del self._owned[owner][name]
+                del self._owned[item.owner][name]
 
 
 def hashed_bytes(item: Any) -> bytes:
     """Replicas of different releases compare digests, so this encoding is fixed."""
+    if type(item) is tuple and item[2] < 0:  # Staged for a queue, and hashed before its serial was known.
+        item = item[0], 0, *item[2:]
     return ascii(item).encode()
 
 
-def weight_of(name: str, values: dict[Key, Any], owner: int | None) -> int:
-    """What these values weigh as items of a map."""
-    return sum([_weight(name, key, value, owner) for key, value in values.items()])
+def items_of(name: str, values: dict[Key, Any], owner: int | None) -> dict[Key, Item]:
+    """Values as items of a map."""
+    return {key: Item(value, owner, weigh([(name, key), [value, owner]])) for key, value in values.items()}
+
+
+def weigh(row: Any) -> int:
+    """An item's hash above its size: one sum keeps both."""
+    return hash_of(hashed_bytes(row)) << _SIZE_BITS | size_of(row)
+
+
+def weight_in(items: dict[Key, Item], keys: Iterable[Key]) -> int:
+    """The weight of the items that are under these keys."""
+    return sum(map(_weight, filter(None, map(items.get, keys))))
 
 
 def bytes_of(weight: int) -> int:
@@ -172,7 +183,6 @@ def bytes_of(weight: int) -> int:
     return weight & _SIZE
 
 
-def _weight(name: str, key: Key, value: Any, owner: int | None) -> int:
-    """An item's hash above its size: one sum keeps both."""
-    row = [(name, key), [value, owner]]
-    return hash_of(hashed_bytes(row)) << _SIZE_BITS | size_of(row)
+def sum_of(weight: int) -> int:
+    """The sum of their hashes."""
+    return weight >> _SIZE_BITS

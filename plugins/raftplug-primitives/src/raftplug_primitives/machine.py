@@ -19,10 +19,11 @@ from raftplug import ApplyContext, Snapshot, StateMachine, Wait
 from raftplug.errors import QuotaExceeded
 from raftplug.kit.state import ItemSum, check_layout, copied, digest_of, read_stream, size_of, write_stream
 from raftplug.leases import Leases
-from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, lease_ticket, number, same_type
-from raftplug_primitives.items import Key, Maps, bytes_of, hashed_bytes, weight_of
+from raftplug_primitives.fields import KINDS, QUERIES, TRANSITIONS, TRANSITIONS_3, lease_ticket, number, same_type
+from raftplug_primitives.items import Key, Maps, bytes_of, hashed_bytes, items_of, sum_of, weight_in
 from raftplug_primitives.pages import WHOLE, Listing, Pages
 from raftplug_primitives.snapshots import State, from_records, to_plain, to_records
+from raftplug_primitives.staging import ROWS, Staging
 
 _LIMITS: Final = {
     "lock": (0, 1),
@@ -34,7 +35,7 @@ _LIMITS: Final = {
 }
 """The least and the highest limit; 0 is none: for readers, who share a lock."""
 
-_LAYOUT: Final = 2  # Layout 1 has the same fields, but no number.
+_LAYOUT: Final = 3  # Layout 2 has no staged writes, and layout 1 no number either.
 _Resource = tuple[str, str]  # Its kind and its name.
 _Changed = int | str  # A ticket or a counter.
 _Item = tuple[int, int, int, Any]  # Of a queue: priority, index of the entry that put it, place among those, value.
@@ -126,6 +127,12 @@ class _Queue:
         self.holders: dict[int, _Ticket] = {}
         self.waiting: OrderedDict[int, _Ticket] = OrderedDict()  # A dict is slow once many first items were removed.
 
+    def push(self, items: Iterable[_Item]) -> None:
+        """Add items to a queue."""
+        assert self.items is not None
+        for item in items:
+            heapq.heappush(self.items, item)
+
     def ready(self) -> int:
         """How many of the first waiting tickets are to be granted now."""
         for first in self.waiting.values():
@@ -146,7 +153,7 @@ class _Queue:
 class Primitives(StateMachine):
     """Locks, elections, queues, maps and more; docs/primitives.md lists the transitions and queries."""
 
-    version = 2  # Version 2 numbers its snapshot layout, and streams it.
+    version = 3  # Version 2 numbers its snapshot layout, and streams it.  Version 3 stages large writes.
 
     def __init__(self) -> None:
         self._layout = 1
@@ -155,6 +162,8 @@ class Primitives(StateMachine):
         self._queues: dict[_Resource, _Queue] = {}
         self._counters: dict[str, int | float] = {}
         self._maps = Maps()
+        self._staging = Staging()
+        self._staged_sum = 0  # The hashes of the queue items that were staged; `_sum` subtracts them.
         self._groups: dict[str, None] = {}  # Those that were created: they stay without a member, until deleted.
         self._sum = ItemSum(self._item, self._keys, hashed_bytes)
         self._size = 0  # Of all but the maps.  Asking `_sum` would hash each ticket at once, however short its life.
@@ -171,7 +180,7 @@ class Primitives(StateMachine):
             QuotaExceeded: it would grow the state beyond `at.max_state_bytes`; nothing was changed.
         """
         self._index = at.index
-        fields = TRANSITIONS.parse(transition)
+        fields = (TRANSITIONS if at.version < 3 else TRANSITIONS_3).parse(transition)
         return getattr(self, "_" + fields.pop("op"))(at, **fields)
 
     def _acquire(
@@ -274,11 +283,45 @@ class Primitives(StateMachine):
         items = [(priority, serial, place, copied(value)) for place, value in enumerate(values)]
         size = _items_bytes(items)
         self._admit(at, size)
+        self._sum.add_all(items)
+        self._enqueue(at, name, items, size)
+
+    def _enqueue(self, at: ApplyContext, name: str, items: Iterable[_Item], size: int) -> None:
         self._size += size
-        resource = "queue", name
-        queue = self._queues.setdefault(resource, _Queue("queue"))
-        self._add_items(queue, items)
-        self._grant(resource, at)
+        self._queues.setdefault(("queue", name), _Queue("queue")).push(items)
+        self._grant(("queue", name), at)
+
+    def _stage(self, at: ApplyContext, id: int, start: int, write: Any) -> bool:
+        """Add a part to a large write.  Returns False if its earlier parts are gone, or there is no room."""
+        fields = TRANSITIONS.parse(write)
+        if fields["op"] not in ROWS or fields.get("expect") or fields.get("remove", []) != []:
+            raise ValueError("stage: write must be a put, or a store that neither expects nor removes")
+        if is_added := self._staging.add(id, start, fields, at.time_us):
+            self._layout = _LAYOUT
+        return is_added
+
+    def _commit(self, at: ApplyContext, id: int, count: int) -> bool:
+        """Apply a staged write if it has `count` items and its owner has not ended; else drop it.  Returns which."""
+        write = self._staging.writes.get(id)
+        if write is None or len(write) != count or self._has_ended(write.head.get("owner")):
+            self._staging.drop(id)
+            return False
+        name, size = write.head["name"], bytes_of(write.weight)
+        if write.values:
+            size += count * (size_of(at.serial) - size_of(0))
+            self._admit(at, size)
+            self._staged_sum += sum_of(write.weight)
+            self._enqueue(at, name, write.queued(at.serial, write.values), size)
+        else:
+            may_exceed = 0 < at.max_state_bytes < self.size() + size
+            self._admit(at, size, bytes_of(weight_in(self._maps.items(name), write.items)) if may_exceed else 0)
+            self._maps.set_all(name, write.items, write.weight, at.serial)
+            at.touch(_map_topic(name))
+        self._staging.drop(id)
+        return True
+
+    def _has_ended(self, owner: int | None) -> bool:
+        return owner is not None and owner not in self._tickets
 
     def _consume(self, at: ApplyContext, ticket: int) -> bool:
         """Remove the item that a ticket holds, and the ticket.  Returns whether it held one."""
@@ -303,24 +346,23 @@ class Primitives(StateMachine):
 
         Returns whether it had them, and the items that were under the named keys.  None: the owner's ticket has ended.
         """
-        if owner is not None and owner not in self._tickets:
+        if self._has_ended(owner):
             return None
         items = self._maps.items(name)
         keys = dict.fromkeys([*[each[0] for each in (*expect, *put)], *(remove or ())])
         before = [[key, copied(items[key].value)] for key in keys if key in items]
         if any(([items[key].value] if key in items else []) != value for key, *value in expect):
             return [False, before]
-        values = {key: copied(value) for key, value in put}
-        added, freed = weight_of(name, values, owner), self._maps.weights(name, () if remove is None else values)
+        stored = items_of(name, {key: copied(value) for key, value in put}, owner)
+        added = weight_in(stored, stored)
         if put:
-            removed = items.keys() & (set(remove or ()) - values.keys())
-            size = bytes_of(sum(freed.values())) + sum(size_of([(name, key), items[key]]) for key in removed)
-            self._admit(at, bytes_of(added), self._maps.size(name) if remove is None else size)
+            freed = self._maps.size(name) if remove is None else bytes_of(weight_in(items, {*stored, *remove}))
+            self._admit(at, bytes_of(added), freed)
         if remove is None:
             self._maps.clear(name)
         for key in remove or ():
             self._maps.remove((name, key), at.serial)
-        self._maps.set_all(name, values, owner, added, freed, at.serial)
+        self._maps.set_all(name, stored, added, at.serial)
         at.touch(_map_topic(name))
         return [True, before]
 
@@ -371,14 +413,16 @@ class Primitives(StateMachine):
         return True
 
     def upgraded(self, at: ApplyContext) -> None:
-        self._layout = _LAYOUT
+        self._layout = max(self._layout, 2)
 
     def due(self) -> int | None:
-        return self._leases.due()
+        lease, write = self._leases.due(), self._staging.due()
+        return lease if write is None else write if lease is None else min(lease, write)
 
     def tick(self, at: ApplyContext) -> None:
         self._index = at.index
         self._end([int(ticket) for ticket, _ in self._leases.expire(at)], at)
+        self._staging.expire(at.time_us)
 
     # -- queries ---------------------------------------------------------------------------------------------------
 
@@ -484,13 +528,13 @@ class Primitives(StateMachine):
     def stream_snapshot(self, last_included_index: int, last_included_term: int) -> Iterator[bytes] | None:
         # Version 1 loads no streams, and a subclass may keep state of its own in the plain snapshot.
         own = type(self).create_snapshot, type(self).set_snapshot
-        if self._layout < _LAYOUT or own != (Primitives.create_snapshot, Primitives.set_snapshot):
+        if self._layout < 2 or own != (Primitives.create_snapshot, Primitives.set_snapshot):
             return None
-        return write_stream(_LAYOUT, to_records(self._capture()))
+        return write_stream(self._layout, to_records(self._capture()))
 
     def load_snapshot(self, last_included_index: int, last_included_term: int, pieces: Iterator[bytes]) -> None:
         layout, records = read_stream(pieces, "primitives", _LAYOUT)
-        self._adopt(layout, from_records(records), last_included_index)
+        self._adopt(layout, from_records(records, layout), last_included_index)
         if any(True for _ in records):
             raise ValueError("the primitives snapshot has data after its end")
 
@@ -506,6 +550,7 @@ class Primitives(StateMachine):
             "maps": self._maps.snapshot(),
             "groups": list(self._groups),
             "items": ([name, items[name]] for name in sorted(items)),
+            **({"staged": self._staging.snapshot()} if self._layout > 2 else {}),
         }
 
     def _adopt(self, layout: int, data: State, index: int) -> None:
@@ -531,6 +576,7 @@ class Primitives(StateMachine):
             loaded = list(map(tuple, items))
             self._add_items(queue, loaded)
             self._size += sum(map(size_of, loaded))
+        self._staging.restore(data.get("staged", ()))
         self._sum.value()  # Now, rather than in the first digest.
 
     def digest(self) -> bytes:
@@ -538,7 +584,7 @@ class Primitives(StateMachine):
 
         Expiry times are left out, since each renewal changes many; a difference in them soon shows in the tickets.
         """
-        return digest_of(self._sum.value(), self._maps.sum())
+        return digest_of(self._sum.value(), self._staged_sum, self._maps.sum())
 
     def size(self) -> int:
         """Return the encoded size of all tickets, items and counters."""
@@ -566,8 +612,14 @@ class Primitives(StateMachine):
         limit = {"lock": random.choice((0, 1)), "semaphore": 2, "election": 1, "barrier": 2}.get(kind, 0)
         acquire = {"op": "acquire", "kind": kind, "name": name, "ticket": ticket, "ttl": 1 + random.randrange(3)}
         store = {"op": "store", "name": name, "expect": [], "put": [], "remove": []}
+        id = random.randrange(3)
+        count = len(self._staging.writes.get(id, ()))
+        write = {**store, "name": "a", "put": [[ticket % 9, name]], "owner": None}
+        part = write if id else {"op": "put", "name": "a", "values": [name, None], "priority": 1}
+        staged = [{"op": "stage", "id": id, "start": count, "write": part}, {"op": "commit", "id": id, "count": count}]
         return random.choice(
             [
+                *staged * 2,
                 *[{**acquire, "limit": limit, "holder": "h", "value": [name], "wait": random.random() < 0.8}] * 5,
                 {"op": "release", "ticket": tickets[0]},
                 {"op": "renew", "tickets": tickets},
@@ -670,9 +722,7 @@ class Primitives(StateMachine):
         return self._queues.get((kind, name)) or _Queue(kind)
 
     def _add_items(self, queue: _Queue, items: list[Any]) -> None:
-        assert queue.items is not None
-        for item in items:
-            heapq.heappush(queue.items, item)
+        queue.push(items)
         self._sum.add_all(items)
 
     def _counter_value(self, name: str, default: int | float) -> int | float:

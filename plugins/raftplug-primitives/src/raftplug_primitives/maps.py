@@ -13,7 +13,7 @@ from raftplug_primitives.contender import Contender
 from raftplug_primitives.errors import LockLost
 from raftplug_primitives.items import Key
 from raftplug_primitives.observer import AsyncObserver, Observer
-from raftplug_primitives.requests import REQUEST_S, proposed, read
+from raftplug_primitives.requests import REQUEST_S, proposed, read, staged
 
 _ABSENT: Final[Any] = object()
 
@@ -39,6 +39,8 @@ class Items:
     ) -> Steps[tuple[bool, dict[Key, Any]]]:
         """Change items.  Returns whether the expected ones were there, and the items that were under these keys.
 
+        A put of thousands of items may not return them.
+
         Raises:
             InvalidArgument: a key is neither text, a whole number nor bytes.
             NotHeld, LockLost: the owner holds nothing.
@@ -53,6 +55,8 @@ class Items:
             "remove": remove or [],
             "owner": None if owner is None else owner._held().id,
         }
+        if (yield from staged(self._client, transition, self._request_s)):
+            return True, {}
         answer = yield from proposed(self._client, transition, self._request_s)
         if answer is None:
             assert owner is not None

@@ -1,7 +1,7 @@
 """The two forms of a snapshot: plain data, and a stream with one record per item.
 
-Both are made of a `State`: for each section, an iterable of rows.  The last field of a row of "maps" or "items" is
-an iterable of rows.  In a stream None ends each of these.
+Both are made of a `State`: for each section, an iterable of rows.  The last field of a row of "maps", "items" or
+"staged" is an iterable of rows.  In a stream None ends each of these.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from typing import Any, Final
 from raftplug.kit.state import copied
 
 State = dict[str, Iterable[Any]]
-_SECTIONS: Final = ("leases", "tickets", "counters", "maps", "groups", "items")
-_NESTED: Final = ("maps", "items")
+_SECTIONS: Final = ("leases", "tickets", "counters", "maps", "groups", "items")  # Of layouts 1 and 2.
+_NESTED: Final = ("maps", "items", "staged")
 
 
 def to_plain(state: State) -> dict[str, Any]:
     """The data of a `Snapshot`."""
-    data: dict[str, Any] = {section: list(state[section]) for section in _SECTIONS}
-    for section in _NESTED:
+    data: dict[str, Any] = {section: list(rows) for section, rows in state.items()}
+    for section in state.keys() & _NESTED:
         data[section] = [[*head, [copied(list(row)) for row in rows]] for *head, rows in data[section]]
     return {**data, "counters": dict(data["counters"])}
 
 
 def to_records(state: State) -> Iterator[Any]:
     """The records of a stream."""
-    for section in _SECTIONS:
+    for section in state:
         if section in _NESTED:
             for *head, rows in state[section]:
                 yield head
@@ -37,7 +37,7 @@ def to_records(state: State) -> Iterator[Any]:
         yield None
 
 
-def from_records(records: Iterator[Any]) -> State:
+def from_records(records: Iterator[Any], layout: int) -> State:
     """The state in a stream.  Its sections must be consumed in their order."""
 
     def rows() -> Iterator[Any]:
@@ -47,4 +47,5 @@ def from_records(records: Iterator[Any]) -> State:
             yield record
         raise ValueError("the primitives snapshot is truncated")
 
-    return {section: ([*head, rows()] for head in rows()) if section in _NESTED else rows() for section in _SECTIONS}
+    sections = _SECTIONS if layout < 3 else (*_SECTIONS, "staged")
+    return {section: ([*head, rows()] for head in rows()) if section in _NESTED else rows() for section in sections}

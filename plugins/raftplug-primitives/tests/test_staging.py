@@ -1,0 +1,168 @@
+"""A large write arrives in parts, and has the effect of one entry."""
+
+from __future__ import annotations
+
+from random import Random
+from unittest.mock import patch
+
+import pytest
+from raftplug_primitives import Group, LockLost, Map, Primitives, Queue, Set, items, requests, staging
+
+from raftplug import ApplyContext
+from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
+
+STORE = {"op": "store", "name": "m", "expect": [], "remove": [], "owner": None}
+PUT = {"op": "put", "name": "q", "priority": 1}
+
+
+class State:
+    def __init__(self, version=3):
+        self.machine, self.at = Primitives(), ApplyContext()
+        self.at.version, self.at.index = version, 1000
+        self.machine.upgraded(self.at)
+
+    def apply(self, transition):
+        self.at.index += 1
+        return self.machine.apply_at(transition, self.at)
+
+    def stage(self, write, start=0, id=7):
+        return self.apply({"op": "stage", "id": id, "start": start, "write": write})
+
+    def commit(self, count, id=7):
+        return self.apply({"op": "commit", "id": id, "count": count})
+
+    def acquire(self, ticket, kind="group"):
+        fields = {"ttl": 900, "limit": 0, "holder": "", "value": None, "wait": True}
+        return self.apply({"op": "acquire", "kind": kind, "name": "q", "ticket": ticket, **fields})
+
+    def restart(self, is_plain=False):
+        before, self.machine = self.machine, Primitives()
+        if is_plain:
+            self.machine.set_snapshot(before.create_snapshot(self.at.index, 1))
+        else:
+            self.machine.load_snapshot(self.at.index, 1, before.stream_snapshot(self.at.index, 1))
+        assert (self.machine.digest(), self.machine.size()) == (before.digest(), before.size())
+
+    def seen(self):
+        rows = self.machine.query({"op": "map", "name": "m", "cursor": None})[1]
+        return rows, self.machine.size(), self.machine.digest()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_staged_store_equals_a_whole_one_at_its_commit(seed):
+    random, parted, whole = Random(seed), State(), State()
+    for state in (parted, whole):
+        state.acquire(1)
+        state.acquire(2)
+    write, pairs = {**STORE, "owner": random.choice((None, 1))}, []
+    for _ in range(4):
+        part = [[random.randrange(12), [random.random()]] for _ in range(3)]
+        assert parted.stage({**write, "put": part}, len(dict(pairs)))
+        pairs += part
+        other = {**STORE, "put": [[random.randrange(12), None]], "remove": [random.randrange(12)], "owner": 2}
+        assert parted.apply(other) == whole.apply(other) and parted.seen() == whole.seen()
+        parted.restart(random.random() < 0.5)
+    assert parted.commit(len(dict(pairs))) and whole.apply({**write, "put": pairs})
+    for ticket in (2, 1, 0):
+        assert parted.seen() == whole.seen()
+        for state in (parted, whole):
+            state.apply({"op": "release", "ticket": ticket})
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_staged_items_join_a_queue_at_their_commit_in_order(restarts):
+    state = State()
+    state.stage({**PUT, "values": ["b", None]})
+    state.apply({**PUT, "values": ["a"]})
+    if restarts:
+        state.restart()
+    state.stage({**PUT, "values": [["d"]]}, 2)
+    assert state.machine.query({"op": "size", "name": "q"}) == 1 and state.commit(3)
+    state.apply({**PUT, "values": ["e"]})
+    for expected in ("a", "b", None, ["d"], "e"):
+        if restarts:
+            state.restart()
+        assert state.acquire(1, "queue")["item"] == expected and state.apply({"op": "consume", "ticket": 1})
+    assert state.seen() == State().seen()
+
+
+def test_a_commit_hashes_nothing_and_only_growth_meets_the_quota():
+    state = State()
+    state.apply({**STORE, "put": [[1, "old"]]})
+    state.at.max_state_bytes = 1
+    assert state.stage({**STORE, "put": [[1, "new"]]}) and state.stage({**PUT, "values": [1]}, id=8)
+    assert state.stage({**STORE, "put": [[1, "longer"]]}, id=9)
+    with patch.object(items, "hash_of", side_effect=AssertionError):
+        assert state.commit(1)
+        for id in (8, 9):
+            with pytest.raises(QuotaExceeded):
+                state.commit(1, id)
+    assert state.seen()[0] == [[1, "new"]]
+
+
+def test_an_abandoned_write_expires_and_staged_memory_is_bounded(monkeypatch):
+    monkeypatch.setattr(staging, "_MOST_BYTES", 1)
+    state, write = State(), {**PUT, "values": [1]}
+    assert state.stage(write) and not state.stage(write, id=8)
+    state.at.time_us = state.machine.due()
+    state.machine.tick(state.at)
+    assert state.machine.due() is None and not state.stage(write, 1) and not state.commit(1)
+    assert state.stage(write, id=8)
+
+
+def test_a_write_with_a_missing_or_foreign_part_is_never_applied():
+    state = State()
+    assert state.stage({**PUT, "values": [1]}) and not state.stage({**PUT, "name": "other", "values": [2]}, 1)
+    with pytest.raises(ValueError, match="neither expects nor removes"):
+        state.stage({**STORE, "put": [[1, 1]], "remove": None})
+    assert not state.commit(2) and not state.commit(1) and state.seen() == State().seen()
+
+
+def test_version_2_knows_no_parts_and_keeps_its_layout():
+    state = State(2)
+    with pytest.raises(ValueError, match="counter_set, store, not"):
+        state.stage({**PUT, "values": [1]})
+    assert state.machine.create_snapshot(1, 1).data["layout"] == 2
+
+
+@pytest.fixture
+def applied(monkeypatch):
+    """The most items of an applied entry, with parts of three."""
+    monkeypatch.setattr(requests, "_PART_ITEMS", 3)
+    sizes, apply_at = [], Primitives.apply_at
+
+    def counting(machine, transition, at):
+        write = transition.get("write", transition)
+        sizes.append(len(write.get("put") or write.get("values") or ()))
+        return apply_at(machine, transition, at)
+
+    monkeypatch.setattr(Primitives, "apply_at", counting)
+    return lambda: max(sizes)
+
+
+def test_every_collection_sends_a_large_write_in_parts(client, applied):
+    given, queue = {n: [n] for n in range(10)}, Queue(client, "parts")
+    Map(client, "parts").update(given)
+    Set(client, "parts").update(given)
+    queue.put_all(given)
+    assert Map(client, "parts") == given and Set(client, "parts").copy() == set(given)
+    assert [queue.get(0) for _ in given] == list(given) and applied() == 3
+
+
+@pytest.mark.parametrize("refusal", [{"side_effect": ValueError}, {"return_value": False}])
+def test_a_write_whose_parts_are_refused_is_sent_whole(client, applied, refusal):
+    queue = Queue(client, f"whole {refusal}")
+    with patch.object(Primitives, "_stage", **refusal):
+        queue.put_all(range(10))
+    assert len(queue) == applied() == 10
+
+
+def test_a_large_write_fails_as_a_small_one_does(client, applied):
+    failing, owner = Map(client, "failing"), Group(client, "failing")
+    with pytest.raises(InvalidArgument, match="store: put must be text"):
+        failing.update({**dict.fromkeys(range(9)), 0.5: None})
+    with pytest.raises(TooLarge):
+        failing.update(dict.fromkeys(range(9), bytes(200_000)))
+    with owner, patch.object(Primitives, "_has_ended", return_value=True), pytest.raises(LockLost):
+        failing.update(dict.fromkeys(range(9)), owner)
+    assert not failing
