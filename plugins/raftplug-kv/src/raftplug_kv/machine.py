@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
+from itertools import chain
 from random import Random
 from typing import Any, Final
 
@@ -103,8 +104,8 @@ class Machine(StateMachine):
         if not at.wall_us and not at.time_us and at.client:  # Logged without time, so by a release with text keys only.
             _op(transition, frozenset(values.CHANGES))
             return self._values.apply(transition)
-        if self._version > 2 and _is_plain_put(transition) and self._has_room([transition], at):
-            return self._put_each([transition], at)[0]
+        if self._version > 2 and (answers := self._put_each([transition], at)):
+            return answers[0]
         op = _op(transition, _KNOWN[self._version])
         if op in values.CHANGES and (op != "put" or type(transition.get("key")) is not bytes):
             return self._values.apply(transition, partial(self._admit, at=at) if self._version >= 2 else None)
@@ -119,8 +120,8 @@ class Machine(StateMachine):
 
     def _several(self, several: Request, at: ApplyContext) -> list[Any]:
         """Apply transitions one after the other, as if each had come by itself."""
-        if self._version > 2 and all(map(_is_plain_put, puts := several["requests"])) and self._has_room(puts, at):
-            return self._put_each(puts, at)
+        if self._version > 2 and (answers := self._put_each(several["requests"], at)):
+            return answers
         return self._each(several["requests"], IN_SEVERAL, lambda transition: self.apply_at(transition, at))
 
     def _each(self, requests: list[Any], known: frozenset[str], execute: Callable[[Any], Any]) -> list[Any]:
@@ -149,25 +150,29 @@ class Machine(StateMachine):
         if self._version >= 2:
             quota.admit(growth, self.size(), at.max_state_bytes)
 
-    def _has_room(self, requests: list[Request], at: ApplyContext) -> bool:
+    def _has_room(self, keys: Collection[bytes], values: Iterable[bytes], at: ApplyContext) -> bool:
         """Whether the quota would allow the puts even if all their keys were new."""
-        most = self.size()
-        for each in requests:
-            most += len(each["key"]) + len(each.get("value", b"")) + quota.KEY_BYTES
-        return not 0 < at.max_state_bytes < most
+        most = sum(map(len, keys)) + sum(map(len, values)) + quota.KEY_BYTES * len(keys)
+        return not 0 < at.max_state_bytes < self.size() + most
 
     def _admit_puts(self, requests: list[Request], at: ApplyContext) -> None:
-        if not self._has_room(requests, at):
+        if not self._has_room([each["key"] for each in requests], [each.get("value", b"") for each in requests], at):
             self._admit(quota.growth(self._store, requests), at)
 
-    def _put_each(self, puts: list[Request], at: ApplyContext) -> list[Any]:
-        """Give each plain put a revision.  The history is tended once for all."""
-        store, first = self._store, self._store.revision + 1
-        for put in puts:
-            self._store_value(put["key"], put["value"], 0)
-            store.end()
-        self._tend([put["key"] for put in puts], at)
-        return [{"revision": revision} for revision in range(first, store.revision + 1)]
+    def _put_each(self, requests: list[Any], at: ApplyContext) -> list[Any] | None:
+        """Give each put a revision, and tend the history once.  None, unless all are plain and surely fit the quota."""
+        keys, values = [], []
+        for each in requests:
+            if not _is_plain_put(each):
+                return None
+            keys.append(each["key"])
+            values.append(each["value"])
+        if not self._has_room(keys, values, at):
+            return None
+        first = self._store.revision + 1
+        self._store_values(zip(keys, values, strict=True), apart=True)
+        self._tend(keys, at)
+        return [{"revision": revision} for revision in range(first, first + len(keys))]
 
     def _txn(self, txn: Request, at: ApplyContext) -> Request:
         """Execute one of two lists of requests."""
@@ -240,12 +245,13 @@ class Machine(StateMachine):
     def _put_all(self, request: Request, at: ApplyContext) -> Request:
         """Store any number of `[key, value]` at one revision."""
         items = request["items"]
-        if any(type(each) is not list or [*map(type, each)] != [bytes, bytes] or not each[0] for each in items):
+        are_pairs = {list}.issuperset(map(type, items)) and {2}.issuperset(map(len, items))
+        are_bytes = are_pairs and {bytes}.issuperset(map(type, chain.from_iterable(items)))
+        if not are_bytes or b"" in (found := dict(items)):
             raise errors.InvalidRequest("put_all: items must be a list of [key, value], with keys that are not empty")
-        puts = [{"op": "put", "key": key, "value": value} for key, value in dict(items).items()]
-        self._admit_puts(puts, at)
-        for put in puts:
-            self._store_value(put["key"], put["value"], 0)
+        if not self._has_room(found, found.values(), at):
+            self._admit_puts([{"op": "put", "key": key, "value": value} for key, value in found.items()], at)
+        self._store_values(found.items())
         return {"revision": self._revision()}
 
     def _typed(self, request: Request, at: ApplyContext) -> Request:
@@ -350,20 +356,18 @@ class Machine(StateMachine):
 
     def _run_put(self, put: Request) -> Request:
         key, value, lease = put["key"], put["value"], put["lease"]
-        if (put["ignore_value"] or put["ignore_lease"]) and (found := self._store.get(key)):
-            value = found[HEAD:] if put["ignore_value"] else value
-            lease = numbers(found)[3] if put["ignore_lease"] else lease
-        before = self._store_value(key, value, lease)
+        if before := self._store.get(key):
+            value = before[HEAD:] if put["ignore_value"] else value
+            lease = numbers(before)[3] if put["ignore_lease"] else lease
+        self._store_values([(key, value)], lease)
+        if lease:
+            self._leases.attach(lease, key)
         answer = {"revision": self._store.revision + 1}
         return {**answer, "prev_kv": row(key, before) if before else None} if put["prev_kv"] else answer
 
-    def _store_value(self, key: bytes, value: bytes, lease: int) -> bytes | None:
-        before = self._store.put(key, value, lease)
-        if before is not None and (former := numbers(before)[3]) != lease:
+    def _store_values(self, items: Iterable[tuple[bytes, bytes]], lease: int = 0, apart: bool = False) -> None:
+        for former, key in self._store.put(items, lease, apart):
             self._leases.detach(former, key)
-        if lease:
-            self._leases.attach(lease, key)
-        return before
 
     def _run_delete(self, request: Request) -> Request:
         store, key, end = self._store, request["key"], request["range_end"]

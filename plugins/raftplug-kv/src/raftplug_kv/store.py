@@ -223,36 +223,44 @@ class Store:
 
     # -- changes: several, then `end` ------------------------------------------------------------------------------
 
-    def put(self, key: bytes, value: bytes, lease: int) -> bytes | None:
-        """Store a value.  Returns the key's previous record."""
-        block, revision = self._blocks.own(key), self.revision + 1
-        before = block.live.get(key)
-        self._changing.append(key)
-        block.newest = revision
-        if lease:
-            block.has_leases = True
-        if before is None:
-            self._insert(block, key, self.pack(key, value, revision, revision, 1, lease))
-            self._blocks.split(block)
-        else:
-            _, create, version, _ = numbers(before)
-            record = block.live[key] = self.pack(key, value, create, revision, version + 1, lease)
-            block.retire(key, before)
-            self._replaced += len(key) + len(before) + OVERHEAD
-            self._add(block, _number(record[HASH]) - _number(before[HASH]), len(record) - len(before))
-        return before
+    def put(self, items: Iterable[tuple[bytes, bytes]], lease: int = 0, apart: bool = False) -> list[tuple[int, bytes]]:
+        """Store values, with `apart` each at a revision of its own.  Returns the leases that lost a key, with it."""
+        own, pack, released = self._blocks.own, self.pack, []
+        for key, value in items:
+            block, revision = own(key), self.revision + 1
+            live = block.live
+            before = live.get(key)
+            self._changing.append(key)
+            block.newest = revision
+            if lease:
+                block.has_leases = True
+            if before is None:
+                self._insert(block, key, pack(key, value, revision, revision, 1, lease))
+            else:
+                _, create, version, former = numbers(before)
+                record = live[key] = pack(key, value, create, revision, version + 1, lease)
+                block.retire(key, before)
+                self._replaced += len(key) + len(before) + OVERHEAD
+                self._add(block, _number(record[HASH]) - _number(before[HASH]), len(record) - len(before))
+                if former != lease:
+                    released.append((former, key))
+            if apart:
+                self.end()
+        return released
 
     def _insert(self, block: Block, key: bytes, record: bytes) -> None:
         block.live[key] = record
         insort(block.keys, key)
         self._count += 1
         self._add(block, _number(record[HASH]), len(key) + len(record) + OVERHEAD)
+        self._blocks.split(block)
 
     def _add(self, block: Block, total: int, size: int) -> None:
         block.sum += total
-        block.size += size
         self.sum += total
-        self.size += size
+        if size:
+            block.size += size
+            self.size += size
 
     def delete_range(self, key: bytes, end: bytes) -> int:
         """Delete the keys of a range.  Returns their number."""
@@ -346,30 +354,34 @@ class Store:
             keys += group[:most]
             if len(group) > most:
                 self.unswept.extendleft(group[start : start + most] for start in range(most, len(group), most)[::-1])
-        if traces := [(key, hidden) for key in dict.fromkeys(keys) if (hidden := self._sweep(key))]:
+        first, later = stamp(self.first), stamp(self.first + 1)
+        if traces := [(key, hidden) for key in dict.fromkeys(keys) if (hidden := self._sweep(key, first, later))]:
             self.traces.add(traces)
 
-    def _sweep(self, key: bytes) -> int:
+    def _sweep(self, key: bytes, first: bytes, later: bytes) -> int:
         """Free a key's versions that were replaced by `first`.  Returns the revision that needs a trace, or 0."""
-        block, first = self._blocks.own(key), stamp(self.first)
+        block = self._blocks.own(key)
         old, hidden = block.old, 0
         records = old.get(key, ())
-        if not (place := bisect_left(records, first)):
+        is_swept = len(records) > 1 and records[1] > later and len(records[0]) >= HEAD  # A hot key comes many times.
+        if is_swept or not (place := bisect_left(records, first)):
             return 0
         following = records[place] if place < len(records) else block.live.get(key)
         if following is None or following > first:
-            if following is not None and following > stamp(self.first + 1) and len(records[place - 1]) >= HEAD:
+            if following is not None and following > later and len(records[place - 1]) >= HEAD:
                 place -= 1  # Its value at `first`.
             else:
                 hidden = numbers(records[place - 1])[0]
-        if place < len(records):
-            old[key] = records[place:]
-        else:
+        if place == len(records):
             del old[key]
             if not old:
                 old.clear()  # Frees its table.
             if following is None:
                 self._blocks.merge(key)
+        elif type(records) is list:
+            del records[:place]  # A copy would touch every record, and the garbage collector would again.
+        else:
+            old[key] = records[place:]
         return hidden
 
     def drop_traces(self) -> None:
@@ -410,11 +422,12 @@ class Store:
                         self._costs[self.ordinal(mod) - base] += cost(key, records[-1])
                     records.append(record)
             block.newest, block.has_leases = max(block.newest, mod), block.has_leases or bool(lease)
+            if len(records) > bool(version):
+                block.retire(key, *(records[:-1] if version else records))
             if version:
-                self._insert(block, key, records.pop())
-            if records:
-                block.retire(key, *records)
-            self._blocks.split(block)
+                self._insert(block, key, records[-1])
+            else:
+                self._blocks.split(block)
         self._changes = [tuple(map(self._shared, msgpack.unpackb(changes.popleft()))) for _ in range(count)]
         self.history = sum(self._costs)
         self.drop_traces()
