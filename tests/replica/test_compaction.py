@@ -31,6 +31,7 @@ class Streaming(Counter):
 def small_bounds(monkeypatch):
     monkeypatch.setattr(compaction, "_LEAST_BYTES", 10_000)
     monkeypatch.setattr(compaction, "_KEPT_BYTES", 5_000)
+    monkeypatch.setattr(compaction, "_WHOLE_BYTES", 40_000)
 
 
 def write(world, count):
@@ -43,8 +44,8 @@ def write(world, count):
     return sum(name == "raftplug_snapshot" and event["node"] == leader for name, event in world.events), largest
 
 
-@pytest.mark.parametrize(("state", "interval"), [(10, 10_000), (100_000, 50_000)])
-def test_a_snapshot_is_due_when_the_log_is_half_of_the_last_one(core, state, interval):
+@pytest.mark.parametrize(("state", "interval"), [(10, 10_000), (30_000, 30_000), (60_000, 40_000), (100_000, 50_000)])
+def test_a_snapshot_is_due_when_the_log_equals_a_small_one_or_half_a_large_one(core, state, interval):
     world = World(core, settings=DEFAULT, machine=lambda: Streaming(lambda: [bytes(state)]))
     count, largest = write(world, 200)
     assert 3 <= count <= 1 + 210_000 // interval

@@ -29,6 +29,7 @@ _KEPT_BYTES: Final = 16 << 20  # The most that `keep_entries` retains.
 _LEAST_BYTES: Final = 16 << 20  # So much log is worth a snapshot, however few its entries are.
 _CAPTURE_WEIGHT: Final = 10  # A capture is rare: it is slow only if it takes as long as so many slow entries.
 _SHARE: Final = 2  # By default the log grows to the last snapshot's size divided by this (§5.1.2).
+_WHOLE_BYTES: Final = 80 << 20  # Or to all of that size, up to this: a small state with the default history.
 
 
 class Compaction:
@@ -92,7 +93,7 @@ class Compaction:
         every, last = self._settings.snapshot_entries, self._raft.snapshot_index
         if not isinstance(every, DefaultEntries):
             return last + every if every > 0 else NEVER
-        needed, latest = self._size() // _SHARE, NEVER
+        needed, latest = max(self._size() // _SHARE, min(self._size(), _WHOLE_BYTES)), NEVER
         if applied < last + every:
             needed, latest = max(needed, _LEAST_BYTES), last + every
         missing = needed - self._bytes_after(last, applied)
