@@ -27,21 +27,36 @@ def why_not() -> str:
         import Cython.Build  # noqa: F401
     except ImportError:
         return "Cython is not installed"
+    error = failure_of("#include <Python.h>\nint probe(void) { return Py_IsInitialized(); }\n", [])
+    return error and f"no working C compiler with Python's headers ({error})"
+
+
+def failure_of(text: str, flags: list[str]) -> str:
+    """Why a C source cannot be compiled and linked with these flags; empty if it can."""
     from distutils.ccompiler import new_compiler
     from distutils.sysconfig import customize_compiler
 
     with tempfile.TemporaryDirectory() as directory:
         source = Path(directory, "probe.c")
-        source.write_text("#include <Python.h>\nint probe(void) { return Py_IsInitialized(); }\n")
+        source.write_text(text)
         try:
             compiler = new_compiler()
             customize_compiler(compiler)
             includes = [sysconfig.get_path("include"), sysconfig.get_path("platinclude")]
-            objects = compiler.compile([str(source)], output_dir=directory, include_dirs=includes)
-            compiler.link_shared_object(objects, str(Path(directory, "probe.out")))
+            objects = compiler.compile([str(source)], output_dir=directory, include_dirs=includes, extra_postargs=flags)
+            compiler.link_shared_object(objects, str(Path(directory, "probe.out")), extra_postargs=flags)
         except Exception as error:  # each compiler class has its own
-            return f"no working C compiler with Python's headers ({error})"
+            return str(error) or type(error).__name__
     return ""
+
+
+def parallel_arguments() -> list[str]:
+    """GCC's link-time optimizer generates the code of one C file on all cores; Clang's would only add a pass."""
+    given = os.environ.get("CFLAGS", "").split()
+    if sys.platform != "linux" or any(flag.startswith("-O") or "lto" in flag for flag in given):
+        return []
+    only_gcc = "#if defined(__clang__) || __GNUC__ < 10\n#error the build uses one core\n#endif\nint probe;\n"
+    return [] if failure_of(only_gcc, ["-flto=auto"]) else ["-flto=auto"]
 
 
 def compile_arguments() -> list[str]:
@@ -63,7 +78,7 @@ class BuildCore(build_ext):
 
     def run(self) -> None:
         with suppress(OSError), open("/dev/tty", "w") as terminal:
-            print("\nraftplug: compiling the Cython core, for one or two minutes", file=terminal)
+            print("\nraftplug: compiling the Cython core, for about a minute", file=terminal)
         super().run()
 
 
@@ -83,12 +98,14 @@ def extensions() -> list[Extension]:
     from Cython.Build import cythonize
 
     manifest = runpy.run_path(str(PACKAGE / "core/manifest.py"))
+    parallel = parallel_arguments()
     extension = Extension(
         "raftplug._core",
         [str(PACKAGE / "_core.pyx")],
         define_macros=[("RAFTPLUG_SOURCE_HASH", f'"{manifest["source_hash"](PACKAGE)}"')],
         depends=[str(PACKAGE / name) for name in manifest["SOURCES"] if (PACKAGE / name).exists()],
-        extra_compile_args=compile_arguments(),
+        extra_compile_args=compile_arguments() + parallel,
+        extra_link_args=parallel and compile_arguments() + parallel,
     )
     return cythonize([extension], build_dir="build/cython")
 

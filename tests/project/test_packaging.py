@@ -110,6 +110,7 @@ def test_debug_information_is_built_only_if_it_is_asked_for(tree: Path, flags: s
     assert done.returncode == 0, done.stderr
     assert ("-g0" not in done.stdout.splitlines()[-1]) == has
     assert all(flag in done.stdout.splitlines()[-1] for flag in ("-fwrapv", "-DNDEBUG", (flags or "-O1").split()[0]))
+    assert not flags or "-flto" not in done.stdout.splitlines()[-1]
 
 
 def test_without_extension_an_old_one_is_removed(tree: Path) -> None:
