@@ -40,7 +40,7 @@ def for_node(factory: Callable[..., Any] | str) -> Any:
 def require_options(factory: Any, what: str) -> None:
     """Raise InvalidArgument unless the factory of `what` takes options."""
     if "options" not in asked(factory):
-        raise InvalidArgument(f"{what} takes no options: its factory has no required parameter 'options'")
+        raise InvalidArgument(f"{what} takes no options: give its factory a parameter 'options' without a default")
 
 
 def make(factory: Callable[..., Any], what: str, maker: str, **offered: Any) -> Any:

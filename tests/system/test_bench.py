@@ -167,6 +167,51 @@ def test_a_machine_that_refuses_every_transition_is_not_measured(server):
     assert done.returncode == 1 and "refuses every transition" in done.stderr and "Durable" not in done.stdout
 
 
+SHOP = """
+import time
+import raftplug
+
+class Shop(raftplug.StateMachine):
+    def __init__(self):
+        print("open")
+        self.sold = 0
+
+    def apply_transition(self, transition):
+        print("selling")
+        self.sold += 1
+        if transition == "slow":
+            time.sleep(0.02)
+        elif self.sold > 3:
+            raise {"limited": ValueError("sold out"), "broken": FileNotFoundError(2, "no stock file")}[transition]
+
+@raftplug.hookimpl
+def raftplug_state_machines():
+    return {"shop": Shop}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("transition", "code", "words"),
+    [("slow", 0, ""), ("limited", 0, "refused 100 % of the last run's transitions"), ("broken", 1, "no stock file")],
+)
+def test_a_machine_may_print_or_be_slow_and_its_errors_are_named(tmp_path, transition, code, words):
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "shop-1.dist-info").mkdir()
+    (tmp_path / "shop-1.dist-info/METADATA").write_text("Name: shop\nVersion: 1\n")
+    (tmp_path / "shop-1.dist-info/entry_points.txt").write_text("[raftplug]\nshop = shop\n")
+    options = ("--machine", "shop", "--transition", f'"{transition}"', "--only", "comparison", "--json", "-")
+    done = raftplug("bench", "--quick", "--seconds", "0.02", *options, PYTHONPATH=path_with(tmp_path))
+    assert done.returncode == code and words in done.stderr, done.stderr
+    report = json.loads(done.stdout)
+    assert report["machine"]["state_machine"] == "shop" and bool(report["records"]) == (not code)
+
+
+@pytest.mark.slow
+def test_a_wrong_url_is_one_error_without_figures():
+    refused(raftplug("bench", "--url", "redsi://nowhere"), 1, "comparison was not measured", "redsi")
+
+
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

@@ -28,22 +28,31 @@ class Row(NamedTuple):
     unit: str
 
 
-_LOG: Final = "Log replication: three voters in one process, no disk"
-_VOTES: Final = "Vote counting: five voters"
+_LOG: Final = "Log replication: three nodes in one process, no disk"
+_VOTES: Final = "Vote counting: five nodes"
 _DURABLE: Final = "Durable writes: three node processes, each syncs its disk"
 ROWS: Final = {
     "replication_single": Row(_LOG, "one entry at a time", "entries/s"),
     "replication_batch": Row(_LOG, "in batches of 1,024", "entries/s"),
-    "election_votes": Row(_VOTES, "votes of an election", "counts/s"),
+    "election_votes": Row(_VOTES, "votes of an election", "tallies/s"),
     "commit_votes": Row(_VOTES, "acknowledgements of an entry", "commits/s"),
     "client_p50": Row(_DURABLE, "median latency of a client", "ms"),
-    "throughput": Row(_DURABLE, "throughput, 1,024 in flight", "writes/s"),
+    "throughput": Row(_DURABLE, "throughput, 1,024 at a time", "writes/s"),
 }
+_LEGEND: Final = (
+    "An application gets the durable writes; only they use --machine and --url.",
+    "A speed-up is the median over pairs of runs. --full shows every figure.",
+)
 
 
 def steps(*, quick: bool) -> int:
     """The number of times that `measure` calls `step`."""
-    return 2 + _clusters(quick) * len(present_cores())
+    return len(stages(quick))
+
+
+def stages(quick: bool) -> list[str]:
+    """What `measure` does before each call of `step`."""
+    return [*["durable writes"] * (_clusters(quick) * len(present_cores())), "log replication", "vote counting"]
 
 
 def measure(
@@ -62,25 +71,27 @@ def measure(
         url: the transport of the durable writes; None starts a server.
         workload: their state machine and transitions; None is a counter, with transitions of 16 bytes.
     """
+    warnings: list[str] = []
+    with ExitStack() as stack:  # First: a wrong URL or machine is an error at once.
+        if url is None:
+            try:
+                server = stack.enter_context(EmbeddedServer(real=True))
+                url, report.machine["server"] = server.url, server.version
+            except TransportError as error:
+                report.skipped.append(f"durable writes: {error}")
+        runs, each_s = [], seconds or (0.4 if quick else 1.0)
+        for _, core in rounds(_clusters(quick), present_cores()):
+            if url is not None:
+                for load, value in transports.loads(url, core, directory, each_s, workload, warnings.append):
+                    if load in ROWS:
+                        runs.append((load, core, value / 1000 if ROWS[load].unit == "ms" else value))
+            step()
+        _record(report, runs)
+    report.warnings += warnings[-1:]
     _record(report, _replication(7 if quick else 15, seconds or 0.1))
     step()
     _record(report, _votes(7 if quick else 21))
     step()
-    with ExitStack() as stack:
-        if url is None:
-            try:
-                server = stack.enter_context(EmbeddedServer(real=True))
-            except TransportError as error:
-                report.skipped.append(f"durable writes: {error}")
-                return
-            url, report.machine["server"] = server.url, server.version
-        runs = []
-        for _, core in rounds(_clusters(quick), present_cores()):
-            for load, value in transports.loads(url, core, directory, seconds or (0.4 if quick else 1.0), workload):
-                if load in ROWS:
-                    runs.append((load, core, value / 1000 if ROWS[load].unit == "ms" else value))
-            step()
-        _record(report, runs)
 
 
 def _clusters(quick: bool) -> int:
@@ -125,7 +136,7 @@ def screen(report: Report) -> list[str]:
         ratio = report.ratios.get(f"{SUITE}.{name}.speedup")
         speedup = "-" if ratio is None else f"{ratio:.{2 if ratio < 10 else 0}f}x"
         lines.append(f"  {f'{row.label}, {row.unit}':40}{python:>12}{cython:>12}{speedup:>12}")
-    return lines if values else []
+    return [*lines, "", *_LEGEND] if values else []
 
 
 def _figure(value: float | None) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import shutil
 import sys
@@ -27,6 +28,7 @@ from raftplug.state_machine import Snapshot, StateMachine
 
 OPTIONS_VARIABLE = "BENCH_NODE_OPTIONS"
 _PATIENCE_S = 10.0
+_FIRST_WINDOW = 16
 
 
 class Counter(StateMachine):
@@ -54,17 +56,30 @@ def transition_of(payload_bytes: int) -> bytes:
     return bytes(size)
 
 
-def _wait(future: Future) -> None:
-    try:
-        future.result(_PATIENCE_S)
-    except TransitionFailed:  # It was written like any other.
-        pass
+class _Complaint(logging.Handler):
+    """Keeps the node's first error, or else its last warning."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.text, self._is_error = "", False
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if not self._is_error:
+            self.text, self._is_error = record.getMessage(), record.levelno >= logging.ERROR
 
 
 class _Tasks:
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, complaint: _Complaint) -> None:
         self._node = node
+        self._complaint = complaint
         self._given: list[Any] = []
+        self._refused, self._reason = 0, ""
+
+    def _wait(self, future: Future) -> None:
+        try:
+            future.result(_PATIENCE_S)
+        except TransitionFailed as error:  # It was written like any other.
+            self._refused, self._reason = self._refused + 1, self._reason or str(error)
 
     def use(self, encoded: list[str]) -> None:
         """Propose these transitions from now on, in turn."""
@@ -74,14 +89,14 @@ class _Tasks:
         return cycle(self._given or [transition_of(payload_bytes)]).__next__
 
     def state(self) -> dict[str, Any]:
-        return {"leader": self._node.leader, "cpu_s": time.process_time()}
+        return {"leader": self._node.leader, "cpu_s": time.process_time(), "complaint": self._complaint.text}
 
     def loop(self, count: int, payload_bytes: int) -> dict[str, Any]:
         """Propose one transition at a time."""
         transition, propose, elapsed = self._transitions(payload_bytes), self._node.propose, []
         for _ in range(count):
             begin = perf_counter()
-            _wait(propose(transition()))
+            self._wait(propose(transition()))
             elapsed.append(perf_counter() - begin)
         return {"elapsed": elapsed, "led": self._node.is_leader}
 
@@ -89,30 +104,34 @@ class _Tasks:
         """Keep `window` transitions outstanding for `seconds`, and count the answers."""
         transition, propose = self._transitions(payload_bytes), self._node.propose
         waiting: deque[Future] = deque()
-        count = 0
+        count = self._refused = 0
+        first = _FIRST_WINDOW if self._given else window  # A slow machine must not get more than it can finish.
         begin = perf_counter()
         while (now := perf_counter()) < begin + seconds:
-            for _ in range(window - len(waiting)):
+            for _ in range(min(window, first + count) - len(waiting)):
                 waiting.append(propose(transition(), timeout=_PATIENCE_S))
-            _wait(waiting[0])
+            waiting[0].exception(_PATIENCE_S)
             while waiting and waiting[0].done():
-                _wait(waiting.popleft())
+                self._wait(waiting.popleft())
                 count += 1
         result = {"per_s": count / (now - begin), "count": count + len(waiting)}
         for future in waiting:
-            _wait(future)
-        return {**result, "led": self._node.is_leader}
+            self._wait(future)
+        return {**result, "refused": self._refused, "reason": self._reason, "led": self._node.is_leader}
 
 
 def main() -> None:
     options = json.loads(sys.argv[1]) | json.loads(os.environ.get(OPTIONS_VARIABLE, "{}"))
-    directory = Path(options["data_dir"])
+    directory, complaint = Path(options["data_dir"]), _Complaint()
+    logging.getLogger("raftplug").addHandler(complaint)
+    answers = os.fdopen(os.dup(1), "w", closefd=False)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # For what a state machine prints.
     try:
         with Node(state_machine=None if "machine" in options else Counter(), bootstrap=True, **options) as node:
-            tasks = _Tasks(node)
+            tasks = _Tasks(node, complaint)
             for line in sys.stdin:
                 task = json.loads(line)
-                print(json.dumps(getattr(tasks, task.pop("task"))(**task)), flush=True)
+                print(json.dumps(getattr(tasks, task.pop("task"))(**task)), file=answers, flush=True)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
         with contextlib.suppress(OSError):

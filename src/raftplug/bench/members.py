@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Self
 
@@ -68,8 +69,18 @@ class Processes:
         except (OSError, ValueError):
             code = process.wait()
             self._errors[id].seek(0)
-            words = self._errors[id].read().decode(errors="replace").splitlines()[-1:]
-            raise Unavailable(f"the node process {id} ended with {code}: {' '.join(words)}") from None
+            last = "".join(self._errors[id].read().decode(errors="replace").splitlines()[-1:])
+            if last.startswith("raftplug.errors."):
+                raise Unavailable(last.partition(": ")[2]) from None
+            raise Unavailable(f"the node process {id} ended with {code}: {last}") from None
+
+    def explained(self, error: object) -> Unavailable:
+        """An error, followed by what the first process that has logged trouble says."""
+        for id in self._processes:
+            with suppress(Unavailable):
+                if complaint := self.tell(id, "state").get("complaint"):
+                    return Unavailable(f"{error}\n{id} reports: {complaint}")
+        return Unavailable(str(error))
 
     def lead(self, task: str, **arguments: Any) -> Any:
         """Let the leader execute a task; repeat it if the leader changed meanwhile."""
@@ -88,7 +99,8 @@ class Processes:
         """End all processes, by closing their stdin."""
         for process in self._processes.values():
             if process.stdin is not None:
-                process.stdin.close()
+                with suppress(BrokenPipeError):
+                    process.stdin.close()
         for process in self._processes.values():
             try:
                 process.wait(_STOP_S)
@@ -113,7 +125,7 @@ class Processes:
             if len(leaders) == 1 and None not in leaders:
                 return str(leaders.pop())
             time.sleep(0.02)
-        raise Unavailable(f"the processes elected no leader within {_START_S:.0f} s")
+        raise self.explained(f"the processes elected no leader within {_START_S:.0f} s")
 
 
 class Workload(NamedTuple):

@@ -47,6 +47,7 @@ class Report:
     Attributes:
         failed: the levels that failed, with the reasons.
         skipped: the peers that are not installed, and how to install them.
+        warnings: what limits the meaning of the figures.
         promises: of each measured peer.
     """
 
@@ -55,6 +56,7 @@ class Report:
     ratio_runs: dict[str, list[float]] = field(default_factory=dict)
     failed: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
     promises: dict[str, str] = field(default_factory=dict)
     machine: dict[str, Any] = field(default_factory=lambda: machine())
 

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from itertools import cycle, product
+from math import ceil
 from pathlib import Path
 from statistics import median
 from time import perf_counter
@@ -17,7 +18,14 @@ from raftplug.bench.member import transition_of
 from raftplug.bench.members import GROUP, Members, Workload
 from raftplug.bench.record import Report, present_cores
 from raftplug.client.client import Client
-from raftplug.errors import InvalidArgument, RaftplugError, TransitionFailed, TransportError
+from raftplug.errors import (
+    InvalidArgument,
+    OutcomeUnknown,
+    RaftplugError,
+    TransitionFailed,
+    TransportError,
+    Unavailable,
+)
 from raftplug.plugins import default
 from raftplug.transport.cluster import transport_url
 from raftplug.transport.embedded_server import EmbeddedServer
@@ -92,29 +100,47 @@ def _local(report: Report, stack: ExitStack) -> Iterator[tuple[str, str]]:
 
 
 def loads(
-    url: str, core: str, directory: Path | None, seconds: float, workload: Workload | None = None
+    url: str,
+    core: str,
+    directory: Path | None,
+    seconds: float,
+    workload: Workload | None = None,
+    warn: Callable[[str], object] = lambda _: None,
 ) -> Iterator[tuple[str, float]]:
-    """Start a cluster, and yield three runs of each load."""
-    transitions = cycle(workload.transitions if workload else [transition_of(_PAYLOAD)])
+    """Start a cluster, and yield three runs of each load.  `warn` is told if the machine refused transitions."""
     with (
         tempfile.TemporaryDirectory(prefix="raftplug-bench-", dir=directory, ignore_cleanup_errors=True) as made,
         Members(url, Path(made), core, workload) as members,
         Client(url, GROUP, prefix=members.prefix) as client,
     ):
-        if workload:
-            _check_one_is_accepted(client, workload)
-        else:
-            client.propose(next(transitions))
-        for _ in range(3):
-            elapsed: list[float] = []
-            end = perf_counter() + seconds
-            while (begin := perf_counter()) < end or not elapsed:
-                with suppress(TransitionFailed):  # It was written like any other.
-                    client.propose(next(transitions))
-                elapsed.append(perf_counter() - begin)
-            yield "client_p50", 1e6 * median(elapsed)
-            yield "loop_p50", 1e6 * median(members.lead("loop", count=len(elapsed), payload_bytes=_PAYLOAD)["elapsed"])
-            yield "throughput", members.lead("window", window=_WINDOW, seconds=seconds, payload_bytes=_PAYLOAD)["per_s"]
+        try:
+            yield from _runs(members, client, seconds, workload, warn)
+        except (Unavailable, OutcomeUnknown) as error:
+            raise members.explained(error) from None
+
+
+def _runs(
+    members: Members, client: Client, seconds: float, workload: Workload | None, warn: Callable[[str], object]
+) -> Iterator[tuple[str, float]]:
+    transitions = cycle(workload.transitions if workload else [transition_of(_PAYLOAD)])
+    if workload:
+        _check_one_is_accepted(client, workload)
+    else:
+        client.propose(next(transitions))
+    for _ in range(3):
+        elapsed: list[float] = []
+        end = perf_counter() + seconds
+        while (begin := perf_counter()) < end or not elapsed:
+            with suppress(TransitionFailed):  # It was written like any other.
+                client.propose(next(transitions))
+            elapsed.append(perf_counter() - begin)
+        yield "client_p50", 1e6 * median(elapsed)
+        yield "loop_p50", 1e6 * median(members.lead("loop", count=len(elapsed), payload_bytes=_PAYLOAD)["elapsed"])
+        last = members.lead("window", window=_WINDOW, seconds=seconds, payload_bytes=_PAYLOAD)
+        yield "throughput", last["per_s"]
+    if last["refused"]:
+        share = ceil(100 * last["refused"] / last["count"])
+        warn(f"the machine refused {share} % of the last run's transitions, which count as writes: {last['reason']}")
 
 
 def _check_one_is_accepted(client: Client, workload: Workload) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, redirect_stdout
 from functools import partial
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
@@ -32,7 +32,7 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 @click.option(
     "--quick",
     is_flag=True,
-    help="Make fewer and shorter runs. Skips `transports` and `peers` unless --only names them.",
+    help="Make fewer and shorter runs. Skips `transports` and `peers` unless --only or --url asks for them.",
 )
 @click.option("--machine", metavar="NAME", help="Compare the durable writes with this plugin's state machine.")
 @click.option("--machine-option", "machine_option", metavar="NAME=VALUE", multiple=True, help="Its option. Repeatable.")
@@ -51,7 +51,13 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
     metavar="DURATION",
     help="Duration of each run, such as 2s. The default depends on the level.",
 )
-@click.option("--json", "json_file", type=_FILE, metavar="FILE", help="Run all levels, and write their runs to FILE.")
+@click.option(
+    "--json",
+    "json_file",
+    type=_FILE,
+    metavar="FILE",
+    help="Run all levels, and write their runs to FILE; `-` is standard output.",
+)
 @click.option("--plot", "plot_file", type=_FILE, metavar="FILE.svg", help="Run all levels, and plot them.")
 @click.option(
     "--directory",
@@ -82,7 +88,7 @@ def command(
     """Compare the pure-Python core with the Cython core.
 
     Measures log replication, vote counting and durable writes, in about a minute. With --url, the nodes use keys that
-    begin with `bench-` on that server.
+    begin with `bench-` on that server, and "all levels" means this comparison and `transports`, even with --quick.
 
     --full adds five levels. `core` runs three voters in one process, on both cores. `parts` times the
     cores' components in nanoseconds. `e2e` runs three durable node processes over an embedded server, and compares them
@@ -99,7 +105,7 @@ def command(
       raftplug bench --json bench.json --plot bench.svg
     """
     from raftplug.bench import comparison, core, e2e, parts, plot, transports
-    from raftplug.bench.record import Report, caption, present_cores
+    from raftplug.bench.record import Report
 
     if plot_file is not None and plot_file.suffix != ".svg":
         raise click.UsageError(f"--plot writes SVG: name it {plot_file.stem}.svg")
@@ -127,8 +133,11 @@ def command(
         "e2e": e2e,
         "transports": transports,
     }
-    workload = None if machine is None else _workload(machine, machine_option, transitions)
-    report = Report()
+    report, workload = Report(), None
+    if machine is not None:
+        with redirect_stdout(sys.stderr):  # For what it prints.
+            workload = _workload(machine, machine_option, transitions)
+        report.machine["state_machine"] = machine
     if "peers" in chosen:
         suites["peers"] = _peers()
         if suites["peers"] is None:
@@ -136,11 +145,21 @@ def command(
                 raise Unavailable(_NO_PEERS)
             chosen.remove("peers")
             report.skipped.append(_NO_PEERS)
-    total = sum(suites[name].steps(quick=quick) for name in chosen)
-    hidden = not sys.stderr.isatty()
-    with click.progressbar(length=total, file=sys.stderr, hidden=hidden, label="bench", item_show_func=_name_of) as bar:
+    stages = [
+        stage
+        for name in chosen
+        for stage in (comparison.stages(quick) if name == "comparison" else [name] * suites[name].steps(quick=quick))
+    ]
+    bar: Any = click.progressbar(
+        length=len(stages),
+        file=sys.stderr,
+        hidden=not sys.stderr.isatty(),
+        width=10,
+        show_eta=False,
+        item_show_func=lambda _: "".join(stages[bar.pos : bar.pos + 1]),
+    )
+    with bar:
         for name in chosen:
-            bar.update(0, name)
             more: dict[str, Any] = {} if name in ("core", "parts") else {"directory": directory}
             if name == "transports":
                 more["urls"] = urls
@@ -150,17 +169,19 @@ def command(
                 suites[name].measure(report, quick=quick, seconds=seconds, step=partial(bar.update, 1), **more)
             except RaftplugError as error:  # The figures of other levels are still valid.
                 report.failed.append(f"{name} was not measured: {error}")
-    if json_file is not None:
-        json_file.write_text(json.dumps(report.plain(), indent=1) + "\n")
-    if plot_file is not None:
-        plot.draw(report, plot_file)
-    if has_table:
-        _print(report)
-    if lines := comparison.screen(report):
-        click.echo("\n" * has_table + "\n".join(lines))
-        if "cython" not in present_cores():
-            output.note("the Cython core is not compiled: `raftplug doctor` says why")
-    click.echo(f"\n{caption(report.machine)}" + (f"; machine {machine}" if machine else ""))
+    text = json.dumps(report.plain(), indent=1)
+    try:
+        if json_file == Path("-"):
+            click.echo(text)
+        elif report.records:
+            _show(report, has_table)
+    finally:  # Neither a closed pipe nor a file that cannot be written loses the figures.
+        if json_file is not None and json_file != Path("-"):
+            json_file.write_text(text + "\n")
+        if plot_file is not None:
+            plot.draw(report, plot_file)
+    for line in report.warnings:
+        output.note(f"warning: {line}")
     for line in report.skipped:
         output.note(f"skipped: {line}")
     for failure in report.failed:
@@ -190,8 +211,22 @@ def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str,
         try:
             example = examples(None, machine, "example_transition")()
         except InvalidArgument:
-            raise InvalidArgument(f"machine {name} has no example transitions: give --transition JSON") from None
+            raise InvalidArgument(f"machine {name} has no method example_transition: give --transition JSON") from None
         return Workload(name, own, [example(machine, random) for _ in range(_EXAMPLES)])
+
+
+def _show(report: Report, has_table: bool) -> None:
+    from raftplug.bench.comparison import screen
+    from raftplug.bench.record import caption, present_cores
+
+    if has_table:
+        _print(report)
+    if lines := screen(report):
+        click.echo("\n" * has_table + "\n".join(lines))
+        if "cython" not in present_cores():
+            output.note("the Cython core is not compiled: `raftplug doctor` says why")
+    machine = report.machine.get("state_machine")
+    click.echo(f"\n{caption(report.machine)}" + (f"; machine {machine}" if machine else ""))
 
 
 def _print(report: Report) -> None:
@@ -228,10 +263,6 @@ def _range(runs: list[float]) -> tuple[float, float]:
 def _short(value: float) -> float | int:
     """Three significant digits."""
     return round(value) if value >= 100 else float(f"{value:.3g}")
-
-
-def _name_of(suite: Any) -> str | None:
-    return suite  # type: ignore[no-any-return]
 
 
 def _peers() -> Any:
