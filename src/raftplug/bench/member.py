@@ -22,7 +22,7 @@ from typing import Any
 
 from raftplug import codec
 from raftplug.core import Future
-from raftplug.errors import TransitionFailed
+from raftplug.errors import RaftplugError, TransitionFailed
 from raftplug.node.node import Node
 from raftplug.state_machine import Snapshot, StateMachine
 
@@ -123,15 +123,19 @@ class _Tasks:
 def main() -> None:
     options = json.loads(sys.argv[1]) | json.loads(os.environ.get(OPTIONS_VARIABLE, "{}"))
     directory, complaint = Path(options["data_dir"]), _Complaint()
-    logging.getLogger("raftplug").addHandler(complaint)
     answers = os.fdopen(os.dup(1), "w", closefd=False)
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # For what a state machine prints.
     try:
         with Node(state_machine=None if "machine" in options else Counter(), bootstrap=True, **options) as node:
+            logging.getLogger("raftplug").addHandler(complaint)  # After the advice that a start logs.
             tasks = _Tasks(node, complaint)
             for line in sys.stdin:
                 task = json.loads(line)
-                print(json.dumps(getattr(tasks, task.pop("task"))(**task)), file=answers, flush=True)
+                try:
+                    answer = getattr(tasks, task.pop("task"))(**task)
+                except (RaftplugError, TimeoutError) as error:
+                    answer = {"error": str(error)}
+                print(json.dumps(answer), file=answers, flush=True)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
         with contextlib.suppress(OSError):

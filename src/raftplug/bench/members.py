@@ -40,7 +40,7 @@ class Processes:
     def __init__(self, commands: Mapping[str, Sequence[str]], environment: Mapping[str, str]) -> None:
         self._errors: dict[str, IO[bytes]] = {}  # Files without a name.
         self._processes: dict[str, subprocess.Popen[str]] = {}
-        self.ids = list(commands)
+        self.ids, self.leader = list(commands), ""
         try:
             for id, command in commands.items():
                 self._errors[id] = tempfile.TemporaryFile()  # noqa: SIM115 (`close` closes it)
@@ -65,7 +65,7 @@ class Processes:
             raise Unavailable(f"{id} was closed")
         try:
             print(json.dumps({"task": task, **arguments}), file=process.stdin, flush=True)
-            return json.loads(process.stdout.readline())
+            answer = json.loads(process.stdout.readline())
         except (OSError, ValueError):
             code = process.wait()
             self._errors[id].seek(0)
@@ -73,13 +73,16 @@ class Processes:
             if last.startswith("raftplug.errors."):
                 raise Unavailable(last.partition(": ")[2]) from None
             raise Unavailable(f"the node process {id} ended with {code}: {last}") from None
+        if isinstance(answer, dict) and "error" in answer:
+            raise Unavailable(answer["error"])
+        return answer
 
     def explained(self, error: object) -> Unavailable:
-        """An error, followed by what the first process that has logged trouble says."""
-        for id in self._processes:
+        """An error, followed by the trouble that the leader or another process has logged."""
+        for id in sorted(self.ids, key=lambda id: id != self.leader):
             with suppress(Unavailable):
                 if complaint := self.tell(id, "state").get("complaint"):
-                    return Unavailable(f"{error}\n{id} reports: {complaint}")
+                    return Unavailable(f"{error}; {id} reports: {complaint}")
         return Unavailable(str(error))
 
     def lead(self, task: str, **arguments: Any) -> Any:

@@ -93,7 +93,7 @@ class _Released:
         self._waiters: deque[Any] = deque()
         self._is_woken = False
 
-    def add(self, waiter: Any, _: Any) -> None:
+    def add(self, waiter: Any) -> None:
         """Let the task that waits for `waiter` go on.  Any thread."""
         if sys.modules["asyncio"]._get_running_loop() is self.loop:
             if not waiter.done():
@@ -116,6 +116,19 @@ class _Released:
                 return
             if not waiter.done():  # A task that was cancelled meanwhile has cancelled it.
                 waiter.set_result(None)
+
+
+@cython.final
+@cython.cclass
+class _Task:
+    """A task that awaits a future, by a future of its own loop."""
+
+    released: Any = cython.declare(object, visibility="readonly")
+    waiter: Any = cython.declare(object, visibility="readonly")
+
+    def __init__(self, released: Any, waiter: Any) -> None:
+        self.released = released
+        self.waiter = waiter
 
 
 def _end_loans() -> None:
@@ -272,7 +285,7 @@ class Future:
             released = getattr(_here, "released", None)
             if released is None or released.loop is not loop:
                 released = _here.released = _Released(loop)
-            entry = _Callback(partial(released.add, waiter), True)
+            entry = _Task(released, waiter)
             self._register(entry)
             try:
                 yield from waiter
@@ -375,6 +388,8 @@ class Future:
                     entry.release()
                 else:
                     released.append(entry)
+            elif type(entry) is _Task:
+                entry.released.add(entry.waiter)
             elif entry.is_own:
                 self._call(entry.call)
             else:

@@ -295,16 +295,17 @@ class _Calls:
     def _ask(self, query: Request) -> Steps[Any]:
         """Send one of the machine's queries for byte keys, and return its answer.  Raises the errors of `get`."""
         ask = self._reads if query["op"] == "range" else self._read
-        return (yield from checked(self._client, ask(query), query["op"] == "several"))
+        return checked(self._client, ask(query), query["op"] == "several")
 
     def _change(self, transition: Request) -> Steps[Any]:
         """Send one of the machine's transitions for byte keys, and return its result.  Raises the errors of `put`."""
-        if self._starting:
-            yield from self._let_watches_start()
-        propose = self._changes if transition["op"] in IN_SEVERAL else self._propose
-        return (yield from checked(self._client, propose(transition), transition["op"] == "several"))
+        return self._send_after_watches(transition) if self._starting else self._send(transition)
 
-    def _let_watches_start(self) -> Steps[None]:
+    def _send(self, transition: Request) -> Steps[Any]:
+        propose = self._changes if transition["op"] in IN_SEVERAL else self._propose
+        return checked(self._client, propose(transition), transition["op"] == "several")
+
+    def _send_after_watches(self, transition: Request) -> Steps[Any]:
         for future, pid in self._starting.copy().items():
             if pid != os.getpid():  # It was sent before a fork, and never ends here.
                 self._starting.pop(future, None)
@@ -314,6 +315,7 @@ class _Calls:
                 raise Unavailable(f"no leader answered within {self._timeout:g} s")
             yield self._client.sleep_async(pause)
             pause = min(2 * pause, 0.1)
+        return (yield from self._send(transition))
 
     def _watch(self, key: bytes, end: bytes, revision: int, timeout: float | None, require_leader: bool) -> Watching:
         query = {"op": "watch", "key": key, "range_end": end, "cursor": revision}

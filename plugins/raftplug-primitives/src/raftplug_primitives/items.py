@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftplug.kit.state import hash_of, size_of
 
@@ -19,18 +19,11 @@ _owner: Final = itemgetter(1)
 _weight: Final = itemgetter(2)
 
 
-class Item(NamedTuple):
-    """An item of a map.
+Item = tuple[Any, int | None, int]
+"""An item of a map: its value, the ticket with which it ends or None, and its weight (see `weigh`).
 
-    Attributes:
-        value: plain data.
-        owner: the ticket with which it ends; None if it stays.
-        weight: see `weigh`.  It is kept, so that replacing an item hashes nothing.
-    """
-
-    value: Any
-    owner: int | None
-    weight: int
+The garbage collector stops tracking a plain tuple.  The weight is kept so that replacing the item hashes nothing.
+"""
 
 
 class _Part:
@@ -81,7 +74,7 @@ class Maps:
         """Store items that have one owner, given their weight."""
         if not items:
             return
-        present, owner = self.items(name), next(iter(items.values())).owner
+        present, owner = self.items(name), _owner(next(iter(items.values())))
         replaced = [*filter(None, map(present.get, items))] if present else []
         if not {None}.issuperset(map(_owner, replaced)):
             for key in filter(present.__contains__, items):
@@ -97,14 +90,14 @@ class Maps:
         (name, key), item = place, self.get(place)
         if item is not None:
             self._disown(name, key, item)
-            self._remove(name, (key,), item.weight, index)
+            self._remove(name, (key,), _weight(item), index)
         return item is not None
 
     def clear(self, name: str) -> None:
         """Remove a map."""
         if (found := self._maps.pop(name, None)) is not None:
             self._weight -= found.weight
-            for owner in {item.owner for item in found.items.values() if item.owner is not None}:
+            for owner in set(map(_owner, found.items.values())) - {None}:
                 del self._owned[owner][name]
 
     def remove_owned(self, owner: int, index: int) -> Iterable[str]:
@@ -128,7 +121,7 @@ class Maps:
         for name, index, rows in snapshot:
             for key, value, owner in rows:
                 items = items_of(name, {key: value}, owner)
-                self.set_all(name, items, items[key].weight, index)
+                self.set_all(name, items, _weight(items[key]), index)
 
     def _change(self, name: str, weight: int, index: int) -> dict[Key, Item]:
         """Account for a change, and return the items in which to make it."""
@@ -148,12 +141,13 @@ class Maps:
             del self._maps[name]
 
     def _disown(self, name: str, key: Key, item: Item) -> None:
-        if item.owner is not None:
-            owned = self._owned[item.owner][name]
-            owned.weight -= item.weight
+        _, owner, weight = item
+        if owner is not None:
+            owned = self._owned[owner][name]
+            owned.weight -= weight
             del owned.items[key]
             if not owned.items:
-                del self._owned[item.owner][name]
+                del self._owned[owner][name]
 
 
 def hashed_bytes(item: Any) -> bytes:
@@ -165,7 +159,7 @@ def hashed_bytes(item: Any) -> bytes:
 
 def items_of(name: str, values: dict[Key, Any], owner: int | None) -> dict[Key, Item]:
     """Values as items of a map."""
-    return {key: Item(value, owner, weigh([(name, key), [value, owner]])) for key, value in values.items()}
+    return {key: (value, owner, weigh([(name, key), [value, owner]])) for key, value in values.items()}
 
 
 def weigh(row: Any) -> int:

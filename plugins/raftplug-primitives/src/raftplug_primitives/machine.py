@@ -350,8 +350,8 @@ class Primitives(StateMachine):
             return None
         items = self._maps.items(name)
         keys = dict.fromkeys([*[each[0] for each in (*expect, *put)], *(remove or ())])
-        before = [[key, copied(items[key].value)] for key in keys if key in items]
-        if any(([items[key].value] if key in items else []) != value for key, *value in expect):
+        before = [[key, copied(items[key][0])] for key in keys if key in items]
+        if any(([items[key][0]] if key in items else []) != value for key, *value in expect):
             return [False, before]
         stored = items_of(name, {key: copied(value) for key, value in put}, owner)
         added = weight_in(stored, stored)
@@ -497,7 +497,7 @@ class Primitives(StateMachine):
     def _ask_item(self, name: str, key: Key) -> list[Any]:
         """A list with the value, or an empty one."""
         item = self._maps.get((name, key))
-        return [] if item is None else [copied(item.value)]
+        return [] if item is None else [copied(item[0])]
 
     def _ask_map(self, name: str, cursor: int | None) -> Any:
         """Wait until the last change of a map is another one than that at the index `cursor`; None is unknown."""
@@ -505,7 +505,7 @@ class Primitives(StateMachine):
         if index == cursor:
             return Wait(_map_topic(name))
         keys, items = list(self._maps.items(name)), list(self._maps.items(name).values())
-        return Listing(index, len(keys), lambda position: [keys[position], copied(items[position].value)], 16)
+        return Listing(index, len(keys), lambda position: [keys[position], copied(items[position][0])], 16)
 
     def _ask_last_key(self, name: str) -> list[Key]:
         """A list with the newest key of a map, or an empty one."""

@@ -113,5 +113,5 @@ class Staging:
 
 
 def _rows(items: dict[Key, Item], values: list[Any]) -> Iterator[list[Any]]:
-    yield from ([key, item.value] for key, item in items.items())
+    yield from ([key, value] for key, (value, _, _) in items.items())
     yield from ([value] for value in values)

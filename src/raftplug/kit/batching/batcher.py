@@ -31,7 +31,7 @@ Ended = Callable[[Any], object]
 """A callback that receives a result or an exception.  It must not block."""
 RETRY: Final = object()
 """The outcome of a request that its batch did not execute; it is sent again, alone."""
-_Queue = list[tuple[Any, Ended, int]]
+_Queue = list[tuple[Any, "Ended | Future", int]]
 _MAX_DELAY_S: Final = 0.1  # The longest wait for the batch in flight.
 _logger = logging.getLogger("raftplug")
 
@@ -96,7 +96,7 @@ class Batcher:
             self._lone = weakref.ref(sent)
             return sent
         future = Future()
-        self.submit(request, partial(_settle, future), self._size_of(request) if size is None else size)
+        self._add(request, future, self._size_of(request) if size is None else size)
         return future
 
     def _is_idle(self) -> bool:
@@ -106,6 +106,9 @@ class Batcher:
 
     def submit(self, request: Any, ended: Ended, size: int) -> None:
         """Like `ask`, but call a callback instead of returning a future."""
+        self._add(request, ended, size)
+
+    def _add(self, request: Any, ended: Ended | Future, size: int) -> None:
         if not self._is_eager and self._bytes + size > self._max_bytes:
             self._flush(self._queue)
         with self._lock:
@@ -195,18 +198,16 @@ class Batcher:
             return [error] * count
 
 
-def _call(ended: Ended, outcome: Any) -> None:
+def _call(ended: Ended | Future, outcome: Any) -> None:
     try:
-        ended(outcome)
+        if callable(ended):
+            ended(outcome)
+        elif isinstance(outcome, BaseException):
+            ended.set_exception(outcome)
+        else:
+            ended.set_result(outcome)
     except Exception:
         _logger.exception("the callback of a batched request raised")
-
-
-def _settle(future: Future, outcome: Any) -> None:
-    if isinstance(outcome, BaseException):
-        future.set_exception(outcome)
-    else:
-        future.set_result(outcome)
 
 
 def batches(items: Iterable[T], size: Callable[[T], int], most: int, most_bytes: int) -> Iterator[list[T]]:
