@@ -50,13 +50,17 @@ def failure_of(text: str, flags: list[str]) -> str:
     return ""
 
 
-def parallel_arguments() -> list[str]:
-    """GCC's link-time optimizer generates the code of one C file on all cores; Clang's would only add a pass."""
+def gcc_arguments() -> list[str]:
+    """GCC's link-time optimizer generates the code of one C file on all cores; Clang's would only add a pass.
+
+    The two passes of -O2 make one instruction of a number that is read or written byte by byte.
+    """
     given = os.environ.get("CFLAGS", "").split()
     if sys.platform != "linux" or any(flag.startswith("-O") or "lto" in flag for flag in given):
         return []
     only_gcc = "#if defined(__clang__) || __GNUC__ < 10\n#error the build uses one core\n#endif\nint probe;\n"
-    return [] if failure_of(only_gcc, ["-flto=auto"]) else ["-flto=auto"]
+    flags = ["-flto=auto", "-fexpensive-optimizations", "-fstore-merging"]
+    return [] if failure_of(only_gcc, flags) else flags
 
 
 def compile_arguments() -> list[str]:
@@ -98,14 +102,14 @@ def extensions() -> list[Extension]:
     from Cython.Build import cythonize
 
     manifest = runpy.run_path(str(PACKAGE / "core/manifest.py"))
-    parallel = parallel_arguments()
+    for_gcc = gcc_arguments()
     extension = Extension(
         "raftplug._core",
         [str(PACKAGE / "_core.pyx")],
         define_macros=[("RAFTPLUG_SOURCE_HASH", f'"{manifest["source_hash"](PACKAGE)}"')],
         depends=[str(PACKAGE / name) for name in manifest["SOURCES"] if (PACKAGE / name).exists()],
-        extra_compile_args=compile_arguments() + parallel,
-        extra_link_args=parallel and compile_arguments() + parallel,
+        extra_compile_args=compile_arguments() + for_gcc,
+        extra_link_args=for_gcc and compile_arguments() + for_gcc,
     )
     return cythonize([extension], build_dir="build/cython")
 
