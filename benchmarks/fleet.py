@@ -2,6 +2,7 @@
 
     python benchmarks/fleet.py LOAD [--transport redis] [--transport tcp] --json FILE
 
+    batch      one client process with 256 puts in flight, over several snapshots
     lone       one client process, one put at a time
     fleet      32 client processes, one request at a time each, half puts and half linearizable gets
     large      200,000 keys are loaded; then 8 client processes put
@@ -56,11 +57,13 @@ class Load:
     reads: float = 0.0
     pause_s: float = 0.3  # Before each run, for the other system's background work to end.
     kills: bool = False
+    in_flight: int = 1
 
 
 LOADS = {
-    "lone": Load(1, 1000, 1),
-    "fleet": Load(32, 1000, 2, reads=0.5),
+    "batch": Load(1, 1000, 20, in_flight=256),
+    "lone": Load(1, 1000, 3),
+    "fleet": Load(32, 1000, 4, reads=0.5),
     "large": Load(8, 200_000, 25, pause_s=3),
     "failover": Load(1, 100, 1, pause_s=1, kills=True),
 }
@@ -82,24 +85,29 @@ async def client(url: str) -> None:
         order, times = json.loads(line), []
         for first in range(0, order.get("fill", 0), BATCH):
             await txn([], [operation(b"key/%d" % n, VALUE) for n in range(first, first + BATCH)], [])
-        began = time.perf_counter()
-        end = began + order.get("seconds", 0)
-        while began < end:
-            key = b"key/%d" % random.randrange(order["keys"])
-            call = store.get(key) if random.random() < order["reads"] else store.put(key, VALUE)
-            if is_etcd and order["kills"]:  # raftplug's client retries by itself.
-                try:
-                    await asyncio.wait_for(call, 0.1)
-                except (TimeoutError, aetcd.ClientError):
-                    if time.perf_counter() > end + PATIENCE_S:
-                        raise
-                    continue
-            else:
-                await call
-            now = time.perf_counter()
-            times.append(now - began)
-            began = now
+        await asyncio.gather(*(requests(store, order, times, is_etcd) for _ in range(order.get("in_flight", 1))))
         print(json.dumps(times), flush=True)
+
+
+async def requests(store: Any, order: dict[str, Any], times: list[float], is_etcd: bool) -> None:
+    """Send one request at a time, and note their latencies."""
+    began = time.perf_counter()
+    end = began + order.get("seconds", 0)
+    while began < end:
+        key = b"key/%d" % random.randrange(order["keys"])
+        call = store.get(key) if random.random() < order["reads"] else store.put(key, VALUE)
+        if is_etcd and order["kills"]:  # raftplug's client retries by itself.
+            try:
+                await asyncio.wait_for(call, 0.1)
+            except (TimeoutError, sys.modules["aetcd"].ClientError):
+                if time.perf_counter() > end + PATIENCE_S:
+                    raise
+                continue
+        else:
+            await call
+        now = time.perf_counter()
+        times.append(now - began)
+        began = now
 
 
 class System:

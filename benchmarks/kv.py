@@ -146,7 +146,7 @@ async def ask_many(call: Call, under_way: int, seconds: float) -> dict[str, floa
 
     async def ask(key: bytes) -> None:
         nonlocal count
-        while time.perf_counter() < began + seconds:
+        while time.perf_counter() < began + seconds or not count:
             await call(key)
             count += 1
 

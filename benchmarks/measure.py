@@ -34,7 +34,7 @@ ROOT = Path(__file__).resolve().parents[1]
 HEADLINES = {
     "core": "consensus core alone, Cython against pure Python, batches of 64",
     "e2e": "durable 16-byte writes in the leader's process, 1,024 in flight",
-    "requests": "1 KB puts, 256 concurrent from one Python process",
+    "batch": "1 KB puts, 256 concurrent from one Python process, sustained",
     "lone": "1 KB puts, one at a time",
     "fleet": "32 independent clients, half puts and half gets",
     "large": "1 KB puts into a store of 200 MB",

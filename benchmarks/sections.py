@@ -118,7 +118,7 @@ def end_to_end(smoke: bool) -> Section:
     return Section(text, f"{fast} per second (pure Python: {slow})", report.records)
 
 
-def beside_etcd(label: str, found: dict[str, Any], headline: str) -> Section:
+def beside_etcd(label: str, found: dict[str, Any]) -> Section:
     rows = [
         [
             name.replace(" ", ", ").replace("_", " "),
@@ -128,18 +128,17 @@ def beside_etcd(label: str, found: dict[str, Any], headline: str) -> Section:
         ]
         for name, row in found.items()
     ]
-    text = table([label, "raftplug", "etcd", "raftplug / etcd"], rows)
-    return Section(text, f"{times(found[headline]['over_etcd'])} etcd's throughput")
+    return Section(table([label, "raftplug", "etcd", "raftplug / etcd"], rows))
 
 
 def requests(smoke: bool) -> Section:
     found = script("kv.py", only="requests", runs=1 if smoke else 3, seconds=0.05 if smoke else 0.4)
-    return beside_etcd("request, concurrency", found["requests"], "put 256")
+    return beside_etcd("request, concurrency", found["requests"])
 
 
 def gateway(smoke: bool) -> Section:
     found = script("gateway.py", runs=1 if smoke else 3, seconds=1, connections=2 if smoke else 64)
-    return beside_etcd("request", found["requests"], "put")
+    return beside_etcd("request", found["requests"])
 
 
 def grpc(smoke: bool) -> Section:
@@ -211,6 +210,18 @@ def scaling(smoke: bool) -> Section:
         if small[what]
     ]
     return Section(table(["", *(f"{count:,} keys" for count in counts), "ratio"], rows))
+
+
+def holds(smoke: bool) -> Section:
+    found = script("holds.py", runs=1 if smoke else 3, items=100 if smoke else 200_000)
+    labels = {
+        "map": "`Map.update` of 200,000 new items",
+        "map_again": "the same, replacing them",
+        "queue": "`Queue.put_all` of 200,000 items",
+        "dict": "`DistributedDict.update` of 200,000 items, in parts",
+        "dict_atomic": "the same of 50,000, atomic",
+    }
+    return Section(table(["beside", "slowest write, ms"], [[text, cell(found[name])] for name, text in labels.items()]))
 
 
 def libraries(smoke: bool) -> Section:
@@ -361,6 +372,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "grpc": grpc,
     **{name: partial(deployment, name) for name in fleet.LOADS},
     "scale": scaling,
+    "holds": holds,
     "peers": libraries,
     "rolling": rolling,
     "redundancy": redundancy,
