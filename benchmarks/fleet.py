@@ -82,7 +82,7 @@ async def client(url: str) -> None:
         txn, operation = store.txn, put
     await store.put(b"warm", VALUE)
     for line in sys.stdin:
-        order, times = json.loads(line), []
+        order, times = json.loads(line), list[float]()
         for first in range(0, order.get("fill", 0), BATCH):
             await txn([], [operation(b"key/%d" % n, VALUE) for n in range(first, first + BATCH)], [])
         await asyncio.gather(*(requests(store, order, times, is_etcd) for _ in range(order.get("in_flight", 1))))

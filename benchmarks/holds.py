@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 from figures import write
@@ -43,7 +44,8 @@ def longest_ms(small: Callable[[], object], large: Callable[[], object]) -> floa
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
 def main(items: int, runs: int, file: Path | None) -> None:
     """Measure the large writes of primitives and kv."""
-    found, numbers = defaultdict(list), dict.fromkeys(range(items), 1)
+    found = defaultdict(list)
+    numbers: dict[Any, int] = dict.fromkeys(range(items), 1)
     with NodeProcesses("primitives", NODES) as cluster:
         small = Counter(cluster.client, "small").add
         small()
