@@ -9,6 +9,7 @@ depth       CPU time of put, reserve and delete in the state machine, and its me
 
 from __future__ import annotations
 
+import gc
 import importlib
 import json
 import selectors
@@ -177,6 +178,7 @@ def main(only: tuple[str, ...], scale: float, file: Path | None) -> None:
                 beanstalkd(processes, client, found, scale)
             if not only or "celery" in only:
                 celery(processes, found, scale)
+                gc.collect()  # A result that outlives the Redis would try to reconnect in its finalizer.
     click.echo(json.dumps({name: list(map(round, runs)) for name, runs in found.items()}))
     write(file, found)
 
