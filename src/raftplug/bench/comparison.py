@@ -45,11 +45,6 @@ _LEGEND: Final = (
 )
 
 
-def steps(*, quick: bool) -> int:
-    """The number of times that `measure` calls `step`."""
-    return len(stages(quick))
-
-
 def stages(quick: bool) -> list[str]:
     """What `measure` does before each call of `step`."""
     return [*["durable writes"] * (_clusters(quick) * len(present_cores())), "log replication", "vote counting"]

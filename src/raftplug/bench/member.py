@@ -136,6 +136,9 @@ def main() -> None:
                 except (RaftplugError, TimeoutError) as error:
                     answer = {"error": str(error)}
                 print(json.dumps(answer), file=answers, flush=True)
+    except RaftplugError as error:
+        print(json.dumps({"error": str(error)}), file=answers, flush=True)
+        sys.exit(1)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
         with contextlib.suppress(OSError):

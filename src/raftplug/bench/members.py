@@ -63,15 +63,14 @@ class Processes:
         process = self._processes[id]
         if process.stdin is None or process.stdout is None:
             raise Unavailable(f"{id} was closed")
-        try:
+        with suppress(OSError):  # A process that could not start has answered why.
             print(json.dumps({"task": task, **arguments}), file=process.stdin, flush=True)
+        try:
             answer = json.loads(process.stdout.readline())
         except (OSError, ValueError):
             code = process.wait()
             self._errors[id].seek(0)
             last = "".join(self._errors[id].read().decode(errors="replace").splitlines()[-1:])
-            if last.startswith("raftplug.errors."):
-                raise Unavailable(last.partition(": ")[2]) from None
             raise Unavailable(f"the node process {id} ended with {code}: {last}") from None
         if isinstance(answer, dict) and "error" in answer:
             raise Unavailable(answer["error"])
