@@ -82,7 +82,7 @@ class BuildCore(build_ext):
 
     def run(self) -> None:
         with suppress(OSError), open("/dev/tty", "w") as terminal:
-            print("\nraftplug: compiling the Cython core, for about a minute", file=terminal)
+            print("\nraftplug: compiling the Cython core, for one to two minutes", file=terminal)
         super().run()
 
 
