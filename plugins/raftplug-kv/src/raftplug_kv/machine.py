@@ -356,7 +356,8 @@ class Machine(StateMachine):
 
     def _run_put(self, put: Request) -> Request:
         key, value, lease = put["key"], put["value"], put["lease"]
-        if before := self._store.get(key):
+        before = self._store.get(key) if put["prev_kv"] or put["ignore_value"] or put["ignore_lease"] else None
+        if before:
             value = before[HEAD:] if put["ignore_value"] else value
             lease = numbers(before)[3] if put["ignore_lease"] else lease
         self._store_values([(key, value)], lease)

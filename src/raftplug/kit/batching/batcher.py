@@ -96,7 +96,7 @@ class Batcher:
             self._lone = weakref.ref(sent)
             return sent
         future = Future()
-        self._add(request, future, self._size_of(request) if size is None else size)
+        self.submit(request, future, self._size_of(request) if size is None else size)
         return future
 
     def _is_idle(self) -> bool:
@@ -104,11 +104,8 @@ class Batcher:
         sent = self._lone()
         return sent is None or sent.done()
 
-    def submit(self, request: Any, ended: Ended, size: int) -> None:
-        """Like `ask`, but call a callback instead of returning a future."""
-        self._add(request, ended, size)
-
-    def _add(self, request: Any, ended: Ended | Future, size: int) -> None:
+    def submit(self, request: Any, ended: Ended | Future, size: int) -> None:
+        """Like `ask`, but give the outcome to a callback, or to the caller's future."""
         if not self._is_eager and self._bytes + size > self._max_bytes:
             self._flush(self._queue)
         with self._lock:
