@@ -69,6 +69,19 @@ def test_a_staged_store_equals_a_whole_one_at_its_commit(seed):
             state.apply({"op": "release", "ticket": ticket})
 
 
+def test_a_large_map_keeps_its_order_and_owners_over_a_restart():
+    restarted, running = State(), State()
+    for state in (restarted, running):
+        state.acquire(1)
+        for start, owner in ((0, None), (2500, 1), (1200, None)):
+            state.apply({**STORE, "put": [[key, start] for key in range(start, start + 2001)], "owner": owner})
+    restarted.restart()
+    assert restarted.seen() == running.seen()
+    for state in (restarted, running):
+        state.apply({"op": "release", "ticket": 1})
+    assert restarted.seen() == running.seen() and len(running.seen()[0]) == 3201
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_staged_items_join_a_queue_at_their_commit_in_order(restarts):
     state = State()

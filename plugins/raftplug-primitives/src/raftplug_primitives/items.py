@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ Place = tuple[str, Key]
 """The name of a map, and a key in it."""
 FIRST_STAGED: Final = -(1 << 31)
 """The place of the first item that a staged write puts into a queue.  Other places are not negative."""
+_RESTORED_AT_ONCE: Final = 1_000
 _SIZE_BITS: Final = 64
 _SIZE: Final = (1 << _SIZE_BITS) - 1
 _owner: Final = itemgetter(1)
@@ -119,9 +121,10 @@ class Maps:
         """Replace all maps by those that `snapshot` returned."""
         self._maps, self._owned, self._weight = {}, {}, 0
         for name, index, rows in snapshot:
-            for key, value, owner in rows:
-                items = items_of(name, {key: value}, owner)
-                self.set_all(name, items, _weight(items[key]), index)
+            for owner, owned in groupby(rows, itemgetter(2)):
+                while values := {key: value for key, value, _ in islice(owned, _RESTORED_AT_ONCE)}:
+                    items = items_of(name, values, owner)
+                    self.set_all(name, items, weight_in(items, items), index)
 
     def _change(self, name: str, weight: int, index: int) -> dict[Key, Item]:
         """Account for a change, and return the items in which to make it."""
