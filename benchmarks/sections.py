@@ -65,7 +65,7 @@ def script(name: str, **options: object) -> Any:
         file = Path(directory, "figures.json")
         words = [f"--{option}={value}" for option, value in {**options, "json": file}.items()]
         command = [sys.executable, str(Path(__file__).with_name(name)), *words]
-        done = subprocess.run(command, capture_output=True, text=True)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=1800)
         if done.returncode:
             raise RuntimeError(f"{name} failed:\n{done.stderr[-2000:]}")
         return json.loads(file.read_text())
