@@ -153,7 +153,11 @@ def test_one_screen_compares_the_cores_for_a_machine_on_a_given_redis(compiled, 
     succeeded(done)
     lines = done.stdout.splitlines()
     assert len(lines) <= 24 and lines[0].split() == ["pure", "Python", "Cython", "speed-up"]
-    assert sum(bool(re.search(r"( +[\d,.]+){3}x$", line)) for line in lines) == 6
+    rows = [line.replace(",", "").split()[-4:] for line in lines if re.search(r"( +[\d,.]+){3}x$", line)]
+    assert len(rows) == 6 and max(map(len, lines[:-2])) <= 80
+    for unit, python, cython, speedup in rows:
+        ratio = (float(cython) / float(python)) ** (-1 if unit == "ms" else 1)
+        assert float(speedup[:-1]) == pytest.approx(ratio, rel=0.07, abs=0.01)
     with redis.Redis.from_url(server.url) as connection:
         assert all(key.startswith(b"bench-") and connection.ttl(key) > 0 for key in connection.scan_iter())
 

@@ -40,8 +40,8 @@ ROWS: Final = {
     "throughput": Row(_DURABLE, "throughput, 1,024 at a time", "writes/s"),
 }
 _LEGEND: Final = (
-    "An application gets the durable writes; only they use --machine and --url.",
-    "A speed-up is the median over pairs of runs. --full shows every figure.",
+    "The last two rows are what an application sees. --machine and --url",
+    "measure them with your state machine and Redis; --full shows every figure.",
 )
 
 
@@ -127,10 +127,11 @@ def screen(report: Report) -> list[str]:
             continue
         if row.heading != heading:
             lines += ["", heading := row.heading]
-        python, cython = (_figure(values.get((name, core))) for core in ("python", "cython"))
-        ratio = report.ratios.get(f"{SUITE}.{name}.speedup")
-        speedup = "-" if ratio is None else f"{ratio:.{2 if ratio < 10 else 0}f}x"
-        lines.append(f"  {f'{row.label}, {row.unit}':40}{python:>12}{cython:>12}{speedup:>12}")
+        python, cython, speedup = values[name, "python"], values.get((name, "cython")), "-"
+        if python and cython:  # Not the median over pairs of runs, which could contradict the row.
+            ratio = python / cython if row.unit == "ms" else cython / python
+            speedup = f"{ratio:.{2 if ratio < 10 else 0}f}x"
+        lines.append(f"  {f'{row.label}, {row.unit}':40}{_figure(python):>12}{_figure(cython):>12}{speedup:>12}")
     return [*lines, "", *_LEGEND] if values else []
 
 

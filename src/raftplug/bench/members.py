@@ -81,7 +81,8 @@ class Processes:
         for id in sorted(self.ids, key=lambda id: id != self.leader):
             with suppress(Unavailable):
                 if complaint := self.tell(id, "state").get("complaint"):
-                    return Unavailable(f"{error}; {id} reports: {complaint}")
+                    symptom = str(error).partition(": the transition may")[0]  # Its outcome matters to nobody.
+                    return Unavailable(f"{symptom}; {id} reports: {complaint.removeprefix(f'{id}: ')}")
         return Unavailable(str(error))
 
     def lead(self, task: str, **arguments: Any) -> Any:

@@ -140,7 +140,10 @@ def _runs(
         yield "throughput", last["per_s"]
     if last["refused"]:
         share = ceil(100 * last["refused"] / last["count"])
-        warn(f"the machine refused {share} % of the last run's transitions, which count as writes: {last['reason']}")
+        warn(
+            f"the machine refused {share} % of the last run's transitions ({last['reason']}). They were replicated "
+            "and count as writes; to measure others, give --transition JSON"
+        )
 
 
 def _check_one_is_accepted(client: Client, workload: Workload) -> None:

@@ -226,7 +226,7 @@ def _show(report: Report, has_table: bool) -> None:
         if "cython" not in present_cores():
             output.note("the Cython core is not compiled: `raftplug doctor` says why")
     machine = report.machine.get("state_machine")
-    click.echo(f"\n{caption(report.machine)}" + (f"; machine {machine}" if machine else ""))
+    click.echo("\n" + caption(report.machine).replace("; ", "\n") + (f"; machine {machine}" if machine else ""))
 
 
 def _print(report: Report) -> None:
