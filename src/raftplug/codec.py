@@ -15,7 +15,7 @@ import msgpack
 from raftplug._util.foreign import described, short, text_of, type_name
 from raftplug.errors import InvalidTransition, MalformedMessage
 
-__all__ = ["encode"]
+__all__ = ["decode", "encode"]
 
 DEPTH: Final = 100
 """The deepest nesting of lists and dicts in a transition, query or result; a list that contains itself is refused."""

@@ -6,10 +6,11 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
-from raftplug_primitives import Group, LockLost, Map, Primitives, Queue, Set, items, requests, staging
+from raftplug_primitives import Group, LockLost, Map, Primitives, Queue, Set, items, parts, staging
 
 from raftplug import ApplyContext
-from raftplug.errors import InvalidArgument, QuotaExceeded, TooLarge
+from raftplug.codec import encode
+from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, QuotaExceeded, TooLarge, Unavailable
 
 STORE = {"op": "store", "name": "m", "expect": [], "remove": [], "owner": None}
 PUT = {"op": "put", "name": "q", "priority": 1}
@@ -25,8 +26,8 @@ class State:
         self.at.index += 1
         return self.machine.apply_at(transition, self.at)
 
-    def stage(self, write, start=0, id=7):
-        return self.apply({"op": "stage", "id": id, "start": start, "write": write})
+    def stage(self, write, start=0, id=7, room=0):
+        return self.apply({"op": "stage", "id": id, "start": start, "room": room, "write": write})
 
     def commit(self, count, id=7):
         return self.apply({"op": "commit", "id": id, "count": count})
@@ -123,6 +124,18 @@ def test_an_abandoned_write_expires_and_staged_memory_is_bounded(monkeypatch):
     assert state.stage(write, id=8)
 
 
+@pytest.mark.parametrize("write", [{**PUT, "values": [1]}, {**STORE, "name": "é" * 300, "put": [["k", 1]]}])
+def test_a_write_that_has_begun_has_room_to_end(monkeypatch, write):
+    monkeypatch.setattr(staging, "_MOST_BYTES", 1000)
+    state, field = State(), staging.ROWS[write["op"]]
+    rows = [[[str(n), n]] if field == "put" else [n] for n in range(50)]
+    room = staging.room_for(write["name"], len(rows), sum(len(encode(each)) for each in rows))
+    for start, part in enumerate(rows):
+        assert state.stage({**write, field: part}, start, room=room) and not state.stage(write, id=8)
+        state.restart(start % 2)
+    assert state.commit(len(rows)) and state.stage(write, id=8)
+
+
 def test_a_write_with_a_missing_or_foreign_part_is_never_applied():
     state = State()
     assert state.stage({**PUT, "values": [1]}) and not state.stage({**PUT, "name": "other", "values": [2]}, 1)
@@ -141,7 +154,7 @@ def test_version_2_knows_no_parts_and_keeps_its_layout():
 @pytest.fixture
 def applied(monkeypatch):
     """The most items of an applied entry, with parts of three."""
-    monkeypatch.setattr(requests, "_PART_ITEMS", 3)
+    monkeypatch.setattr(parts, "_PART_ITEMS", 3)
     sizes, apply_at = [], Primitives.apply_at
 
     def counting(machine, transition, at):
@@ -162,20 +175,78 @@ def test_every_collection_sends_a_large_write_in_parts(client, applied):
     assert [queue.get(0) for _ in given] == list(given) and applied() == 3
 
 
-@pytest.mark.parametrize("refusal", [{"side_effect": ValueError}, {"return_value": False}])
-def test_a_write_whose_parts_are_refused_is_sent_whole(client, applied, refusal):
-    queue = Queue(client, f"whole {refusal}")
-    with patch.object(Primitives, "_stage", **refusal):
+def test_a_group_that_knows_no_parts_gets_the_write_whole(client, applied):
+    queue = Queue(client, "whole")
+    with patch.object(Primitives, "_stage", side_effect=ValueError):
         queue.put_all(range(10))
     assert len(queue) == applied() == 10
 
 
+def test_a_write_without_room_waits_and_is_never_sent_whole(client, applied, monkeypatch):
+    monkeypatch.setattr(staging, "_MOST_BYTES", 1)
+    queue, free = Queue(client, "waiting"), {"op": "commit", "id": 1, "count": 0}
+    assert client.propose({"op": "stage", "id": 1, "start": 0, "room": 0, "write": {**PUT, "values": [1]}})
+    with patch.object(parts, "_PATIENCE_S", 0), pytest.raises(Overloaded, match="nothing changed"):
+        queue.put_all(range(10))
+    with patch.object(client, "sleep_async", lambda _: client.propose_async(free)):
+        queue.put_all(range(10))
+    assert len(queue) == 10 and applied() == 3
+
+
+def test_a_write_may_exceed_one_entry_and_its_parts_are_bounded_in_bytes(client, applied):
+    given = {n: bytes([n]) * 200_000 for n in range(9)}
+    Map(client, "heavy").update(given)
+    assert Map(client, "heavy") == given and applied() == 1
+
+
+def test_a_write_stores_the_values_that_it_began_with(client, applied):
+    given = {n: ["old"] for n in range(10)}
+    propose = client.propose_async
+
+    def changing(*arguments):
+        future = propose(*arguments)
+        given[9][0] = "new"
+        return future
+
+    with patch.object(client, "propose_async", changing):
+        Map(client, "changing").update(given)
+    assert Map(client, "changing")[9] == ["old"]
+
+
+def test_a_map_is_copied_from_one_state_of_another(client):
+    source, target = Map(client, "source"), Map(client, "target")
+    source.update({1: 2, 3: 4})
+    with patch.object(Map, "__getitem__", side_effect=AssertionError):
+        target.update(source)
+    assert target == {1: 2, 3: 4}
+
+
+@pytest.mark.parametrize(("error", "raised"), [(OutcomeUnknown, Unavailable), (KeyboardInterrupt, KeyboardInterrupt)])
+def test_an_interrupted_write_changes_nothing_and_frees_its_room(client, applied, monkeypatch, error, raised):
+    monkeypatch.setattr(staging, "_MOST_BYTES", 1)
+    queue, propose = Queue(client, f"interrupted {error}"), client.propose_async
+
+    def failing(transition, timeout):
+        if transition.get("start"):
+            raise error
+        return propose(transition, timeout)
+
+    with patch.object(client, "propose_async", failing), pytest.raises(raised) as caught:
+        queue.put_all(range(10))
+    assert not isinstance(caught.value, OutcomeUnknown) and not queue
+    with patch.object(parts, "_PATIENCE_S", 0):
+        queue.put_all(range(10))
+
+
 def test_a_large_write_fails_as_a_small_one_does(client, applied):
     failing, owner = Map(client, "failing"), Group(client, "failing")
-    with pytest.raises(InvalidArgument, match="store: put must be text"):
+    with pytest.raises(InvalidArgument, match="store: put: a key must be text"):
         failing.update({**dict.fromkeys(range(9)), 0.5: None})
     with pytest.raises(TooLarge):
-        failing.update(dict.fromkeys(range(9), bytes(200_000)))
+        failing.update({**dict.fromkeys(range(9)), 9: bytes(2_000_000)})
+    for limit in ("_MOST_ITEMS", "_MOST_BYTES"):
+        with patch.object(parts, limit, 8), pytest.raises(TooLarge, match="beyond max_transition_bytes"):
+            failing.update(dict.fromkeys(range(9), bytes(200_000)))
     with owner, patch.object(Primitives, "_has_ended", return_value=True), pytest.raises(LockLost):
         failing.update(dict.fromkeys(range(9)), owner)
     assert not failing

@@ -43,10 +43,11 @@ def _pairs(value: Any, what: str) -> None:
 def _expected(value: Any, what: str) -> None:
     """Lists of a key and a value, or of a key alone."""
     _list(value, what)
+    key = f"{what}: a key"
     for each in value:
         if type(each) is not list or len(each) not in (1, 2):
             raise ValueError(f"{what} must be a list of keys, with values or without, not {short(value)}")
-        _key(each[0], what)
+        _key(each[0], key)
 
 
 def number(value: Any, what: str) -> int | float:
@@ -90,7 +91,11 @@ _FIELDS: Final[dict[str, dict[str, Check]]] = {
 }
 TRANSITIONS: Final = Ops(_FIELDS)
 TRANSITIONS_3: Final = Ops(
-    _FIELDS | {"stage": {"id": whole, "start": whole, "write": anything}, "commit": {"id": whole, "count": whole}}
+    _FIELDS
+    | {
+        "stage": {"id": whole, "start": whole, "room": whole, "write": anything},
+        "commit": {"id": whole, "count": whole},
+    }
 )
 """From version 3 of the machine on."""
 QUERIES: Final = Ops(

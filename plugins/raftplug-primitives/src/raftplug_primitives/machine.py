@@ -291,21 +291,21 @@ class Primitives(StateMachine):
         self._queues.setdefault(("queue", name), _Queue("queue")).push(items)
         self._grant(("queue", name), at)
 
-    def _stage(self, at: ApplyContext, id: int, start: int, write: Any) -> bool:
+    def _stage(self, at: ApplyContext, id: int, start: int, room: int, write: Any) -> bool:
         """Add a part to a large write.  Returns False if its earlier parts are gone, or there is no room."""
         fields = TRANSITIONS.parse(write)
         if fields["op"] not in ROWS or fields.get("expect") or fields.get("remove", []) != []:
             raise ValueError("stage: write must be a put, or a store that neither expects nor removes")
-        if is_added := self._staging.add(id, start, fields, at.time_us):
+        if is_added := self._staging.add(id, start, room, fields, at.time_us):
             self._layout = _LAYOUT
         return is_added
 
-    def _commit(self, at: ApplyContext, id: int, count: int) -> bool:
-        """Apply a staged write if it has `count` items and its owner has not ended; else drop it.  Returns which."""
+    def _commit(self, at: ApplyContext, id: int, count: int) -> bool | None:
+        """Apply a staged write.  Drops it instead if it has not `count` items (False), or its owner ended (None)."""
         write = self._staging.writes.get(id)
         if write is None or len(write) != count or self._has_ended(write.head.get("owner")):
             self._staging.drop(id)
-            return False
+            return None if write and len(write) == count else False
         name, size = write.head["name"], bytes_of(write.weight)
         if write.values:
             size += count * (size_of(at.serial) - size_of(0))
@@ -616,7 +616,8 @@ class Primitives(StateMachine):
         count = len(self._staging.writes.get(id, ()))
         write = {**store, "name": "a", "put": [[ticket % 9, name]], "owner": None}
         part = write if id else {"op": "put", "name": "a", "values": [name, None], "priority": 1}
-        staged = [{"op": "stage", "id": id, "start": count, "write": part}, {"op": "commit", "id": id, "count": count}]
+        stage = {"op": "stage", "id": id, "start": count, "room": 1000 * id, "write": part}
+        staged = [stage, {"op": "commit", "id": id, "count": count}]
         return random.choice(
             [
                 *staged * 2,

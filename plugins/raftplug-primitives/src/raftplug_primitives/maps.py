@@ -13,7 +13,8 @@ from raftplug_primitives.contender import Contender
 from raftplug_primitives.errors import LockLost
 from raftplug_primitives.items import Key
 from raftplug_primitives.observer import AsyncObserver, Observer
-from raftplug_primitives.requests import REQUEST_S, proposed, read, staged
+from raftplug_primitives.parts import written
+from raftplug_primitives.requests import REQUEST_S, proposed, read
 
 _ABSENT: Final[Any] = object()
 
@@ -39,7 +40,7 @@ class Items:
     ) -> Steps[tuple[bool, dict[Key, Any]]]:
         """Change items.  Returns whether the expected ones were there, and the items that were under these keys.
 
-        A put of thousands of items may not return them.
+        A large put may not return them.
 
         Raises:
             InvalidArgument: a key is neither text, a whole number nor bytes.
@@ -55,9 +56,9 @@ class Items:
             "remove": remove or [],
             "owner": None if owner is None else owner._held().id,
         }
-        if (yield from staged(self._client, transition, self._request_s)):
+        answer = yield from (proposed if expect or remove else written)(self._client, transition, self._request_s)
+        if answer is True:
             return True, {}
-        answer = yield from proposed(self._client, transition, self._request_s)
         if answer is None:
             assert owner is not None
             raise LockLost(owner.name, owner.token)
@@ -159,8 +160,13 @@ class _Map(Items):
         yield from self._store({key: value}, owner=owner)
 
     def _update(self, items: Mapping[Key, Any], owner: Contender | None = None) -> Steps[None]:
-        """Store several values atomically.  Otherwise like `put`."""
-        yield from self._store_all(dict(items), owner)
+        """Store several values atomically.  Otherwise like `put`.
+
+        Raises:
+            TooLarge: they exceed `max_transition_bytes`, and also 250,000 items or 64 MiB; nothing changed.
+        """
+        copied = (yield from items._copy()) if isinstance(items, _Map) else dict(items)
+        yield from self._store_all(copied, owner)
 
     def _pop(self, key: Key, default: Any = None) -> Steps[Any]:
         """Remove a key, and return its value or the default.  Raises the errors of `put`."""

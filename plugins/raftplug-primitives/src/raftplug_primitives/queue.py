@@ -12,7 +12,8 @@ from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 from raftplug_primitives.arguments import Duration, check_place, leading_flag, seconds_of
 from raftplug_primitives.contender import Contender
-from raftplug_primitives.requests import REQUEST_S, end_of, limit_of, proposed, read, staged
+from raftplug_primitives.parts import written
+from raftplug_primitives.requests import REQUEST_S, end_of, limit_of, read
 from raftplug_primitives.tickets import Ticket
 
 
@@ -50,8 +51,7 @@ class _Calls:
     def _put_all(self, values: Iterable[Any], priority: int = 100) -> Steps[None]:
         """Put several items into the queue atomically.  Otherwise like `put`."""
         transition = {"op": "put", "name": self.name, "values": list(values), "priority": priority}
-        if not (yield from staged(self._client, transition, self._request_s)):
-            yield from proposed(self._client, transition, self._request_s)
+        yield from written(self._client, transition, self._request_s)
 
     def _size(self) -> Steps[int]:
         """Return the number of items, including those that clients hold."""

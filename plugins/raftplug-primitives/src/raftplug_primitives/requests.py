@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import math
-import secrets
 import threading
 import weakref
 from contextlib import suppress
 from typing import Any, Final
 
 from raftplug import Client, Future
-from raftplug.codec import encode
 from raftplug.errors import (
     InvalidArgument,
-    InvalidTransition,
     QueryFailed,
     QuotaExceeded,
-    TooLarge,
     TransitionFailed,
     Unavailable,
     Unconfirmed,
@@ -25,7 +21,6 @@ from raftplug.facade import Steps
 from raftplug.kit.groups import require_machine
 from raftplug.kit.keepalive import clock
 from raftplug_primitives.pages import WHOLE
-from raftplug_primitives.staging import ROWS
 
 REQUEST_S: Final = 10.0
 """The default timeout of a request."""
@@ -33,7 +28,6 @@ TRY_S: Final = 2.0
 """The timeout of a call that only tries: long enough for an election."""
 _GRACE_S: Final = 0.5  # For the reply that a node sends at the caller's timeout.
 _TIMER_S: Final = 2.0  # A timer cannot be cancelled, so long ones would accumulate.
-_PART_ITEMS: Final = 2_000
 _RESTARTS: Final = 8  # Of a listing that the node has dropped, or that a new leader does not have.
 
 
@@ -56,33 +50,6 @@ def proposed(client: Client, transition: dict[str, Any], timeout: float | None) 
         raise
     except TransitionFailed as error:
         raise InvalidArgument(error.message) from None
-
-
-def staged(client: Client, transition: dict[str, Any], timeout: float | None) -> Steps[bool]:
-    """Apply a write of many items in parts, between which other writes run.  Each part has the timeout.
-
-    Returns:
-        False if it was not applied, and is to be proposed whole: that says best why, and older groups need it.
-    """
-    field = ROWS[transition["op"]]
-    rows = transition[field]
-    if len(rows) <= _PART_ITEMS or len(encode(transition)) > client.settings.max_transition_bytes:
-        return False
-    id, start = secrets.randbits(63), 0
-    with suppress(TransitionFailed, TooLarge, InvalidTransition):
-        while start < len(rows):
-            write = {**transition, field: rows[start : start + _PART_ITEMS]}
-            part = {"op": "stage", "id": id, "start": start, "write": write}
-            if (yield client.propose_async(part, timeout)) is not True:
-                break
-            start += _PART_ITEMS
-    if not start:
-        return False
-    try:
-        return (yield from proposed(client, {"op": "commit", "id": id, "count": len(rows)}, timeout)) is True
-    except QuotaExceeded:
-        client.propose_async({"op": "commit", "id": id, "count": 0}, timeout)  # Frees its room.
-        raise
 
 
 def read(client: Client, query: dict[str, Any], timeout: float | None) -> Steps[Any]:

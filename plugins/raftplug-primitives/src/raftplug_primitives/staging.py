@@ -10,14 +10,21 @@ from collections.abc import Iterable, Iterator
 from itertools import count, repeat
 from typing import Any, Final
 
-from raftplug.kit.state import copied
+from raftplug.kit.state import copied, size_of
 from raftplug_primitives.items import FIRST_STAGED, Item, Key, bytes_of, items_of, weigh, weight_in
 
 ROWS: Final = {"store": "put", "put": "values"}
 """The transitions that can be staged, and the field with their items."""
-_IDLE_US: Final = 60_000_000  # Without a further part, after which a write is dropped.
-_MOST_BYTES: Final = 256 << 20  # Of all writes.
+IDLE_S: Final = 30
+"""Without a further part, after which a write is dropped."""
+_MOST_BYTES: Final = 256 << 20  # While all writes have this much, none begins or exceeds its room.
+_MOST_ROOM: Final = 2 << 30
 _ITEM_BYTES: Final = 250  # Counted for an item beside its encoding.
+
+
+def room_for(name: str, items: int, size: int) -> int:
+    """At least the `memory` of a write whose items have this encoded size."""
+    return size + items * (_ITEM_BYTES + size_of(name) + 32)
 
 
 class Write:
@@ -27,12 +34,13 @@ class Write:
         head: the fields of its transition, without the items.
         items, values: for a map, or for a queue.
         weight: of these.  Those of a queue are weighed with the serial 0.
+        room: the memory that is reserved for it, so that concurrent writes do not all get stuck halfway.
     """
 
-    __slots__ = ("ends_at", "head", "items", "values", "weight")
+    __slots__ = ("ends_at", "head", "items", "room", "values", "weight")
 
-    def __init__(self, head: dict[str, Any]) -> None:
-        self.head = head
+    def __init__(self, head: dict[str, Any], room: int) -> None:
+        self.head, self.room = head, room
         self.items: dict[Key, Item] = {}
         self.values: list[Any] = []
         self.weight = self.ends_at = 0
@@ -67,26 +75,27 @@ class Staging:
         self.writes: dict[int, Write] = {}  # The least recently extended one first.
         self._memory = 0
 
-    def add(self, id: int, start: int, fields: dict[str, Any], time_us: int) -> bool:
+    def add(self, id: int, start: int, room: int, fields: dict[str, Any], time_us: int) -> bool:
         """Add a transition's items after the `start` that a write has.  False if it has not, or there is no room."""
         head = dict(fields)
         rows = head.pop(ROWS[head["op"]])
-        write = self.writes.get(id) or Write(copied(head))
-        if not rows or len(write) != start or write.head != head or self._memory >= _MOST_BYTES:
+        write = self.writes.get(id) or Write(copied(head), min(room, _MOST_ROOM))
+        has_room = self._memory < _MOST_BYTES or 0 < write.memory() < write.room
+        if not rows or len(write) != start or write.head != head or not has_room:
             return False
         self.drop(id)
         write.extend(rows)
-        self._keep(id, write, time_us + _IDLE_US)
+        self._keep(id, write, time_us + IDLE_S * 1_000_000)
         return True
 
     def _keep(self, id: int, write: Write, ends_at: int) -> None:
         self.writes[id], write.ends_at = write, ends_at
-        self._memory += write.memory()
+        self._memory += max(write.room, write.memory())
 
     def drop(self, id: int) -> None:
         """Forget a write, if it is there."""
-        if id in self.writes:
-            self._memory -= self.writes.pop(id).memory()
+        if (write := self.writes.pop(id, None)) is not None:
+            self._memory -= max(write.room, write.memory())
 
     def due(self) -> int | None:
         """When `expire` has work."""
@@ -98,16 +107,16 @@ class Staging:
             self.drop(next(iter(self.writes)))
 
     def snapshot(self) -> list[Any]:
-        """`[id, end, head, rows]` of each write as it is now."""
+        """`[id, end, room, head, rows]` of each write as it is now."""
         return [
-            [id, write.ends_at, dict(write.head), _rows(dict(write.items), list(write.values))]
+            [id, write.ends_at, write.room, dict(write.head), _rows(dict(write.items), list(write.values))]
             for id, write in self.writes.items()
         ]
 
     def restore(self, snapshot: Iterable[Any]) -> None:
         """Add the writes that `snapshot` returned."""
-        for id, ends_at, head, rows in snapshot:
-            write = Write(copied(head))
+        for id, ends_at, room, head, rows in snapshot:
+            write = Write(copied(head), room)
             write.extend((value for (value,) in rows) if head["op"] == "put" else rows)
             self._keep(id, write, ends_at)
 

@@ -1,0 +1,115 @@
+"""Sends a large write in parts, between which other writes run.  `staging` is the state machine's side."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from raftplug import Client
+from raftplug.codec import decode, encode
+from raftplug.errors import (
+    InvalidArgument,
+    InvalidTransition,
+    OutcomeUnknown,
+    Overloaded,
+    RaftplugError,
+    TooLarge,
+    TransitionFailed,
+    Unavailable,
+)
+from raftplug.facade import Steps
+from raftplug_primitives.requests import end_of, left_until, proposed
+from raftplug_primitives.staging import IDLE_S, ROWS, room_for
+
+_PART_ITEMS: Final = 1_000
+_PART_BYTES: Final = 256 << 10
+_MOST_ITEMS: Final = 250_000  # Of a write beyond `max_transition_bytes`: its commit links each item.
+_MOST_BYTES: Final = 64 << 20
+_PATIENCE_S: Final = 2 * IDLE_S  # For room, which a dead client's write keeps until it expires.
+_PAUSE_S: Final = 0.25
+
+
+class _Unsupported(Exception):
+    """The parts were not accepted, but one entry may be: the group is older, or an item just fits."""
+
+
+def written(client: Client, transition: dict[str, Any], timeout: float | None) -> Steps[Any]:
+    """As `proposed`, for a `put` or a plain `store` of any size.  After parts, success is True.
+
+    Each part has the timeout.  The items are copied first, so the caller may change them meanwhile.
+    """
+    field, parts = ROWS[transition["op"]], []
+    if len(transition[field]) > 1:
+        with suppress(InvalidTransition):  # The error of the whole write says where.
+            parts = _split(transition[field], client.settings.max_transition_bytes)
+    if len(parts) < 2:
+        return (yield from proposed(client, transition, timeout))
+    head, end = {**transition, field: []}, None
+    room = room_for(head["name"], len(transition[field]), sum(map(len, parts)))
+    try:
+        while (answer := (yield from _attempt(client, head, parts, room, timeout))) is False:
+            end = end_of(client, _PATIENCE_S) if end is None else end
+            if not left_until(client, end):
+                raise Overloaded(f"other large writes left no room for {_PATIENCE_S} s; nothing changed")
+            yield client.sleep_async(_PAUSE_S)
+    except _Unsupported:
+        pass
+    else:
+        return answer
+    return (yield from proposed(client, {**head, field: [row for part in parts for row in decode(part)]}, timeout))
+
+
+def _split(rows: list[Any], limit: int) -> list[bytes]:
+    """The encoded parts, for entries of at most `limit` bytes."""
+    parts, size = [], 0
+    for part in _encoded(rows, _PART_ITEMS, min(_PART_BYTES, limit // 2)):
+        parts.append(part)
+        size += len(part)
+        if size > limit and (size > _MOST_BYTES or len(rows) > _MOST_ITEMS):
+            raise TooLarge(
+                f"{len(rows):,} items are too large for one write: beyond max_transition_bytes ({limit:,}), "
+                f"it may have {_MOST_ITEMS:,} items and {_MOST_BYTES >> 20} MiB"
+            )
+    return parts
+
+
+def _encoded(rows: list[Any], step: int, most_bytes: int) -> Iterator[bytes]:
+    for start in range(0, len(rows), step):
+        some = rows[start : start + step]
+        if len(data := encode(some)) <= most_bytes or len(some) == 1:
+            yield data
+        else:
+            yield from _encoded(some, max(1, len(some) * most_bytes // len(data) * 3 // 4), most_bytes)
+
+
+def _attempt(client: Client, head: dict[str, Any], parts: list[bytes], room: int, timeout: float | None) -> Steps[Any]:
+    """The answer to the commit; False also if there was no room, or the parts have expired."""
+    id, count = secrets.randbits(63), 0
+    try:
+        for part in parts:
+            rows = decode(part)
+            write = {**head, ROWS[head["op"]]: rows}
+            if not (yield from _staged(client, {"id": id, "start": count, "room": room, "write": write}, timeout)):
+                return False
+            count += len(rows)
+        return (yield from proposed(client, {"op": "commit", "id": id, "count": count}, timeout))
+    except BaseException as error:
+        if count or not isinstance(error, _Unsupported):
+            with suppress(RaftplugError):
+                client.propose_async({"op": "commit", "id": id, "count": 0}, timeout)  # Frees its room.
+        raise
+
+
+def _staged(client: Client, fields: dict[str, Any], timeout: float | None) -> Steps[Any]:
+    try:
+        return (yield client.propose_async({"op": "stage", **fields}, timeout))
+    except OutcomeUnknown as error:
+        raise Unavailable("a part of the write got no answer; nothing changed") from error
+    except TransitionFailed as error:
+        if error.message.startswith(f"{fields['write']['op']}: "):
+            raise InvalidArgument(error.message) from None
+        raise _Unsupported from None
+    except (TooLarge, InvalidTransition):
+        raise _Unsupported from None
