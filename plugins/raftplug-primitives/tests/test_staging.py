@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from random import Random
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from raftplug_primitives import Group, LockLost, Map, Primitives, Queue, Set, items, parts, staging
@@ -152,6 +152,12 @@ def test_version_2_knows_no_parts_and_keeps_its_layout():
 
 
 @pytest.fixture
+def cluster(virtual):
+    """One for each test: a follower of a shared one would apply entries under the next test's patches."""
+    return virtual
+
+
+@pytest.fixture
 def applied(monkeypatch):
     """The most items of an applied entry, with parts of three."""
     monkeypatch.setattr(parts, "_PART_ITEMS", 3)
@@ -175,10 +181,10 @@ def test_every_collection_sends_a_large_write_in_parts(client, applied):
     assert [queue.get(0) for _ in given] == list(given) and applied() == 3
 
 
-def test_a_group_that_knows_no_parts_gets_the_write_whole(client, applied):
+def test_a_group_that_knows_no_parts_gets_the_write_whole(client, applied, monkeypatch):
+    monkeypatch.setattr(Primitives, "_stage", Mock(side_effect=ValueError))
     queue = Queue(client, "whole")
-    with patch.object(Primitives, "_stage", side_effect=ValueError):
-        queue.put_all(range(10))
+    queue.put_all(range(10))
     assert len(queue) == applied() == 10
 
 
