@@ -19,7 +19,7 @@ from raftplug._util.foreign import short
 from raftplug.constants import LEASE, LINEARIZABLE, STALE, Consistency
 from raftplug.errors import InvalidArgument
 
-__all__ = ["seconds"]
+__all__ = ["seconds", "whole"]
 
 Seconds = float | None
 """The type of a time argument.  (Compiled code would convert a `float | None` before the check.)"""
@@ -60,7 +60,7 @@ def finite(value: Any, what: str, most_s: float = LONGEST_S) -> float:
 
 
 def whole(value: Any, what: str, least: int, most: int) -> int:
-    """The value as an int.
+    """Validate a count or a size, and return it as an int; `what` is the argument's name in the error message.
 
     Raises:
         InvalidArgument: it is no whole number, or not in [least, most].

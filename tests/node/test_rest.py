@@ -1,10 +1,13 @@
 """Idle nodes on a metered transport send few heartbeats, and still miss a silent peer in time."""
 
+import collections
 import random
 
 import pytest
 
+from raftplug import codec
 from raftplug.settings import Settings
+from raftplug.state_machine import Wait
 from raftplug.transport.memory import MemoryCluster
 from support.world import IDS, Counter, World
 
@@ -71,7 +74,7 @@ def test_nobody_rests_beside_a_node_that_does_not(core):
         assert world.frames_in(3000) == 180 and not world.alarms()
 
 
-@pytest.mark.parametrize("asker", ["client", "follower", "nobody"])
+@pytest.mark.parametrize("asker", ["client", "follower", "reader", "nobody"])
 def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
     for seed in range(SEEDS):
         chance = random.Random(f"{asker}{seed}")
@@ -87,6 +90,8 @@ def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
             world.ask(client, {"add": 1})
         elif asker == "follower":
             world.propose(others[0], {"add": 1})
+        elif asker == "reader":
+            world.read(others[1])  # Its turn comes last, so its note misses the heartbeat of the other.
         world.run(1600 if asker == "nobody" else 503)  # A hop takes a millisecond.
         assert all(leader in world.nodes[id].inspect().lost for id in others), seed
         world.until(world.leader, 100)
@@ -134,3 +139,79 @@ def test_nobody_rests_in_the_last_seconds_before_a_deadline(core):
     world.run(22_000)
     for _ in range(70):
         assert world.frames_in(100) >= 6
+
+
+class Distant(Timed):
+    def due(self):
+        return 600_000_000
+
+    def query(self, request):
+        return Wait("change")
+
+
+class Watched(Counter):
+    query = Distant.query
+
+
+class Counted(Resting):
+    """Counts the frames on each link.  Between two followers there are only node heartbeats."""
+
+    def __init__(self, *arguments, **options):
+        self.links = collections.Counter()
+        super().__init__(*arguments, **options)
+
+    def _drop(self, source, target, message):
+        self.links[source, target] += 1
+        return super()._drop(source, target, message)
+
+
+def test_a_parked_watch_costs_only_its_answers(core):
+    world = Resting(core, machine=Watched)
+    world.settled()
+    world.client().wait(codec.encode(None), core.Future(), world.now + 100_000_000)
+    world.run(3000)
+    assert world.frames_in(12_000) == 12 * 6 + 3
+
+
+@pytest.mark.parametrize("work", ["mirror", "read", "write"])
+def test_occasional_work_ends_no_rest(core, work):
+    world = Counted(core, machine=Watched)
+    leader, one, other = world.settled()
+    client = world.client()
+    world.result(world.ask(client, {"add": 1}))
+    world.run(3030 - world.now // 1000 % 100)
+    world.links.clear()
+    for _ in range(4):
+        if work == "mirror":
+            client.wait(codec.encode(None), future := core.Future(), world.now + 2_490_000)
+        else:
+            future = world.read(one) if work == "read" else world.ask(client, {"add": 1})
+        world.run(2500)
+        future.result(0)
+    each = 9 if work == "write" else 5  # A round, and the group's heartbeats until it quiesces.
+    assert world.links[one, other] == 10 and world.links[leader, other] <= 10 + 4 * each
+
+
+def test_a_distant_deadline_ends_no_rest(core):
+    world = Counted(core, machine=Distant)
+    leader, one, other = world.settled()
+    world.run(10_000)
+    world.links.clear()
+    last = world.raft(leader).log.last_index
+    world.run(10_000)
+    assert world.links[one, other] == 10 and world.raft(leader).log.last_index > last
+
+
+@pytest.mark.parametrize("silent", ["leader", "followers"])
+def test_a_read_finds_silent_nodes_in_time_at_any_moment_after_occasional_work(core, silent):
+    for pause in range(5, 450, 55):
+        world = Resting(core, pause)
+        leader, *others = world.settled()
+        world.result(world.read(leader))
+        world.run(pause)
+        cut, live = ([leader], others) if silent == "leader" else (others, [leader])
+        world.cut.update(cut)
+        world.run(2)
+        world.read(live[0])
+        world.run(503)
+        assert all(world.nodes[id].inspect().lost == set(cut) for id in live), pause

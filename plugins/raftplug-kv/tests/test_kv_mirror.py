@@ -294,6 +294,8 @@ def test_invalid_arguments_and_another_machine_are_refused(kind, client):
     for name, value in [("max_age", 0), ("max_age", "1"), ("max_bytes", 0), ("max_bytes", True), ("max_bytes", None)]:
         with pytest.raises(InvalidArgument, match=name):
             kind.mirror(client, **{name: value})
+    with pytest.raises(InvalidArgument, match=r"at least 0\.1 seconds, not -1"):
+        kind.mirror(client, max_age=-1)
     with pytest.raises(InvalidArgument, match="must be bytes"):
         KV(client).mirror("a")
     with pytest.raises(InvalidArgument, match="only reads"):

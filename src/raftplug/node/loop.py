@@ -259,6 +259,7 @@ class NodeLoop:
     def notice(self, driver: Driver) -> None:
         """A group has another leader, or other members."""
         self.registry.notice(driver)
+        self._rest.wake(self.now)
         self._members_changed = True
         before = self._leaders[driver.group]
         if driver.leader != before:

@@ -7,6 +7,9 @@ as one of release 0.3.0, counts as BUSY.
 A RESTING node counts its peers as heard one heartbeat ago.  When it wakes, a silent peer is therefore lost within an
 election timeout, and a live one has the time to answer.  A rare heartbeat that is overdue only wakes the node.
 
+Occasional work ends no rest, since a group that is awake has heartbeats of its own.  A node wakes when a request is
+late, a group with work does not hear a member, a timer is about to expire, or the work goes on without a pause.
+
 No vote, commit or read depends on this.
 """
 
@@ -16,6 +19,7 @@ import enum
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from raftplug.constants import LEADER
 from raftplug.ids import Id, is_client
 from raftplug.node.peers import Peers
 from raftplug.node.probes import Probes
@@ -23,13 +27,14 @@ from raftplug.replica.driver import Driver
 from raftplug.settings import Settings
 
 _TIMEOUTS: Final = 2  # Election timeouts of idleness before a rest, and between two heartbeats during it.
+_TIMER_US: Final = 10_000_000  # So long before a timer expires, it counts as a request that waits.
 
 
 class Phase(enum.IntEnum):
     """What a node tells its peers."""
 
     BUSY = 0
-    """It has had work lately, or misses a peer."""
+    """It has needed heartbeats lately, or misses a peer."""
     IDLE = 1
     """It has not, but a peer is BUSY."""
     RESTING = 2
@@ -62,7 +67,7 @@ class Rest:
         self._interval_us = _TIMEOUTS * self._timeout_us
         self._phase = Phase.BUSY
         self._told: dict[Id, tuple[Phase, int]] = {}  # By the peers that are not BUSY, and when.
-        self._busy_at = self._beat_at = 0
+        self._busy_at = self._beat_at = self._paused_at = self._ticked_at = 0
 
     def is_resting(self) -> bool:
         """Whether this node and all its peers are idle."""
@@ -75,11 +80,13 @@ class Rest:
         self._vouch(now)
         before, oldest = self._phase, now - self._interval_us - self._heartbeat_us
         self._told = {id: told for id, told in self._told.items() if told[1] >= oldest}
-        self._busy_at = max(self._busy_at, visited_at)
-        if now - self._busy_at < self._interval_us:
+        if visited_at <= self._ticked_at:
+            self._paused_at = now
+        if self._is_busy(now, visited_at):
+            self._busy_at = now
+        self._ticked_at = now
+        if now - self._busy_at < self._interval_us or (before is Phase.BUSY and not self._may_rest()):
             self._phase = Phase.BUSY
-        elif before is Phase.BUSY and not self._may_rest():
-            self._phase, self._busy_at = Phase.BUSY, now
         elif self._all_are(Phase.IDLE):
             self._phase = Phase.RESTING
         elif before is Phase.RESTING:  # A peer is overdue.  All must watch it, since a successor needs a quorum.
@@ -132,6 +139,26 @@ class Rest:
 
     def _all_are(self, least: Phase) -> bool:
         return all(self._phase_of(id) >= least for id in self._peers.heard)
+
+    def _is_busy(self, now: int, visited_at: int) -> bool:
+        if now - visited_at > self._timeout_us:  # An idle node's cost does not depend on the number of its groups.
+            return False
+        return now - self._paused_at > self._interval_us or any(
+            self._needs_heartbeats(driver, now)
+            for driver in self._drivers.values()
+            if not driver.raft.quiesced or driver.raft.now > self._ticked_at
+        )
+
+    def _needs_heartbeats(self, driver: Driver, now: int) -> bool:
+        """Whether a group that is awake, or has just had work, may be waiting for a silent node."""
+        raft, recent = driver.raft, now - 3 * self._heartbeat_us // 2
+        if raft.role != LEADER:
+            return raft.contact < recent or driver.requester.pending() > 0
+        if driver.ticks is not None and driver.ticks.required_at() < now + _TIMER_US:
+            return True
+        if driver.proposals.pending or (raft.commit == raft.log.last_index and not raft.is_idle()):
+            return True  # A write or a read waits.  Nobody waits for a seal, which is sent with a heartbeat.
+        return not raft.quiesced and any(each.contact < recent for each in raft.progress.values())
 
     def _may_rest(self) -> bool:
         """Whether all groups are quiesced, and each peer could answer in time although one note is lost."""

@@ -299,7 +299,7 @@ MUTANTS = (
         "Rest.receive",
         "self._fall_to(Phase.IDLE, now)",
         "pass",
-        tests=(RESTS + "test_a_silent_leader_is_missed_in_time_after_any_history[python-follower]",),
+        tests=(RESTS + "test_a_silent_leader_is_missed_in_time_after_any_history[python-reader]",),
     ),
     Mutant(
         "a resting node overlooks a missing heartbeat",

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
 from typing import Any, Final, TypeVar, overload
 
 from raftplug import Client, Future
+from raftplug.arguments import whole
 from raftplug.errors import InvalidArgument, QueryFailed, TooLarge, Unavailable
 from raftplug.facade import sync
 from raftplug.kit.mirror import Mirror
@@ -171,8 +173,7 @@ class MirroredPrefix(Mirror[PrefixSnapshot[K, V]], Mapping[K, V]):
     """
 
     def __init__(self, client: Client, prefix: K, max_age: float | None, max_bytes: int, decode: Decode = _raw) -> None:
-        if type(max_bytes) is not int or max_bytes < 1:
-            raise InvalidArgument(f"max_bytes must be a whole number above 0, not {short(max_bytes)}")
+        max_bytes = whole(max_bytes, "max_bytes", 1, sys.maxsize)
         source = _Prefix(prefix.encode() if isinstance(prefix, str) else prefix, max_bytes, decode)
         super().__init__(client, source, short(prefix), max_age)
         self._key_type: type = type(prefix)

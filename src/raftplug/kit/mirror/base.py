@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final, Generic, Self, TypeVar
 
 from raftplug._util import threads
+from raftplug._util.foreign import short
 from raftplug.arguments import seconds
 from raftplug.classes.containers import tracked_copy
 from raftplug.classes.current import MIRRORED
@@ -41,9 +42,9 @@ class Mirror(Generic[S]):
     """
 
     def __init__(self, client: Any, source: Source[S], name: str, max_age: float | None) -> None:
-        limit = seconds(max_age, "max_age")
+        limit = seconds(max_age, "max_age", past=True)
         if limit is not None and limit < _LEAST_AGE_S:
-            raise InvalidArgument(f"max_age must be at least {_LEAST_AGE_S} seconds, not {limit:g}")
+            raise InvalidArgument(f"max_age must be at least {_LEAST_AGE_S} seconds, not {short(max_age)}")
         self._follower = Follower(client, source, f"the mirror of {name}", limit or math.inf)
         weakref.finalize(self, self._follower.end).atexit = False
 
