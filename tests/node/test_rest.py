@@ -215,3 +215,17 @@ def test_a_read_finds_silent_nodes_in_time_at_any_moment_after_occasional_work(c
         world.read(live[0])
         world.run(503)
         assert all(world.nodes[id].inspect().lost == set(cut) for id in live), pause
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_group_quiesces_although_its_followers_agree_in_different_rounds(core, late):
+    world = Resting(core)
+    leader, *others = world.settled()
+    world.result(world.read(leader))
+    world.run(150)
+    world.broken = [(others[late], leader)]
+    world.until(lambda: world.driver(leader).quiescence.agreed)
+    world.run(5)
+    world.broken = ()
+    world.settled()
+    assert world.frames_in(2000) == 12

@@ -132,7 +132,8 @@ class Quiescence:
             self._asked = source, body  # The answer follows those of the messages before: a later one would wake.
         elif raft.role == LEADER and source in raft.progress and self._is_so(body):
             raft.progress[source].contact = raft.now
-            if not raft.quiesced:
+            # An answer from before the group woke would make it quiesce too early, and wake, again and again.
+            if not raft.quiesced and raft.now >= self.ask_from:
                 self.agreed = self.agreed or {}
                 self.agreed[source] = raft.now
                 self._consider(raft.now)
