@@ -118,6 +118,33 @@ def test_a_late_report_to_a_follower_that_lags_delays_the_election_by_a_round(co
     world.until(lambda: world.leader() == ahead, 50)
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes(core, order):
+    for apart_ms in range(0, 130, 7):
+        world = Links(core)
+        world.delay(4)
+        leader, *others = world.settled()
+        early, late = others[::order]
+        term = world.raft(leader).term
+        world.kill(leader)
+        world.run(10)
+        world.nodes[early].report_gone(leader)
+        world.run(apart_ms)
+        world.nodes[late].report_gone(leader)
+        world.until(world.leader, 100)
+        assert world.raft(early).term == term + 1
+
+
+def test_invalid_rounds_delay_no_election(core):
+    world = Links(core)
+    leader, *others = world.settled()
+    for id in others:
+        for rest in ([GROUP, 0, 0], [GROUP, 1 << 62, 20_000], [GROUP, 0, 1 << 62], [[], 0, 20_000], []):
+            world.nodes[id].take_note(leader, ["rounds", *rest])
+    world.kill(leader, others)
+    world.until(world.leader, 15)
+
+
 def test_a_false_report_to_one_follower_deposes_nobody(core):
     world = Links(core)
     leader, first, _ = world.settled()

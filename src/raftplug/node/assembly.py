@@ -186,7 +186,9 @@ class Parts:
             send=self.releases.send_note,
             arm=turn.arm_timers,
         )
-        self.succession = Succession(settings, self.probes, self.lateness, turn.drivers, loop.mark_ready)
+        self.succession = Succession(
+            settings, self.probes, self.lateness, turn.drivers, loop.mark_ready, self.releases.send_note
+        )
         is_metered = getattr(cluster, "is_metered", False) is True
         self.rest = Rest(settings, self.peers, self.probes, turn.drivers, self.releases.send_note, is_metered)
         self.subscribers = Subscribers(loop.id, leaders, self.releases.send_note)

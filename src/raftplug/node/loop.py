@@ -429,6 +429,7 @@ class NodeLoop:
             self._subscribers.receive(source, note, self.now)
         else:
             self._probes.receive(source, note, self.now)
+            self._succession.receive(note, self.now)
             self.registry.receive(source, note)
         self._rest.receive(source, note, self.now)
 

@@ -550,6 +550,16 @@ MUTANTS = (
         tests=("tests/node/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
     ),
     Mutant(
+        "each voter times the rounds of a succession alone",
+        "node/succession.py",
+        "Succession.receive",
+        "group in self._drivers",
+        "False",
+        tests=(
+            "tests/node/test_failover.py::test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes",
+        ),
+    ),
+    Mutant(
         "a late request is not reported to the nodes",
         "wire/leader_news.py",
         "Subscriber.report_late",
