@@ -124,3 +124,20 @@ def test_a_missing_right_is_tried_once_and_is_no_problem(site, right):
     for _ in range(30):
         site.arrive([site.send()])
     assert end.problems() == site.control.acl_log() == []
+
+
+def test_a_right_that_is_granted_later_is_used(site, monkeypatch):
+    monkeypatch.setattr(reads, "_DENIED_S", 0.05, raising=False)
+    site.control.execute_command("ACL", "SETUSER", "default", "-xgroup")
+    site.open()
+    site.until(site.control.acl_log)
+    site.control.execute_command("ACL", "SETUSER", "default", "+xgroup")
+    site.until(lambda: site.send() and site.groups())
+
+
+def test_a_connection_that_is_lost_before_its_first_queued_read_does_not_end_queuing(site):
+    site.open()
+    before = site.until(site.groups)
+    site.control.client_kill_filter(_type="normal", skipme=True)
+    site.until(lambda: set(site.groups()) - set(before))
+    site.arrive([site.send()])

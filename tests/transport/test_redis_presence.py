@@ -123,6 +123,68 @@ def test_a_killed_subscription_is_replaced_without_the_owner(single, nodes, monk
     nodes.see()
 
 
+@pytest.mark.parametrize("old", range(16))
+def test_only_the_newest_subscription_counts(old):
+    stale, live, next_one = (1 << (old + each) % 16 for each in range(3))
+    for left, gone in ((stale, ["b"]), (live, []), (stale | next_one, [])):
+        sightings = Sightings(grace_s=1)
+        assert [sightings.take({"b": each}, at, at) for at, each in enumerate([stale | live, left, left])][-1] == gone
+
+
+def test_a_subscription_that_the_network_has_dropped_hides_no_end(single, nodes):
+    _, peer = (nodes.open(single.url, id) for id in "ab")
+    nodes.see()
+    with single.primary.admin.pubsub() as stale:
+        subscribers = single.primary.admin.client_list("pubsub").splitlines()
+        stale.subscribe(*single.primary.ask("PUBSUB", "CHANNELS"))
+        assert stale.get_message(timeout=10)
+        for each in subscribers:
+            single.primary.admin.client_kill_filter(_id=each.split()[0].removeprefix(b"id="))
+        wait_until(lambda: len(single.primary.admin.client_list("pubsub").splitlines()) == 3, "both subscribe again")
+        nodes.see()
+        nodes.gone.clear()
+        peer.close()
+        nodes.until(lambda: nodes.gone == ["b"])
+
+
+def test_rights_that_are_granted_later_reach_running_nodes(single, nodes, monkeypatch, caplog):
+    monkeypatch.setattr(presence, "_REFUSED_S", 0.05, raising=False)
+    caplog.set_level(logging.DEBUG, "raftplug")
+    single.primary.ask("ACL", "SETUSER", "default", "resetchannels")
+    _, peer = (nodes.open(single.url, id) for id in "ab")
+    nodes.until(lambda: all(f"{id}: no quick failover" in caplog.text for id in "ab"))
+    single.primary.ask("ACL", "SETUSER", "default", "allchannels")
+    nodes.see()
+    peer.close()
+    nodes.until(lambda: nodes.gone == ["b"])
+
+
+@pytest.mark.parametrize("access", ["plain", "acl", "tls"])
+def test_subscriptions_give_way_on_a_full_server_and_return(tmp_path, nodes, monkeypatch, access):
+    for name in ("_FIRST_REVIEW_S", "_REVIEW_S", "_REFUSED_S"):
+        monkeypatch.setattr(presence, name, 0.3, raising=False)
+    with shapes.Single(tmp_path, access) as shape:
+        others = len(shape.primary.admin.client_list().splitlines())
+        for id in "ab":
+            nodes.open(shape.url, id)
+        nodes.see()
+        shape.primary.ask("CONFIG", "SET", "maxclients", others + 6)
+        late = nodes.open(shape.url, "c")
+        nodes.until(lambda: len(late._connections.by_fd) == 2 and not shape.primary.ask("PUBSUB", "CHANNELS"))
+        nodes.until(lambda: late.directory() and not late.problems())
+        shape.primary.ask("CONFIG", "SET", "maxclients", 100)
+        nodes.until(lambda: len(shape.primary.ask("PUBSUB", "CHANNELS")) == 3)
+
+
+def test_a_node_that_is_locked_out_gives_up_its_subscription_at_once(single, nodes, monkeypatch):
+    monkeypatch.setattr(presence, "_FIRST_REVIEW_S", 3600.0, raising=False)
+    admin, made = single.primary.admin, nodes.open(single.url, "a")
+    nodes.until(lambda: admin.pubsub_channels() and b"flags=b" in admin.client_list())
+    admin.config_set("maxclients", len(admin.client_list().splitlines()) - 1)
+    admin.client_kill_filter(_type="normal", skipme=True)
+    nodes.until(lambda: not admin.pubsub_channels() and len(made._connections.by_fd) == 2 and not made.problems())
+
+
 def test_a_namesake_in_another_database_hides_no_end(single, nodes):
     _, peer = (nodes.open(single.url, id) for id in "ab")
     nodes.open(single.url.removesuffix("/3"), "b")

@@ -280,6 +280,11 @@ class Problems:
         """Drop the problem of this `kind` and `about`, if there is one."""
         self.causes.pop((kind, about), None)
 
+    def text(self, kind: str | int, about: Any) -> str:
+        """Return the text of the problem of this `kind` and `about`; empty without one."""
+        found = self.causes.get((kind, about))
+        return found[0] if found and found[1] >= self._clock() else ""
+
     def texts(self) -> set[str]:
         """Return the texts of all problems that still last."""
         now = self._clock()

@@ -4,6 +4,9 @@ Each node subscribes to a channel of its own, on which nothing is published.  A 
 its subscription before, and now misses it for longer than a reconnect takes.  All these counts are taken over the
 connection that holds the own subscription, so whatever ends all subscriptions also ends the comparison.
 
+The server goes on counting a subscription that the network has dropped.  So a node has a ring of channels, each of its
+subscriptions takes the next one, and peers watch the newest.
+
 A Redis Cluster counts per server, so all nodes use the one that holds the directory.  A thread does the work, which
 replaces a killed connection also while the owner is busy.  A failure is no problem: election timers still run.
 """
@@ -13,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import random
 import select
 import socket
 import threading
@@ -27,7 +31,7 @@ from raftplug._util import forks, threads
 from raftplug.errors import Unavailable
 from raftplug.ids import Id
 from raftplug.transport.redis.connection import Route
-from raftplug.transport.redis.errors import ANSWER_S, NO_REDIS, Lost
+from raftplug.transport.redis.errors import ANSWER_S, NO_REDIS, Lost, reply_text
 from raftplug.transport.redis.fake import Bridge
 from raftplug.transport.redis.link import Link
 from raftplug.transport.redis.wire import Wire, pack
@@ -36,7 +40,16 @@ _logger = logging.getLogger("raftplug")
 
 _GRACE_S: Final = 0.025  # For a peer to replace a killed connection; longer if two connects take longer.
 _SEARCHES_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0, 10.0)  # Peers subscribe at different times, and old releases never.
-_PING_S: Final = 60.0  # Load balancers drop idle connections.
+_FIRST_REVIEW_S: Final = 1.0  # By then, required connections that were lost at the same time are back, or refused.
+_REVIEW_S: Final = (
+    60.0  # Of the peers and the server's room.  Load balancers drop connections that are idle for longer.
+)
+_REFUSED_S: Final = 30.0  # Rights may be granted, or connections become free.
+_RING: Final = 16
+_SPARE: Final = 2  # Connections that must stay free: those of one more client.
+_LIMIT: Final = reply_text("max number of clients")
+_TURNED_AWAY: Final = (_LIMIT, "closed", "TLS failed")  # A full server may close before its reason can be read.
+_JITTER: Final = random.SystemRandom()  # Nodes that test the room together would take it from each other.
 _LONGEST_BACKOFF_S: Final = 60.0
 _STABLE_S: Final = 0.1  # A connection that has lasted so long is replaced at once.
 
@@ -45,46 +58,54 @@ class _Unsupported(Lost):
     """The server, or the user's rights, do not allow it."""
 
 
+class _Crowded(_Unsupported):
+    """Required connections need the place of the subscription."""
+
+
+def _newest(channels: int) -> int:
+    """Return the channel before the longest gap in a ring, which has a bit for each subscribed one; -1 without any."""
+    taken = [each for each in range(_RING) if channels >> each & 1]
+    return max(taken, key=lambda each: min((other - each - 1) % _RING for other in taken), default=-1)
+
+
 class Sightings:
     """Decides when to count which peers over one connection, and who is gone.  Times are seconds."""
 
     def __init__(self, grace_s: float) -> None:
         self._grace_s = grace_s
-        self._present: set[Id] = set()
-        self._unseen: set[Id] = set()
+        self._seen: dict[Id, int] = {}  # The channels of each peer when it was last present.
+        self._members: set[Id] = set()
         self._searches: list[float] = []
         self._absent: dict[Id, float] = {}  # When to confirm it.
 
     def search(self, members: Iterable[Id], now: float) -> None:
         """Find out anew who is present: a peer may have restarted, perhaps without a subscription."""
-        self._present, self._unseen = set(), set(members) - self._absent.keys()
+        self._seen, self._members = {id: self._seen[id] for id in self._absent}, set(members)
         self._searches = [now + each for each in _SEARCHES_S]
 
     def due(self) -> float:
         """Return when `wanted` names a peer."""
-        return min([math.inf, *self._absent.values(), *(self._searches if self._unseen else ())])
+        return min([math.inf, *self._absent.values(), *(self._searches if self._members else ())])
 
     def wanted(self, now: float) -> set[Id]:
         """Return the peers to count now, besides those that are late."""
         ids = {id for id, at in self._absent.items() if at <= now}
         if self._searches and self._searches[0] <= now:
             self._searches = [at for at in self._searches if at > now]
-            ids |= self._unseen
+            ids |= self._members
         return ids
 
     def take(self, counts: Mapping[Id, int], asked_at: float, now: float) -> list[Id]:
-        """Take counts of subscriptions.  Returns the peers that are gone, each once."""
+        """Take the subscribed channels of peers, one bit each.  Returns the peers that are gone, each once."""
         gone = []
-        for id, count in counts.items():
-            if count:
-                self._present.add(id)
-                self._unseen.discard(id)
+        for id, channels in counts.items():
+            seen = self._seen.get(id, 0)
+            superseded = seen & ~(1 << _newest(seen)) if seen else 0
+            if channels & ~superseded:
+                self._seen[id] = channels
                 self._absent.pop(id, None)
-            elif id in self._present:
-                self._present.remove(id)
-                self._absent[id] = now + self._grace_s
-            elif self._absent.get(id, math.inf) <= asked_at:
-                del self._absent[id]
+            elif seen and self._absent.setdefault(id, now + self._grace_s) <= asked_at:
+                del self._absent[id], self._seen[id]
                 gone.append(id)
         return gone
 
@@ -110,6 +131,8 @@ class Presence:
         self._wires: list[Wire] = []  # The last one is in use.
         self._wake: tuple[socket.socket, ...] = ()
         self._thread: threading.Thread | None = None
+        self._channel = 0  # Of the last subscription, as a bit.
+        self._is_locked_out = False  # The server is too full for a connection of the owner.
         self._closed = False
 
     def set_members(self, ids: Iterable[Id]) -> None:
@@ -117,8 +140,11 @@ class Presence:
         self._members = list(ids)
         self._nudge()
 
-    def follow(self, link: Link) -> None:
-        """Use the server of this link, and connect again whenever it has."""
+    def follow(self, link: Link, problem: str) -> None:
+        """Use the server of this link, and connect again whenever it has.  `problem` is why a connection is missing."""
+        self._is_locked_out = _LIMIT in problem
+        if self._is_locked_out and self._wires:
+            self._nudge()
         if link.wire is None or not self._members or self._server == (link.address, link.opened_at):
             return
         self._server = link.address, link.opened_at
@@ -165,19 +191,25 @@ class Presence:
     # ------------------------------------------------------------------ the thread
 
     def _run(self) -> None:
-        failures = 0
+        failures, is_crowded = 0, False
         while not self._closed and (server := self._server) is not None:
             began, former = time.monotonic(), self._wires[:]
             try:
+                if is_crowded:  # With a margin, since peers take the end of a subscription for a crash.
+                    self._require_room(server[0], 2 * _SPARE)
+                    is_crowded = False
                 self._serve(server)
             except Exception as error:
                 _logger.debug("%s: no quick failover: %s", self._own_id, error)
                 now = time.monotonic()
-                if self._wires and self._wires[-1] not in former:
+                if isinstance(error, _Crowded) or _LIMIT in str(error):
+                    is_crowded = True
+                    self._disconnect(keep=0)
+                elif self._wires and self._wires[-1] not in former:
                     self._wires.pop().close()
                     failures = 0 if now - began > _STABLE_S else failures
                 pause_s, failures = min(0.1 * failures**3, _LONGEST_BACKOFF_S), failures + 1
-                until = math.inf if isinstance(error, _Unsupported) else now + pause_s
+                until = now + (_REFUSED_S * _JITTER.uniform(0.8, 1) if isinstance(error, _Unsupported) else pause_s)
                 while self._server is server and not self._closed and time.monotonic() < until:
                     self._wait(None, until)
             if self._server is not server:
@@ -188,51 +220,75 @@ class Presence:
     def _serve(self, server: tuple[str, float]) -> None:
         """Subscribe, and watch the peers until the owner has connected anew."""
         began = time.monotonic()
-        wire, suffix = self._subscribe(server[0])
+        wire, suffix = self._connect(server[0])
+        taken = self._count(wire, suffix, ())[self._own_id]
         sightings = Sightings(max(_GRACE_S, 2 * (time.monotonic() - began)))
-        members, ping_at = None, began + _PING_S
+        number = (_newest(taken | self._channel) + 1) % _RING
+        wire.out += pack(b"SUBSCRIBE", self._ring(self._own_id, suffix)[number])  # Only an error would be a reply.
+        self._count_peers(wire, suffix, number, ())
+        self._channel = 1 << number
+        members, review_at = None, began + _FIRST_REVIEW_S * _JITTER.uniform(1, 2)
         while self._server is server and not self._closed:
+            if self._is_locked_out:
+                raise _Crowded(_LIMIT)
             now = time.monotonic()
             if members is not self._members:
                 members = self._members
                 sightings.search(members, now)
             if ids := sightings.wanted(now) | {self._late.popleft() for _ in range(len(self._late))}:
-                for id in sightings.take(self._count(wire, suffix, ids), now, time.monotonic()):
+                for id in sightings.take(self._count_peers(wire, suffix, number, ids), now, time.monotonic()):
                     self.report(id)
-            elif now >= ping_at:
-                ping_at = now + _PING_S
-                self._disconnect(keep=1)
-                self._call(wire, b"PING")
-            elif self._wait(wire, min(ping_at, sightings.due())):
+            elif now >= review_at:
+                review_at = now + _REVIEW_S
+                if now >= began + _REVIEW_S:
+                    self._disconnect(keep=1)
+                self._require_room(server[0], _SPARE)
+                self._late.extend(self._members)
+            elif self._wait(wire, min(review_at, sightings.due())):
                 raise Lost(NO_REDIS)
 
-    def _subscribe(self, address: str) -> tuple[Wire, bytes]:
-        """Return a subscribed connection, and the end of the channels' names: Pub/Sub ignores database numbers."""
+    def _require_room(self, address: str, connections: int) -> None:
+        """Raise `_Crowded` if the server refuses so many more connections.  Asking it would need the right to INFO."""
+        try:
+            with contextlib.ExitStack() as stack:
+                for _ in range(connections):
+                    self._call(stack.enter_context(contextlib.closing(Wire(self._route.connect(address)))), b"PING")
+        except (Lost, OSError) as error:
+            if isinstance(error, OSError) or any(part in str(error) for part in _TURNED_AWAY):
+                raise _Crowded(str(error)) from None
+
+    def _connect(self, address: str) -> tuple[Wire, bytes]:
+        """Return a connection, and a part of the channels' names: Pub/Sub ignores database numbers."""
         children = forks.children
         connection = self._route.connect(address)
         wire = Wire(connection)
         self._wires.append(wire)
-        self._disconnect(keep=2)  # The former one stays until the first PING, for peers that move later.
+        self._disconnect(keep=2)  # The former one stays for a minute, for peers that move later.
         if isinstance(connection, Bridge):
             raise _Unsupported("all users of fakeredis end together")
         if children != forks.children:
             raise Lost("a child process may hold a copy of the socket")
         if str(getattr(connection, "protocol", 2)) != "3":  # In RESP2 a subscriber cannot count.
             self._call(wire, b"HELLO", b"3")
-        suffix = b":%d" % int(getattr(connection, "db", 0) or 0)
-        wire.out += pack(b"SUBSCRIBE", self._inbox_of(self._own_id) + suffix)  # Only an error would be a reply.
-        self._count(wire, suffix, ())
-        return wire, suffix
+        return wire, b":%d" % int(getattr(connection, "db", 0) or 0)
+
+    def _ring(self, id: Id, suffix: bytes) -> list[bytes]:
+        name = self._inbox_of(id) + suffix
+        return [b"%b:%d" % (name, number) for number in range(_RING)]
 
     def _count(self, wire: Wire, suffix: bytes, ids: Iterable[Id]) -> dict[Id, int]:
-        channels = {id: self._inbox_of(id) + suffix for id in (self._own_id, *ids)}
-        reply = self._call(wire, b"PUBSUB", b"NUMSUB", *channels.values())
+        """Return the subscribed channels of this node and of others, one bit each."""
+        rings = {id: self._ring(id, suffix) for id in (self._own_id, *ids)}
+        reply = self._call(wire, b"PUBSUB", b"NUMSUB", *(name for ring in rings.values() for name in ring))
         try:
             found = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
-            counts = {id: int(found[channel]) for id, channel in channels.items()}
+            return {id: sum(1 << at for at, name in enumerate(ring) if int(found[name])) for id, ring in rings.items()}
         except (TypeError, ValueError, KeyError):
             raise _Unsupported("unexpected reply format from the server") from None
-        if not counts.pop(self._own_id):
+
+    def _count_peers(self, wire: Wire, suffix: bytes, own_number: int, ids: Iterable[Id]) -> dict[Id, int]:
+        counts = self._count(wire, suffix, ids)
+        if not counts.pop(self._own_id) >> own_number & 1:
             raise _Unsupported("a proxy counts at another server than it subscribes")
         return counts
 
@@ -242,6 +298,8 @@ class Presence:
         while not self._closed and time.monotonic() < until:
             for reply in self._wait(wire, until):
                 if isinstance(reply, hiredis.ReplyError):
+                    if reply_text(str(reply)) == _LIMIT:
+                        raise _Crowded(_LIMIT)
                     code = str(reply).partition(" ")[0]
                     raise (_Unsupported if code in ("ERR", "NOPERM", "NOPROTO") else Lost)(f"the server said {code}")
                 return reply
@@ -254,7 +312,7 @@ class Presence:
         if wire is not None:
             wire.flush()
             poll.register(wire.fd, select.POLLIN | (select.POLLOUT if wire.out else 0))
-        ready = dict(poll.poll(math.ceil(1000 * min(max(0.0, until - time.monotonic()), _PING_S))))
+        ready = dict(poll.poll(math.ceil(1000 * min(max(0.0, until - time.monotonic()), _REVIEW_S))))
         if self._wake[0].fileno() in ready:
             self._wake[0].recv(4096)
         return wire.read() if wire is not None and wire.fd in ready else []

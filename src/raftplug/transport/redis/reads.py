@@ -24,7 +24,8 @@ _SAMPLES: Final = 4  # Of the round trip.  The shortest counts, since this proce
 _LEAST, _MOST = 4, 16  # Queued reads, in proportion to the round trip.
 _ENTRIES: Final = b"1000"
 _AGAIN_S: Final = 1.0  # Between two groups …
-_REFUSED_S: Final = 600.0  # … and after one of which no read succeeded.
+_DENIED_S: Final = 60.0  # … after a missing right, which may be granted …
+_REFUSED_S: Final = 600.0  # … and after any other refusal.
 _PASSING: Final = ("MOVED", "ASK", "UNBLOCKED", "READONLY", "OOM", "LOADING", "CLUSTERDOWN", "ERR The XGROUP")
 _READ: Final = Reply.READ
 
@@ -48,6 +49,9 @@ class Reads:
         self._group = self._first = b""  # Its name, and its first cursor.
         self._owed = 0  # Replies still to come about it, after it was given up.
         self._retry_at = 0.0
+        self._pause_s = (
+            0.0  # Grows with each group until a read succeeds: a proxy may refuse by closing the connection.
+        )
 
     def keep(self, reader: Link, writer: Link, now: float) -> None:
         """Measure the distance, and give up a group that is of no more use."""
@@ -62,7 +66,7 @@ class Reads:
             self._destroy(self._group, writer, now)  # Which ends its reads.
             self._give_up(reader)
         is_due = not self.depth and self._wanted and now >= self._retry_at
-        is_unproven = self.depth and self._retry_at > now + _AGAIN_S
+        is_unproven = self.depth and self._pause_s
         self.is_settled = not (is_due or is_unproven or self._is_ending(reader))
 
     def ask(self, reader: Link, writer: Link, now: float) -> None:
@@ -87,7 +91,8 @@ class Reads:
         self._wire, self._group, self._first = reader.wire, os.urandom(8).hex().encode(), self._inbox.cursor.id or START
         reader.command(Reply.GROUPED, key, now, b"XGROUP", b"CREATE", key, self._group, self._first)
         self.words = pack(b"XREADGROUP", b"GROUP", self._group, b"r", b"NOACK", *self._options, b">")
-        self.depth, self._retry_at = self._wanted, now + _REFUSED_S
+        self._pause_s = min(8 * self._pause_s or _AGAIN_S, _REFUSED_S)
+        self.depth, self._retry_at = self._wanted, now + self._pause_s
 
     def _give_up(self, reader: Link) -> None:
         self.depth, self.words = 0, self._plain
@@ -102,7 +107,7 @@ class Reads:
     def answered(self, kind: int, reply: Any, link: Link, now: float) -> None:
         """Handle the reply to a read, or to another command of this class."""
         if kind == _READ and self.depth:
-            self._retry_at = min(self._retry_at, now + _AGAIN_S)
+            self._retry_at, self._pause_s = min(self._retry_at, now + _AGAIN_S), 0.0
         elif kind == Reply.GROUPS:
             for name in {fields_of(each)[b"name"] for each in reply} - {self._group}:
                 self._destroy(name, link, now)
@@ -120,6 +125,8 @@ class Reads:
             return False
         self._give_up(link)
         if text.startswith(_PASSING) or (kind == _READ and text.startswith("NOGROUP")):
-            self._retry_at = now + _AGAIN_S
+            self._retry_at, self._pause_s = now + _AGAIN_S, 0.0
             self._inbox.advance([], False, writer, now)  # The stream may be gone.
+        elif self._pause_s:
+            self._retry_at = now + (_DENIED_S if text.startswith("NOPERM") else _REFUSED_S)
         return True

@@ -627,9 +627,10 @@ class RedisStreams(RedisFastPath, Cluster):
         inbox, directory = self._inbox, self._directory
         inbox.keep(self._connections.writer(inbox.key), now)
         self._reads.keep(self._connections.reader, self._connections.writer(inbox.key), now)
-        self._presence.follow(self._connections.writer(directory.key))
+        link = self._connections.writer(directory.key)
+        self._presence.follow(link, self._problems.text("connection", link.address))
         if directory.announce_due:
-            directory.announce(self._connections.writer(directory.key), now)
+            directory.announce(link, now)
         reader, writer = self._connections.reader, self._connections.writer(inbox.key)
         check_at = inbox.check_silence(reader, writer, self._silence_s, now)
         owed = [link.since + self._owed_s for link in self._connections.writers.values() if link.expected]
