@@ -88,8 +88,10 @@ class FromFiles(str):
     Attributes:
         reread: returns the URLs that the files hold now; none if they are unreadable.  Any thread.
         accepted: the credentials that worked last, shared by all transports of this URL.
+        files: the paths of the files with the credentials, for messages.
     """
 
+    files: str
     reread: Callable[[], Iterable[str]]
     accepted: dict[str, dict[str, object]]
 

@@ -99,6 +99,21 @@ def test_each_server_gets_only_its_own_credentials(tmp_path, caplog):
     assert (caplog.text.count("is not TOML"), caplog.text.count("needs a restart")) == (1, 2)
 
 
+@pytest.mark.parametrize("way", ["password", "option", "whole URL", "redis_file"])
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_an_empty_or_missing_file_is_named_as_such(tmp_path, caplog, way, is_missing):
+    line, secret = (text.replace("PLACE", "localhost:1") for text in WAYS[way])
+    file = tmp_path / "secret"
+    file.write_bytes(secret.encode())
+    own = login.Login(parse(configured(tmp_path, line)), "arguments")
+    file.write_text("")
+    if is_missing:
+        file.unlink()
+    assert own.open(0, dict)["password"] == "PASSWORD"
+    assert f"in {file} are empty or missing" in caplog.text and "restart" not in caplog.text
+    assert ("No such file" in caplog.text) == is_missing
+
+
 def test_the_password_of_the_sentinels_is_rotated_too(tmp_path):
     with shapes.Sentinel(tmp_path, "password") as shape:
         (tmp_path / "s3cret").write_text("s3cret")

@@ -63,7 +63,10 @@ def test_doctor_fails_without_blocking_reads(start_server, monkeypatch, words):
     [
         ("", {}),
         ("--rename-command XGROUP other", {"queued reads": "XGROUP CREATE, XGROUP DESTROY"}),
-        ("--user default on nopass +@all ~* resetchannels", {"quick failover": "SUBSCRIBE"}),
+        (
+            "--user default on nopass +@all ~* resetchannels",
+            {"quick failover": "SUBSCRIBE to the channels &raftplug:*"},
+        ),
         ("--proto-max-bulk-len 1mb", {"large frames": "XADD of 1638400 bytes"}),
     ],
 )
@@ -109,3 +112,23 @@ def test_writes_take_effect_once_on_a_full_cache(start_server, tmp_path, policy)
             assert client.propose(1, timeout=30) == count
         assert cache.info("stats")["evicted_keys"] > 1000
         assert doctor(url)[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("password", "rights", "advice"),
+    [
+        ("wrong", "~*", "password in FILE"),
+        ("", "~*", "password in FILE"),
+        ("right", "~* -xadd", "grant it"),
+        ("right", "~* -ping", "grant it"),
+        ("right", "~other:*", "~raftplug:*"),
+    ],
+)
+def test_doctor_advises_the_remedy_of_a_refusal(start_server, tmp_path, password, rights, advice):
+    server, file = start_server(), tmp_path / "secret"
+    with redis.Redis.from_url(server.url) as control:
+        control.execute_command("ACL", "SETUSER", "u", "on", ">right", "+@all", *rights.split())
+    file.write_text(password)
+    (tmp_path / "toml").write_text(f'[raftplug]\nredis = "redis://u:${{file:secret}}@127.0.0.1:{server.port}"')
+    done = invoke("doctor", "--json", "--config", str(tmp_path / "toml"))
+    assert advice.replace("FILE", str(file)) in json.loads(done.stdout.splitlines()[-1])["checks"][0]["advice"]

@@ -49,6 +49,7 @@ class Config:
         self._file = file
         self._environ = environ
         self._is_rereading = False
+        self._secret_files: dict[str, None] = {}
         self._logged: deque[str] = deque(maxlen=4)
         self.table = {} if file is None else read_table(file, warn=refuse is not throw, refuse=refuse)
         """The file's table [raftplug]."""
@@ -72,15 +73,17 @@ class Config:
 
     def get(self, name: str) -> Any:
         """The value of an option that it `has`, in the form of the command line; a list for a repeatable option."""
-        found = self._get(name)
-        is_from_files = name in ("redis", "url") and self._spelt(name) not in self._variables
-        return list(map(self._rereadable, found)) if is_from_files else found
+        if name not in ("redis", "url") or self._spelt(name) in self._variables:
+            return self._get(name)
+        self._secret_files = {}
+        return list(map(self._rereadable, self._get(name)))
 
     def _rereadable(self, text: str) -> str:
         if urls.scheme_of(text) not in urls.REDIS_SCHEMES:
             return text
         url = urls.FromFiles(text)
         url.reread, url.accepted = self._reread, {}
+        url.files = " or ".join(self._secret_files) or str(self._file)
         return url
 
     def _reread(self) -> Iterator[str]:
@@ -90,7 +93,7 @@ class Config:
             with self._tolerating():
                 configs.insert(0, Config(self._file, self._environ))
         for config in configs:
-            config.id, config._is_rereading = self.id, True
+            config.id, config._is_rereading, config._secret_files = self.id, True, {}
             with self._tolerating():
                 yield from config._get("redis") if config.has("redis") else ()
 
@@ -104,7 +107,8 @@ class Config:
                 logging.getLogger("raftplug").warning("cannot read the Redis credentials again: %s", error)
 
     def _secret(self, path: str, what: str) -> str:
-        if self._is_rereading and not os.path.isfile(path):  # A pipe would block.
+        self._secret_files[path] = None
+        if self._is_rereading and os.path.exists(path) and not os.path.isfile(path):  # A pipe would block.
             raise InvalidArgument(f"{what} {path} is not a regular file")
         return reading.read_text(path, what, max_bytes=_SECRET_BYTES)
 

@@ -22,7 +22,7 @@ from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, StorageError, TransportError
 from raftplug.storage.owner import refuse_planted
 from raftplug.transport.cluster import transport_url, trust, with_defaults
-from raftplug.urls import REDIS_SCHEMES, each_of, scheme_of
+from raftplug.urls import REDIS_SCHEMES, FromFiles, each_of, scheme_of
 from raftplug.wire.cluster_key import VARIABLE, cluster_keys
 
 _OK: Final = "ok"
@@ -122,7 +122,8 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
                 return
         except (TransportError, InvalidArgument) as error:
             if is_redis:
-                yield _Check("redis", _FAIL, str(error), "start it, or correct --redis: nodes need one working server")
+                usual = "start it, or correct --redis: nodes need one working server"
+                yield _Check("redis", _FAIL, str(error), _remedy(str(error), url, prefix) or usual)
             else:
                 yield _Check("transport", _FAIL, output.with_options(str(error)), "check --url, and what runs there")
             return
@@ -134,6 +135,17 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
     else:
         yield _Check("transport", _OK, seen.get("server") or "reachable")
         yield from (_Check("transport", _WARN, problem) for problem in seen.get("problems", ()))
+
+
+def _remedy(error: str, url: str, prefix: str) -> str | None:
+    """The advice for an error of a server that runs, and that waiting does not end."""
+    from raftplug.transport.redis import errors
+
+    if errors.is_about_credentials(error):
+        return f"correct the user name or password in {url.files if isinstance(url, FromFiles) else 'the URL'}"
+    if errors.is_denied(error):
+        return f"grant it with ACL SETUSER: the user needs the command, and the keys ~{prefix}:*"
+    return None if errors.may_pass(error) else "correct --redis, or the server's configuration"
 
 
 def _key(url: str | None, given: options.KeyOption) -> _Check:
@@ -179,10 +191,11 @@ def _tried(url: str, prefix: str, signed: bool) -> Iterator[_Check]:
     try:
         trial = try_server(url, prefix, signed=signed)
     except TransportError as error:
-        yield _Check("frames", _FAIL, str(error), "nodes need XADD and XREAD BLOCK on a server that accepts writes")
+        usual = "nodes need XADD and XREAD BLOCK on a server that accepts writes"
+        yield _Check("frames", _FAIL, str(error), _remedy(str(error), url, prefix) or usual)
         return
-    if trial.problems:
-        yield _Check("frames", _WARN, "; ".join(trial.problems), "check the server's ACL and limits")
+    if found := "; ".join(trial.problems):
+        yield _Check("frames", _WARN, found, _remedy(found, url, prefix) or "check the server's ACL and limits")
     else:
         yield _Check("frames", _OK, "sent and received")
     for feature, commands, cost in trial.missing:

@@ -75,8 +75,9 @@ def examine(route: Route, streams: Sequence[bytes], unused: bytes, ttl_s: int) -
     return found
 
 
-def missing_commands(route: Route, unused: bytes) -> list[Missing]:
+def missing_commands(route: Route, prefix: str) -> list[Missing]:
     """Try the optional commands on a key that does not exist.  Each gets a connection, since a proxy may close it."""
+    unused = f"{prefix}:{{~check}}:inbox".encode()
 
     def passes(test: Callable[..., bool], *arguments: Any) -> bool:
         try:
@@ -87,7 +88,9 @@ def missing_commands(route: Route, unused: bytes) -> list[Missing]:
     found = []
     for each in (*_OPTIONAL, *(_OF_A_CLUSTER if route.clustered else ())):
         if refused := [text.partition(":")[0] for text in each.commands if not passes(_Examination.permits, text)]:
-            found.append(each._replace(commands=refused))
+            # A server that refuses the command does not say whether it would permit the channel.
+            named = [f"{name} to the channels &{prefix}:*" if name == "SUBSCRIBE" else name for name in refused]
+            found.append(each._replace(commands=named))
     if not passes(_Examination.blocks):
         found.append(Missing("blocking reads", ["XREAD BLOCK"], "every process polls the server without a pause"))
     size = Settings().max_transition_bytes

@@ -158,6 +158,16 @@ def is_refused_login(text: str) -> bool:
     return text.startswith((*refusals, "the server says: "))
 
 
+def is_about_credentials(text: str) -> bool:
+    """Return whether the error with this text is a missing or wrong user name or password."""
+    return any(part in text for part in (_REPLIES["NOAUTH"], _REPLIES["WRONGPASS"], _SENTINEL_AUTH))
+
+
+def is_denied(text: str) -> bool:
+    """Return whether the error with this text is a permission that the user's ACL lacks."""
+    return _REPLIES["NOPERM"].partition("{")[0] in text
+
+
 def is_untrusted(text: str) -> bool:
     """Return whether the error with this text is a failed verification of the server's certificate."""
     return text.startswith(_NOT_TRUSTED)

@@ -20,7 +20,8 @@ _FIRST_PAUSE_S: Final = 0.25
 _LONGEST_PAUSE_S: Final = 5.0
 _REFUSALS_REMEMBERED: Final = 256
 _CREDENTIALS: Final = ("username", "password", "ssl_password")
-_INCOMPLETE: Final = (
+_INCOMPLETE: Final = "the Redis credentials in {files} are empty or missing, so the last ones stay in use"
+_ELSEWHERE: Final = (
     "the configuration no longer has credentials for this Redis server, so the last ones stay in use; "
     "another address needs a restart"
 )
@@ -59,11 +60,11 @@ class Login:
             Lost: connecting failed, or the server at `place` refused these credentials a moment ago.
         """
         accepted = self._accepted[self._part]
-        current = self._reread()
+        current, warning = self._reread()
         was_complete = self._is_complete
         self._is_complete = is_complete = current.keys() >= accepted.keys()  # An empty file must not change the user.
         if was_complete and not is_complete and self._url.source is not None:
-            logging.getLogger("raftplug").warning(_INCOMPLETE)
+            logging.getLogger("raftplug").warning(warning.format(files=self._url.source.files))
         if is_complete and current != accepted:
             try:
                 connection = self._attempt(place, connect, current)
@@ -92,15 +93,19 @@ class Login:
         self._refusals.pop(key, None)
         return connection
 
-    def _reread(self) -> dict[str, Any]:
-        """The credentials that the files have for this server now.  Those for another must not be sent to it."""
-        own = self._url
+    def _reread(self) -> tuple[dict[str, Any], str]:
+        """The credentials that the files have for this server now, and the warning in case they are incomplete.
+
+        Those for another server must not be sent to this one.
+        """
+        own, warning = self._url, _INCOMPLETE
         for text in () if own.source is None else own.source.reread():
             with contextlib.suppress(InvalidArgument):
                 url = parse(text)
                 if _destination(url) == _destination(own) and (url.hosts == own.hosts or {*url.hosts} & {*own.hosts}):
-                    return self._credentials(url)
-        return {}
+                    return self._credentials(url), _INCOMPLETE
+                warning = _ELSEWHERE
+        return {}, warning
 
     def _credentials(self, url: RedisURL) -> dict[str, Any]:
         arguments = getattr(url, self._part)

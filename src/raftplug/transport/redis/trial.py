@@ -64,7 +64,7 @@ def try_server(url: str, prefix: str, *, signed: bool) -> Trial:
             raise TransportError(f"frames take more than {_BLOCK_S / 2:g} s: does the server wake a blocking read?")
         problems = streams.problems()[:_NAMED]
         servers.only_local = servers.is_local and not signed
-        return Trial(problems, missing_commands(servers, f"{prefix}:{{~check}}:inbox".encode()))
+        return Trial(problems, missing_commands(servers, prefix))
 
 
 def _wait(streams: RedisStreams, is_done: Callable[[], bool], failure: str) -> float:
