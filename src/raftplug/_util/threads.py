@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -94,12 +95,18 @@ class _Here(threading.local):
 
 
 here = _Here()
+_greenlets: set[Any] = set()  # The running threads of `start`, if gevent has made them greenlets.
 
 
 def _forked() -> None:
     """In a forked child: the only thread is one of the program."""
     here.is_own, here.may_wait, here.callbacks, here.waiting = False, True, None, None
     here.loans, here.clock = (), REAL
+    if _greenlets:  # Unlike threads they survive a fork, and would go on with the parent's sockets and jobs.
+        gevent = sys.modules["gevent"]
+        for greenlet in _greenlets - {gevent.getcurrent()}:
+            gevent.kill(greenlet)
+        _greenlets.clear()
 
 
 if hasattr(os, "register_at_fork"):
@@ -175,6 +182,8 @@ def start(name: str, target: Callable[..., object], *arguments: Any) -> threadin
     Raises:
         Unavailable: this process can have no more threads.
     """
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        target = partial(_run_as_greenlet, target)
     thread = threading.Thread(target=target, args=arguments, name=name, daemon=True)
     try:
         thread.start()
@@ -184,6 +193,17 @@ def start(name: str, target: Callable[..., object], *arguments: Any) -> threadin
             "threads (ulimit -u, pids.max)"
         ) from None
     return thread
+
+
+def _run_as_greenlet(target: Callable[..., object], *arguments: Any) -> None:
+    gevent = sys.modules["gevent"]
+    _greenlets.add(own := gevent.getcurrent())
+    try:
+        with contextlib.suppress(gevent.GreenletExit):
+            target(*arguments)
+    finally:
+        _greenlets.discard(own)
+        threading.current_thread()  # Registers it again after a fork: an unknown thread ends with a KeyError.
 
 
 async def beside(job: Job) -> None:
@@ -351,7 +371,7 @@ class Worker:
 
     def _run(self) -> None:
         generation = forks.generation
-        while (task := self._jobs.get()) is not None:
+        while (task := self._jobs.get()) is not None and generation == forks.generation:
             job, done = task
             claim = [None]
             self._job = (claim, self._clock.monotonic())

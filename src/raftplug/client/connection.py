@@ -212,6 +212,8 @@ class Runner:
                 self._turn()
                 failures = 0
             except Exception as error:
+                if self._generation != forks.generation:
+                    return  # A greenlet that was due at the fork: the child has closed its copies of the sockets.
                 # A transport may raise anything.  The pending requests end, and the next turn may work.
                 failures += 1
                 if failures == 1:

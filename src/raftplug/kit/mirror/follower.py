@@ -134,8 +134,9 @@ class Follower(Generic[S]):
         self.until = -math.inf
 
     def _run(self) -> None:
+        generation = forks.generation
         try:
-            while True:
+            while generation == forks.generation:
                 self._wake.clear()
                 if isinstance(self._given, Client) and self._given._is_closed():
                     self.end("was closed with its client")
@@ -144,10 +145,11 @@ class Follower(Generic[S]):
                 if (delay := self._step() - self.now()) > 0:
                     self._wake.wait(delay)
         finally:
-            self.end()
-            if wanted := self._wanted.pop(None, None):
-                wanted.set_result(Unavailable(self.ended))
-            self._use(self._given)
+            if generation == forks.generation:  # Else a parent's greenlet ends, and the child goes on with the mirror.
+                self.end()
+                if wanted := self._wanted.pop(None, None):
+                    wanted.set_result(Unavailable(self.ended))
+                self._use(self._given)
 
     def _step(self) -> float:
         """Do what is due, and return the time of the next step."""
