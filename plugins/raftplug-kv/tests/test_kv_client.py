@@ -49,6 +49,14 @@ def test_each_change_has_a_revision_at_which_it_can_be_read(client: Client) -> N
         kv.get(b"a", first)
 
 
+@pytest.mark.parametrize(
+    ("key", "value", "wrong"), [("a", "b", "key"), (1, b"", "key"), (None, b"", "key"), (b"a", "b", "value")]
+)
+def test_put_names_the_argument_that_is_not_bytes(client: Client, key: Any, value: Any, wrong: str) -> None:
+    with pytest.raises(InvalidArgument, match=f"put: {wrong} must be bytes"):
+        KV(client).put(key, value)
+
+
 def test_a_prefix_has_the_keys_that_begin_with_it(client: Client) -> None:
     kv = KV(client)
     for key in (b"p/1", b"p/2", b"p/\xff", b"p0", b"q"):

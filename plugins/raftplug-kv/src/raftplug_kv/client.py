@@ -197,6 +197,8 @@ class _Calls:
             Unavailable, Overloaded: the group cannot be reached; nothing changed.
             OutcomeUnknown: the value may or may not have been stored.
         """
+        if not isinstance(key, (bytes, bytearray, memoryview)):  # The machine would take it for a plain value's put.
+            raise InvalidArgument(f"put: key must be bytes, not {type(key).__name__}")
         return (yield from self._change(put(key, value, lease)))["revision"]  # type: ignore[no-any-return]
 
     def _delete(self, key: bytes, range_end: bytes = b"") -> Steps[int]:
