@@ -9,7 +9,7 @@ from raftplug.ids import Id
 from raftplug.node.announcements import interval_us
 from raftplug.transport.cluster import Cluster
 from raftplug.wire.cluster_key import Key
-from raftplug.wire.directory_record import is_authentic, read_record
+from raftplug.wire.directory_record import read_nodes
 
 _EVERY_US: Final = 250_000
 _REST_US: Final = 2_000_000  # More while the node rests.  The profile of a new outsider ends the rest.
@@ -37,14 +37,10 @@ class Outsiders:
                 id = record.get("id") if isinstance(record, dict) else None
                 if not isinstance(id, (int, str)) or id in but:  # Most records are of peers: do not parse those.
                     continue
-                groups = record.get("groups")
-                if not (isinstance(groups, list) and groups and isinstance(groups[0], str)):
+                if id in before and before[id][0] == record.get("at", 0):
+                    self._found[id] = before[id]
                     continue
-                node = read_record(record, groups[0])
-                if node is None or node.cluster_id != cluster_id:
-                    continue
-                if node.id in before and before[node.id][0] == node.when_ms:
-                    self._found[node.id] = before[node.id]
-                elif is_authentic(record, self._keys):
-                    self._found[node.id] = node.when_ms, now + _RENEWALS * interval_us(len(groups))
+                for node, groups in read_nodes([record], self._keys):
+                    if node.cluster_id == cluster_id:
+                        self._found[id] = node.when_ms, now + _RENEWALS * interval_us(len(groups))
         return [id for id, (_, stale_at) in self._found.items() if now < stale_at and id not in but]
