@@ -147,6 +147,22 @@ def test_a_command_for_one_group_names_the_groups_if_none_is_given(three):
         refused(run(three, f"members {line}"), 1, "--group", "a, b")
 
 
+def test_a_command_waits_its_whole_timeout_for_the_default_group(three):
+    def start_late():
+        three.clock.sleep(5)
+        three.start("n9", peers=["n9"], groups={"default": Ledger})
+
+    three.clock.start("late", start_late)
+    assert "n9" in succeeded(run(three, "members list --timeout 20")).stdout
+
+
+def test_a_moved_group_hides_no_other_refusal(three):
+    three.client("b").change_members("remove", "n3")
+    three.sleep(1)
+    three.nodes["n3"]._loop._refusals.add("a frame whose sequence is far ahead")
+    assert "frames_refused" in three.codes("n3")
+
+
 def test_the_other_groups_are_shown_while_the_first_is_down(six, monkeypatch):
     monkeypatch.setattr("raftplug.cli.status_search.time", six.clock)
     for id in A:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -15,7 +15,7 @@ from click.core import ParameterSource
 from raftplug.cli import options, output
 from raftplug.cli.many_groups import ManyGroups
 from raftplug.cli.member_changes import MemberChanges, Roles
-from raftplug.errors import RaftplugError, Unavailable
+from raftplug.errors import RaftplugError, Unavailable, Unconfirmed
 from raftplug.ids import Id, listed
 
 if TYPE_CHECKING:
@@ -75,19 +75,20 @@ def _guarded(function: _Command) -> _Command:
 
 @contextmanager
 def _connect(target: options.Target, timeout: float) -> Iterator[Client]:
-    """Open a client.  Fails early if no group was named, and the cluster has none with the default name."""
-    with target.connect() as client:
-        try:
-            if click.get_current_context().get_parameter_source("group") is ParameterSource.DEFAULT:
-                client.info(timeout / 10)
-        except Unavailable:
-            groups = [target.group]
+    """Open a client.  If no group was named and the default one never appears, the error names the others."""
+    try:
+        with target.connect() as client:
+            yield client
+    except Unavailable as error:
+        groups = [target.group]
+        is_default = click.get_current_context().get_parameter_source("group") is ParameterSource.DEFAULT
+        if is_default and not isinstance(error, Unconfirmed):
             with suppress(RaftplugError):
                 groups = list(ManyGroups(target.url, target.prefix, target.key, timeout / 10).placement())
-            if target.group not in groups:
-                text = f"no node of group {target.group!r} was found: use --group with one of {listed(groups)}"
-                raise Unavailable(text) from None
-        yield client
+        if target.group in groups:
+            raise
+        text = f"no node of group {target.group!r} was found: use --group with one of {listed(groups)}"
+        raise Unavailable(text) from None
 
 
 def _note_dry_run(dry_run: bool) -> None:
@@ -267,21 +268,26 @@ def recover(id: Id, data_dir: Path, unsafe: bool, as_json: bool) -> None:
       raftplug members recover --id n1 --data-dir n1 --unsafe
     """
     click.echo(_WHAT_IS_LOST.format(id=id, data_dir=data_dir), err=True)
-    from raftplug.node.recovery import recover, survey
+    from raftplug.node.recovery import Scope, recover, survey
 
-    with nullcontext() if unsafe else suppress(RaftplugError):  # The node may still run.
-        scope = survey(data_dir, id)
+    covered: dict[str, Any] = {}
+
+    def announce(scope: Scope) -> None:
+        covered.update(left_out=scope.left_out, was_removed=scope.was_removed)
         if scope.was_removed:
             click.echo(_WAS_REMOVED.format(id=id), err=True)
         if scope.left_out:
             click.echo(_LEFT_OUT.format(id=id, groups=", ".join(scope.left_out)), err=True)
         elif not scope.was_removed:
             click.echo(_REPLACE_OTHERS, err=True)
+
     if not unsafe:
+        with suppress(RaftplugError):  # The node may still run.
+            announce(survey(data_dir, id))
         raise click.UsageError("nothing was changed: pass --unsafe to confirm")
-    groups = recover(data_dir, id)
+    groups = recover(data_dir, id, announce)
     if as_json:
-        output.emit_json({"node": id, "groups": groups, "left_out": scope.left_out, "was_removed": scope.was_removed})
+        output.emit_json({"node": id, "groups": groups, **covered})
     else:
         rows = [
             (each["group"], each["last"], each["term"], ", ".join(map(str, each["voters_before"]))) for each in groups

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -56,12 +56,15 @@ def survey(data_dir: str | os.PathLike[str], id: Id) -> Scope:
         return _scope(storage)
 
 
-def recover(data_dir: str | os.PathLike[str], id: Id) -> list[dict[str, Any]]:
+def recover(
+    data_dir: str | os.PathLike[str], id: Id, announce: Callable[[Scope], None] = lambda _: None
+) -> list[dict[str, Any]]:
     """Make the node of a data directory the only voter of each of its groups.
 
     Args:
         data_dir: the directory; its node must not run.
         id: of the node.
+        announce: called with what the recovery covers, before anything changes.
 
     Returns: for each group {"group", "last", "acknowledged", "term", "voters_before"}: its last index; the last index
     that
@@ -73,7 +76,7 @@ def recover(data_dir: str | os.PathLike[str], id: Id) -> list[dict[str, Any]]:
     """
     with _open(data_dir, id) as storage:
         writes, reports, outcomes = [], [], storage.outcomes()
-        scope = _scope(storage)
+        announce(scope := _scope(storage))
         for group in scope.groups:
             stored = _load(storage, group)
             write, report = sole_voter(storage, group, storage.identity.node, time.time_ns() // 1000)

@@ -13,6 +13,7 @@ _logger = logging.getLogger("raftplug")
 _MOST_REASONS: Final = 100
 _SHOWN_US: Final = 1_000_000 * LASTS_S
 _LATE_US: Final = 5_000_000  # Until the other nodes and the clients know that a group has left this node.
+_NOT_HOSTED: Final = "a message for a group that this node does not host"
 
 
 class Refusals:
@@ -21,7 +22,7 @@ class Refusals:
     Args:
         id: of this node.
         now: the time of the current turn, µs.
-        groups: the groups that the node runs.  Just after one has left, refusals are only counted.
+        groups: the groups that the node runs.  Just after one has left, messages for absent groups are only counted.
 
     Attributes:
         counts: how often frames were refused, by reason.
@@ -42,7 +43,7 @@ class Refusals:
         self.counts[reason] = count = self.counts.get(reason, 0) + 1
         _logger.debug("%s: refused %s (%d times)", self._id, reason, count)
         self._follow_groups()
-        if is_problem and self._now() >= self._quiet_until:
+        if is_problem and not (reason.startswith(_NOT_HOSTED) and self._now() < self._quiet_until):
             if reason not in self._shown_until:
                 _logger.warning("%s: refused %s", self._id, reason)
             self._shown_until[reason] = self._now() + _SHOWN_US
