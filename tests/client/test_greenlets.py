@@ -27,11 +27,11 @@ import gc, os, sys, gevent, greenlet, raftplug, raftplug_kv
 
 def fork(use):
     running = [each for each in gc.get_objects() if type(each) in (gevent.Greenlet, greenlet.greenlet) and each.parent]
-    if not os.fork():
+    if not (child := os.fork()):
         use()
         print(bool(running), sum(map(bool, running)), flush=True)
         os._exit(0)
-    os.waitpid(-1, 0)
+    os.waitpid(child, 0)
     use()
 
 def write():
