@@ -29,6 +29,8 @@ nav:
   - Overview: index.md
   - Tutorial: tutorial.md
   - Replicated classes: replicated.md
+  - One object per key: objects.md
+  - Retries and side effects: side-effects.md
   - Deploying code: deploying-code.md
   - Deployment: deployment.md
   - Operations: operations.md

@@ -18,8 +18,18 @@ if TYPE_CHECKING:
     from raftplug.apply_context import ApplyContext as ApplyContext
     from raftplug.classes.base import Replicated as Replicated
     from raftplug.classes.base import unchecked as unchecked
+    from raftplug.classes.keyed.machine import keyed as keyed
+    from raftplug.classes.keyed.proxies import AsyncObjects as AsyncObjects
+    from raftplug.classes.keyed.proxies import Objects as Objects
+    from raftplug.classes.keyed.proxies import async_objects as async_objects
+    from raftplug.classes.keyed.proxies import objects as objects
+    from raftplug.classes.ledger.workers import AsyncOutbox as AsyncOutbox
+    from raftplug.classes.ledger.workers import Message as Message
+    from raftplug.classes.ledger.workers import Outbox as Outbox
+    from raftplug.classes.ledger.workers import outbox as outbox
     from raftplug.classes.proxies import AsyncProxy as AsyncProxy
     from raftplug.classes.proxies import async_proxy as async_proxy
+    from raftplug.classes.proxies import idempotent as idempotent
     from raftplug.classes.proxies import proxy as proxy
     from raftplug.classes.proxies import wait as wait
     from raftplug.classes.proxies import watch as watch
@@ -48,6 +58,8 @@ if TYPE_CHECKING:
 
 _HOMES = {
     "ApplyContext": "apply_context",
+    "AsyncObjects": "classes.keyed.proxies",
+    "AsyncOutbox": "classes.ledger.workers",
     "AsyncProxy": "classes.proxies",
     "Client": "client.client",
     "Cluster": "transport.cluster",
@@ -55,8 +67,11 @@ _HOMES = {
     "Event": "node.events",
     "Future": "core",
     "Gauge": "gauges",
+    "Message": "classes.ledger.workers",
     "MirroredRead": "kit.mirror.reads",
     "Node": "node.node",
+    "Objects": "classes.keyed.proxies",
+    "Outbox": "classes.ledger.workers",
     "Replica": "replica.little_raft",
     "Replicated": "classes.base",
     "Settings": "settings",
@@ -67,9 +82,14 @@ _HOMES = {
     "TypedClient": "typed.client",
     "Types": "typed.types",
     "Wait": "state_machine",
+    "async_objects": "classes.keyed.proxies",
     "async_proxy": "classes.proxies",
     "hookimpl": "hooks",
+    "idempotent": "classes.proxies",
+    "keyed": "classes.keyed.machine",
     "mirror": "kit.mirror.reads",
+    "objects": "classes.keyed.proxies",
+    "outbox": "classes.ledger.workers",
     "proxy": "classes.proxies",
     "replicated": "replicated_class",
     "unchecked": "classes.base",

@@ -23,7 +23,7 @@ class Adapter:
     """Has the methods of a `StateMachine`.
 
     Attributes:
-        subject: the user's object, which functions that read receive.
+        subject: the user's object.
     """
 
     def __init__(self, subject: Any) -> None:
@@ -37,6 +37,10 @@ class Adapter:
 
     def attach(self) -> None:
         """A replica drives the subject from now on."""
+
+    def view(self) -> Any:
+        """What a function that reads receives."""
+        return self.subject
 
 
 @cache
@@ -56,6 +60,11 @@ def attached(machine: Any) -> Any:
     if issubclass(type(found), Adapter):
         found.attach()
     return found
+
+
+def view_of(machine: Any) -> Any:
+    """What a function that reads receives of a driven machine."""
+    return machine.view() if issubclass(type(machine), Adapter) else machine
 
 
 def subject_of(machine: Any) -> Any:

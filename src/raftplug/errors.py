@@ -11,6 +11,7 @@ RaftplugError
 │   ├── ReadOnlyState           a `Replicated` object was to change outside a replicated call
 │   ├── UpgradePending          a call needs a version of the class that not every member runs yet
 │   ├── TransitionFailed        the state machine raised; that is the transition's result, on every replica
+│   │   ├── IdempotencyConflict … since the key was used with other arguments
 │   │   └── QuotaExceeded       the state would grow beyond its quota; nothing was changed
 │   ├── QueryFailed             the state machine raised while it answered a read
 │   └── SessionExpired          the session is unknown or expired; nothing was executed twice
@@ -55,6 +56,7 @@ __all__ = [
     "DirectoryInUse",
     "DiskFull",
     "Diverged",
+    "IdempotencyConflict",
     "InvalidArgument",
     "InvalidTransition",
     "InvariantViolated",
@@ -161,8 +163,8 @@ class TransitionFailed(_MachineRaised):
 
     def __new__(cls, *args: object, **kwargs: object) -> TransitionFailed:
         # Results travel as kind and message; the kind selects the class, as an errno does for OSError.
-        is_quota = cls is TransitionFailed and args[:1] == ("QuotaExceeded",)
-        return super().__new__(QuotaExceeded if is_quota else cls, *args)
+        named = (QuotaExceeded, IdempotencyConflict) if cls is TransitionFailed else ()
+        return super().__new__(next((each for each in named if args[:1] == (each.__name__,)), cls), *args)
 
 
 class QuotaExceeded(TransitionFailed):
@@ -173,6 +175,17 @@ class QuotaExceeded(TransitionFailed):
 
     def __init__(self, *args: str) -> None:
         super().__init__("QuotaExceeded", args[-1] if args else "")
+        self.args = args
+
+    def __str__(self) -> str:
+        return ": ".join(map(str, self.args))
+
+
+class IdempotencyConflict(TransitionFailed):
+    """An idempotency key was used before with another method or other arguments; nothing was changed."""
+
+    def __init__(self, *args: str) -> None:
+        super().__init__("IdempotencyConflict", args[-1] if args else "")
         self.args = args
 
     def __str__(self) -> str:

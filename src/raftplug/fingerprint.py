@@ -24,9 +24,8 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftplug._util.signatures import closure_of, defaults_of
-from raftplug._util.sources import Namespace, Source, along, loaded, nested, source_of
+from raftplug._util.sources import MUTATORS, Namespace, Source, along, loaded, nested, source_of
 from raftplug.adapters import HOOK, subject_of
-from raftplug.classes.hazards import MUTATORS
 
 STABLE: Final = b"stable\0\0"
 """The id of every machine that declares `stable_transitions`."""

@@ -44,7 +44,7 @@ def read_gauges(machine: Any) -> tuple[list[Gauge], str | None]:
     found: dict[object, Gauge] = {}
     error = None
     try:
-        method = getattr(machine, "state_gauges", tuple)
+        method = getattr(getattr(machine, "_raftplug_machine", machine), "state_gauges", tuple)
         for count, given in enumerate(islice(method(), MAX_GAUGES + 1)):
             if count == MAX_GAUGES:
                 raise InvalidArgument(f"more than {MAX_GAUGES:,} gauges; the rest is omitted")

@@ -20,7 +20,7 @@ from raftplug.classes.current import here
 from raftplug.classes.definition import signature_in
 from raftplug.errors import InvalidArgument, ReadOnlyState
 
-__all__ = ["call_later", "cancel", "monotonic", "now", "random", "serial", "time", "uuid4", "version"]
+__all__ = ["call_later", "cancel", "emit", "key", "monotonic", "now", "random", "serial", "time", "uuid4", "version"]
 
 P = ParamSpec("P")
 
@@ -109,6 +109,26 @@ def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: 
     began_us = 0 if state.is_initializing else _entry("call_later").time_us
     id: int = state.timers.add(began_us + max(1, round(max(0, limit) * 1e6)), name, args, kwargs)
     return id
+
+
+def key() -> str:
+    """Return the key of this object, also in a read; for a single instance, an empty string."""
+    if here.state is not None and here.state.at is None:
+        raise InvalidArgument("logged.key has no value in __init__, which all keys share: call it in the methods")
+    return here.key or ""
+
+
+def emit(message: object) -> str:
+    """Send a value to the workers of `raftplug.outbox` if this call or timer succeeds.  Return the message's id.
+
+    Raises:
+        QuotaExceeded: the unacknowledged messages would exceed the setting `history_bytes`.
+        TooLarge: the message exceeds 1 MiB.
+    """
+    send: Callable[[object], str] | None = _state("emit").emit
+    if send is None:
+        raise InvalidArgument("logged.emit works in replicated methods and timers, not in __init__ or migrate")
+    return send(message)
 
 
 def cancel(timer: int | None) -> bool:

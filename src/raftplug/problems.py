@@ -201,6 +201,14 @@ CODES: Final = {
         "The migration of a `Replicated` class raised, so the group goes on at the earlier version.",
         "Deploy a corrected migrate, or the earlier version.",
     ),
+    "outbox_filling": _Code(
+        "Unacknowledged messages use over half of history_bytes. At that limit, calls that emit one fail.",
+        "Run or repair the workers of `raftplug.outbox`, or raise history_bytes on every node.",
+    ),
+    "timer_failed": _Code(
+        "A timer of a `Replicated` class raised an exception in the last ten minutes, and was dropped.",
+        "See `raftplug.outbox(...).failed_timers()` and the node's log. Correct the method, and set the timer again.",
+    ),
     "unknown": _Code("A problem without a code, as nodes of release 0.1.1 report them.", "See the node's log."),
 }
 

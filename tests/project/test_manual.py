@@ -8,6 +8,7 @@ import textwrap
 import pytest
 
 import raftplug
+from raftplug.testing import VirtualCluster
 from support import servers
 from support.dev import dev
 from support.pages import DOCS, ROOT
@@ -80,6 +81,23 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
     plugin.write_text(edited)
     with dev(tmp_path / "bank-data", env=env) as cluster:
         assert "2 passed" in paste(cluster, "".join(blocks(after, "sh")), tmp_path)
+
+
+def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
+    define, call = blocks((DOCS / "objects.md").read_text(), "python")
+    retry, emit, work = blocks((DOCS / "side-effects.md").read_text(), "python")
+
+    def send_mail(*mail, message_id):
+        raise KeyboardInterrupt(*mail)
+
+    names = {"send_mail": send_mail, "headers": {"Idempotency-Key": "k"}}
+    exec(define.replace("    def count", f"{emit}\n    def count"), names)  # noqa: S102
+    with VirtualCluster(names["raftplug_state_machines"]()["carts"]) as cluster:
+        exec(call + retry + retry, names := {**names, "client": cluster.client})  # noqa: S102
+        names["carts"]["alice"].checkout()
+        with pytest.raises(KeyboardInterrupt, match=r"'alice', {'tea': 2}"):
+            exec(work, names)  # noqa: S102
+    assert capsys.readouterr().out == "0\n['alice']\n"
 
 
 def test_the_page_on_replicated_classes_runs():

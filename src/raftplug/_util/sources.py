@@ -23,6 +23,12 @@ Namespace = dict[str, Any]
 _MOST_READ: Final = 16 << 20
 _MOST_PARSED: Final = 1 << 20
 _sources: dict[str, tuple[Any, Source]] = {}
+MUTATORS: Final = frozenset(
+    {"append", "appendleft", "extend", "extendleft", "insert", "remove", "pop", "popleft", "popitem", "clear", "sort"}
+    | {"reverse", "rotate", "update", "setdefault", "add", "discard", "subtract", "move_to_end", "difference_update"}
+    | {"intersection_update", "symmetric_difference_update", "__setitem__", "__delitem__", "__iadd__", "__ior__"}
+)
+"""The methods that change a built-in container."""
 
 
 class Source:

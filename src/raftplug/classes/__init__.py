@@ -30,4 +30,7 @@ base.py        `Replicated`
 collector.py   keeps garbage collections short beside a large state
 bare.py        classes without the base class
 proxies.py     the caller's side
+store.py       rows in sqlite3, for the two packages below
+keyed/         one object per key
+ledger/        idempotency keys, emitted messages and failed timers
 """

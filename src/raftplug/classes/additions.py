@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Container
 from functools import cache
 from types import SimpleNamespace
@@ -11,14 +10,12 @@ from zlib import crc32
 
 from raftplug.classes.commit import MASK
 from raftplug.classes.containers import tracked_copy
-from raftplug.classes.current import here
+from raftplug.classes.current import here, warn
 from raftplug.classes.records import Record
 from raftplug.classes.scan import Scan
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.shapes import EXTRA, PRIVATE, Shape, is_constant, shape_of
 from raftplug.typed.types import ATOMS, Types
-
-_logger = logging.getLogger("raftplug")
 
 
 class Additions:
@@ -77,6 +74,10 @@ class Additions:
             record._fill_(fields | {name: dict.pop(fields[EXTRA], name) for name in names if name in fields[EXTRA]})
         self._add_private(self._is_pure)
 
+    def clear(self) -> None:
+        """Forget the objects, before those of another snapshot with the same interface."""
+        self._private, self._extended, self._incomplete = [], [], []
+
     def migrated(self) -> None:
         """Within the call that ends an upgrade: add the defaults that need `logged`, unless `migrate` gave a value."""
         lacking: set[str] = set()
@@ -88,7 +89,7 @@ class Additions:
             lacking.update(f"{shape.kind.__name__}.{name}" for name in self._lacks(shape, fields))
         self._add_private(self._is_deterministic)
         if lacking:
-            _logger.warning("migrate left stored objects without the field %s", ", ".join(sorted(lacking)))
+            warn("migrate left stored objects without the field %s", ", ".join(sorted(lacking)))
 
     def _lacks(self, shape: Shape, fields: dict[str, Any]) -> list[str]:
         return [name for name in shape.names if name not in fields and name not in self._had.get(shape.kind, ())]

@@ -46,11 +46,7 @@ class _Meta(ABCMeta):
         safety.check(cls, [*definition.marked(cls), definition.MIGRATE])
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        subject: Any = object.__new__(cls)  # type: ignore[arg-type]
-        machine = ReplicatedMachine.of(subject)
-        object.__setattr__(subject, "_raftplug_machine", machine)
-        machine.start(lambda: subject.__init__(*args, **kwargs))
-        return subject
+        return ReplicatedMachine.around(cls, args, kwargs).subject
 
     @property
     def __signature__(cls) -> inspect.Signature:

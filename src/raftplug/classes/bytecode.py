@@ -15,6 +15,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final, Protocol
 
 from raftplug._util.signatures import closure_of, defaults_of
+from raftplug._util.sources import MUTATORS
 from raftplug.classes import hazards
 from raftplug.classes.set_order import SET, SETTLED, SetOrder, is_unordered
 from raftplug.classes.steps import ATTRIBUTES, COMPREHENSIONS, UNKNOWN, Step, compiled, linked
@@ -156,7 +157,7 @@ class Code:
         if step.opname in ATTRIBUTES and type(first.value) is ModuleType:
             if (name := f"{first.value.__name__}.{step.argval}") in hazards.OF_PROCESS:
                 self._report(name, hazards.ARGUMENT)
-        elif step.opname == "BINARY_OP" and "=" not in step.argrepr and following.argval in hazards.MUTATORS:
+        elif step.opname == "BINARY_OP" and "=" not in step.argrepr and following.argval in MUTATORS:
             self._outside.pop(step.start, None)  # The result is a new object.
 
     def _attribute(self, owner: Step, name: str) -> Any:
@@ -265,7 +266,7 @@ class Code:
             self._report(f"a change of the variable {step.argval}", hazards.IN_STATE)
         elif start in self._outside and start[1] is not None:
             text, value = self._outside[start]
-            is_call = step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in hazards.MUTATORS
+            is_call = step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in MUTATORS
             is_shared = isinstance(value, CONTAINERS)
             if step.opname.startswith("CALL") and not is_shared:
                 del self._outside[start]  # What a function returns may be a part of the state.

@@ -7,6 +7,9 @@ A transition or query is a list: the method's name, then its arguments.  Other c
 
 Two further queries wait.  {"raftplug.wait": [query, digest]} is answered with [digest, answer] once the answer has
 another digest; with None in its place, once the answer is true.  {"raftplug.version": n} waits for that version.
+
+{"raftplug.once": [key, seconds, call]} is a call with an idempotency key.  In a group of keyed objects, each request
+for one object is {"key": key, "call": request}.  The other names below are requests for the group as a whole.
 """
 
 from __future__ import annotations
@@ -15,15 +18,38 @@ import inspect
 from typing import Any, Final
 
 from raftplug._util.foreign import short
+from raftplug.errors import InvalidArgument
 
 CALL: Final = "raftplug.call"
 TYPED: Final = "raftplug.typed"
 VERSION: Final = "raftplug.version"
 WAIT: Final = "raftplug.wait"
+ONCE: Final = "raftplug.once"
+SEALED: Final = "raftplug.sealed"
+RECEIVE: Final = "raftplug.receive"
+ACKNOWLEDGE: Final = "raftplug.acknowledge"
+DEFER: Final = "raftplug.defer"
+READY: Final = "raftplug.ready"
+BACKLOG: Final = "raftplug.backlog"
+FAILED_TIMERS: Final = "raftplug.failed_timers"
+KEYS: Final = "raftplug.keys"
+COUNT: Final = "raftplug.count"
+DELETE: Final = "raftplug.delete"
+MOST_KEYS: Final = 1_000
+LONGEST_KEY: Final = 1_000
+UNKNOWN: Final = "a list is wanted"
+"""How every release begins its error for a request that is no call."""
 MARK: Final = "_raftplug_replicated"
 """The attribute of a marked method; `functools.wraps` passes it on."""
 
 _SCALARS: Final = (type(None), bool, int, float, str, bytes)
+
+
+def checked_key(key: object, what: str = "an object's key") -> str:
+    """The key as an exact str, or InvalidArgument."""
+    if isinstance(key, str) and 0 < len(key) <= LONGEST_KEY and key.encode(errors="replace").decode() == key:
+        return str.__str__(key)
+    raise InvalidArgument(f"{what} must be a str of 1 to {LONGEST_KEY:,} Unicode characters, not {short(key)}")
 
 
 def request_of(name: str, signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -56,7 +82,5 @@ def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple
             case form, [name, list(arguments), dict(keywords)] if form in forms:
                 request = [name, *arguments]
     if type(request) is not list or not request or type(request[0]) is not str or request[0] not in names:
-        raise ValueError(
-            f"a list is wanted: one of {', '.join(sorted(names))}, and its arguments, not {short(request)}"
-        )
+        raise ValueError(f"{UNKNOWN}: one of {', '.join(sorted(names))}, and its arguments, not {short(request)}")
     return request[0], request[1:], keywords

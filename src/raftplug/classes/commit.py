@@ -34,6 +34,7 @@ from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
 
 MASK: Final = (1 << 32) - 1
 MACHINE_TAG: Final = 1
+_OBJECT_BYTES: Final = 16  # What a snapshot adds to the content of an object.
 _AS_THEY_ARE: Final = frozenset({*ATOMS, *SCALARS} - {datetime, time})
 
 
@@ -99,7 +100,7 @@ class Commit:
         self.count = self.detail = 0
         self.types, self.is_legacy = types, False
         self._subject, self._accepts = subject, accepts
-        self._origin = 0
+        self._origin = self._written = 0
         self._twins: dict[int, int] = {}  # By tag, the number of new objects in this entry.
         self._referred = 0  # The origins of the objects in the value that was packed last.
         self._class_sums: dict[type, int] = {}
@@ -122,12 +123,17 @@ class Commit:
         """At the end of the present call, store the second of each pair in place of the first; the key is its id."""
         self._copies.update(pairs)
 
-    def finish(self, log: list[Entry]) -> int:
+    def finish(self, log: list[Entry], admit: Callable[[list[Entry], int], None] | None = None) -> int:
         """Track the new values in a call's changes, and return the checksum.
+
+        Args:
+            log: the changes.
+            admit: sees the finished state, the log, and about how many bytes were written; it raises to refuse them.
 
         Raises:
             InvalidTransition: a value cannot be stored; the caller rolls back.
         """
+        self._written = 0
         try:
             if self.types.hidden or self.hidden_attributes:  # An object that both kinds of places hold is not hidden.
                 self._take([entry for entry in log if not self._is_hidden(entry)], True)
@@ -136,6 +142,8 @@ class Commit:
                 self._take(log, True)
             if self._copies and (len(log) > 1 or isinstance(log[0][0], Spliced)):
                 self._redo_splices(log)
+            if admit is not None:
+                admit(log, self._written)
             checksum = sum(self._sums) & MASK
             self.detail = sum(self._details.values()) if self._details else 0
             while self._finalized:
@@ -197,6 +205,7 @@ class Commit:
                     target._fill_(tracked)
                 change = [place, tracked[place]] if place in tracked else [place]
             data = pack(change)
+            self._written += len(data)
             if tag is not None:
                 if self.known is not None:
                     self._check_known(change)
@@ -343,6 +352,7 @@ class Commit:
                     content = form = self._track_fields(content if type(content) is dict else {**content}, tag)
             made._fill_(content)
             data = self._pack(form)
+            self._written += len(data) + _OBJECT_BYTES
             if tag is not None:
                 if self.known is not None:
                     self._check_known(form)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import threading
+from functools import lru_cache
 from typing import Any, Final
 
 from raftplug.errors import ReadOnlyState
@@ -44,9 +46,13 @@ class Tracked:
 class _Here(threading.local):
     state: Any = None
     """The `State` whose call, constructor or migration runs."""
+    key: str | None = None
+    """That of the keyed object which is loaded, called or read."""
 
 
 here: Final = _Here()
+_warn: Final = logging.getLogger("raftplug").warning
+_warn_once: Final = lru_cache(_warn)
 
 
 def changing(target: Tracked) -> list[Entry]:
@@ -65,6 +71,11 @@ def changing(target: Tracked) -> list[Entry]:
         if (capture := reference()) is not None:
             capture.preserve(target)
     return log
+
+
+def warn(text: str, *values: str) -> None:
+    """Log a warning about a loaded state; for keyed objects, not once for each."""
+    (_warn if here.key is None else _warn_once)(text, *values)
 
 
 def may_change() -> bool:

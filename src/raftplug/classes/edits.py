@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import enum
-import logging
 from collections.abc import Iterable
 from typing import Any
 
 from raftplug.classes.additions import is_pure
+from raftplug.classes.current import warn
 from raftplug.classes.definition import Definition, signature_in
 from raftplug.classes.timers import Timers
 from raftplug.errors import InvalidArgument
 from raftplug.typed.shapes import shape_of
-
-_logger = logging.getLogger("raftplug")
 
 
 def check_interface(kind: type, definition: Definition, attributes: list[str], stored: Any, is_newer: bool) -> None:
@@ -53,9 +51,7 @@ def check_interface(kind: type, definition: Definition, attributes: list[str], s
             )
         changes += [f"{title}.{each}" for each in removed]
     if changes and not is_newer:
-        _logger.warning(
-            "the state has %s, which this code lacks: the stored values are kept, but not updated", ", ".join(changes)
-        )
+        warn("the state has %s, which this code lacks: the stored values are kept, but not updated", ", ".join(changes))
 
 
 def _check_renaming(owner: str, removed: list[str], added: list[str]) -> None:
@@ -82,7 +78,7 @@ def new_timers(kind: type, keys: list[str], had: dict[str, bool] | None, timers:
     if not added or not is_unsure:
         return added
     for name in sorted({key.split()[0] for key in added} - {each[1] for each in timers.pending()}):
-        _logger.warning(
+        warn(
             "__init__ sets the timer %s.%s, which the group may have had already, perhaps under another name: if it is "
             "new, set it in migrate",
             *(kind.__name__, name),
@@ -95,7 +91,7 @@ def withdraw_timers(kind: type, keys: list[str], had: dict[str, bool], table: di
     gone = {name for key in had if not hasattr(kind, name := key.split()[0])} if had.keys() >= {*keys} else set()
     for id, timer in [(id, timer) for id, timer in table.items() if id and timer[1] in gone] if gone else ():
         if not timer[2] and not timer[3]:  # Arguments would be lost.
-            _logger.warning("the timer %s.%s is cancelled, since this code lacks it", kind.__name__, timer[1])
+            warn("the timer %s.%s is cancelled, since this code lacks it", kind.__name__, timer[1])
             dict.pop(table, id)
             had.pop(f"{timer[1]} 1", None)
 
@@ -106,13 +102,18 @@ def held_timers(kind: type, stored: Any, timers: Timers, is_newer: bool) -> list
     return sorted(lacking if stored.get("is_ahead") and not is_newer else lacking.intersection(stored.get("held", ())))
 
 
-def check_timers(kind: type, timers: Iterable[Any]) -> None:
-    """Check that the method of each pending timer still takes its arguments.
+def timer_calls(timers: Iterable[Any]) -> set[tuple[str, int, tuple[str, ...]]]:
+    """Return the method, the number of positional arguments and the keywords of these timers."""
+    return {(each[1], len(each[2]), tuple(dict(each[3]))) for each in timers}
+
+
+def check_timers(kind: type, calls: Iterable[Any]) -> None:
+    """Check that the method of each of these `timer_calls` still takes its arguments.
 
     Raises:
         InvalidArgument: one does not.
     """
-    for name, count, keywords in sorted({(each[1], len(each[2]), tuple(dict(each[3]))) for each in timers}):
+    for name, count, keywords in sorted(calls):
         try:
             signature_in(kind, name).bind(*range(count), **dict.fromkeys(keywords))
         except (AttributeError, TypeError) as error:

@@ -14,6 +14,8 @@ import time
 from collections.abc import Iterator
 from typing import Any, Final
 
+from raftplug._util.sources import MUTATORS
+
 CLOCK: Final = "use raftplug.logged.now() or raftplug.logged.time()"
 RANDOM: Final = "use raftplug.logged.random()"
 ARGUMENT: Final = "do that in the caller, and pass the result as an argument"
@@ -81,13 +83,6 @@ OF_PROCESS: Final = frozenset(
 
 CHANGERS: Final = (setattr, delattr, operator.setitem, operator.delitem, bisect.insort_left, bisect.insort_right)
 """The functions that change their first argument."""
-
-MUTATORS: Final = frozenset(
-    {"append", "appendleft", "extend", "extendleft", "insert", "remove", "pop", "popleft", "popitem", "clear", "sort"}
-    | {"reverse", "rotate", "update", "setdefault", "add", "discard", "subtract", "move_to_end", "difference_update"}
-    | {"intersection_update", "symmetric_difference_update", "__setitem__", "__delitem__", "__iadd__", "__ior__"}
-)
-"""The methods that change a built-in container."""
 
 
 def of_module(name: str) -> str | None:

@@ -11,31 +11,39 @@ from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from copy import deepcopy
 from hashlib import blake2b
+from itertools import chain
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
+from zlib import crc32
 
 from raftplug import codec
 from raftplug._util.foreign import described, log_raised, type_name
 from raftplug._util.libraries import is_library
 from raftplug.adapters import Adapter, MigrationFailed
 from raftplug.apply_context import ApplyContext, Tick
-from raftplug.classes import bare
+from raftplug.arguments import finite
+from raftplug.classes import bare, calls
 from raftplug.classes.calls import CALL, TYPED, call_in
 from raftplug.classes.current import here
 from raftplug.classes.definition import MIGRATE
+from raftplug.classes.ledger.ledger import OTHER, Ledger
+from raftplug.classes.ledger.receipts import digest_of
 from raftplug.classes.sharing import counterparts, replaced
 from raftplug.classes.state import BARE, State
+from raftplug.classes.store import Frames, Store
 from raftplug.constants import LARGEST_RESULT
-from raftplug.errors import InvalidTransition, TooLarge, UpgradePending
+from raftplug.errors import InvalidArgument, InvalidTransition, QuotaExceeded, TooLarge, UpgradePending
 from raftplug.failures import stops
+from raftplug.gauges import Gauge
+from raftplug.problems import Problem
 from raftplug.state_machine import Snapshot, Wait
 from raftplug.typed.exceptions import attach_fields
 from raftplug.typed.types import ATOMS, Types, Undeclared
 
 _logger = logging.getLogger("raftplug.machine")
-_CHANGED: Final = "state"
 _FORMS: Final = (CALL, TYPED)
 _TIMERS_AT_ONCE: Final = 1_000
+_POSTPONED_US: Final = 10_000_000
 _SCALARS: Final = frozenset({*ATOMS, int})
 _SMALL: Final = (type(None), bool, int, float)
 
@@ -52,13 +60,27 @@ class ReplicatedMachine(Adapter):
             All replicas must set it from the same index on, and none may run release 0.3.0 then.
     """
 
+    ALL: Final = "state"
+    """The topic of all reads that wait."""
     state: State
+    _topic: str = ALL  # That of the present object.
+
+    @classmethod
+    def around(cls, kind: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
+        """Make an instance of a `Replicated` class, and return its adapter."""
+        subject: Any = object.__new__(kind)
+        machine = cls.of(subject)
+        object.__setattr__(subject, "_raftplug_machine", machine)
+        machine.start(lambda: subject.__init__(*args, **kwargs))
+        return machine
 
     def start(self, initialize: Callable[[], None]) -> None:
         """Make the initial state."""
         self.is_attached = self.marks_origins = False
         self.state = State(self.subject, initialize)
         self.version = self.state.definition.version + 1
+        self.store = Store()
+        self.ledger = Ledger(self.store, self._count)
         self._local: ApplyContext | None = None
         self._added: set[str] = set()  # The attributes that a state of version BARE lacks.
 
@@ -70,28 +92,74 @@ class ReplicatedMachine(Adapter):
         self.is_attached = True
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
+        if type(transition) is dict and len(transition) == 1 and (self.marks_origins or self.ledger.backlog.limit):
+            result = self.ledger.apply(transition, at)
+            if result is not OTHER:
+                return result
+        return self._route(transition, at)
+
+    def _route(self, transition: Any, at: ApplyContext) -> Any:
+        """Execute a request for one object.  Release 0.3.0 refuses idempotency keys, so they need seals."""
+        match transition:
+            case {calls.ONCE: [key, ttl, call]} if self.marks_origins and self.state.version != BARE:
+                return self._once(calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl"), call, at)
+        return self._apply(transition, at)
+
+    def _once(self, key: str, ttl: float, call: Any, at: ApplyContext) -> Any:
+        def first() -> Any:
+            if 0 < at.max_state_bytes <= self._used():
+                raise QuotaExceeded("no room for an idempotency key: delete data, or raise max_state_bytes")
+            return self._apply(call, at)
+
+        name, args, kwargs = call_in(call, self.state.definition.writes, _FORMS)
+        digest = digest_of(name, self.state.definition.writes[name], args, kwargs)
+        return self.ledger.receipts.once(here.key or "", key, digest, ttl, at, first)
+
+    def _count(self, change: bytes) -> None:
+        """Add a change outside the object to the checksums."""
+        self.state.count(crc32(change))
+
+    def _used(self) -> int:
+        """The bytes that count against the quota."""
+        return self.ledger.receipts.size
+
+    def _emitting(self, at: ApplyContext, atomically: Callable[..., Any], *call: Any) -> Any:
+        """Make a call, and publish its messages if it succeeds."""
+        backlog, self.state.emit = self.ledger.backlog, self._emit
+        try:
+            result = atomically(*call)
+            if backlog.emitted:
+                backlog.publish(at)
+            return result
+        finally:
+            self.state.emit = None
+            backlog.emitted.clear()
+
+    def _emit(self, message: Any) -> str:
+        assert self.state.at is not None
+        return self.ledger.backlog.emit(here.key or "", self.types.encode(message), self.state.at)
+
+    def _apply(self, transition: Any, at: ApplyContext) -> Any:
         state = self.state
         # No leader has logged a time, so none had the base class.
-        if not (at.wall_us or at.has_tick) and state.version != BARE:
+        if not (at.wall_us or at.has_tick) and state.version != BARE and here.key is None:
             self._become_bare(None)
         if state.version == BARE:
             return self._call_bare(transition, state.definition.writes)
-        state.at, state.random, chain = at, None, state.chain
+        state.at, state.random, before = at, None, state.chain
         if self.marks_origins:
             if state.version < state.definition.version:
                 state.keep_early()
             state.enter(at.index)
         try:
             name, args, kwargs = self._call_in(transition, "writes")
-            if state.version < state.definition.version:
-                result = state.before_upgrade(self._execute, name, args, kwargs)
-            else:
-                result = state.atomically(self._execute, name, args, kwargs)
+            atomically = state.before_upgrade if state.version < state.definition.version else state.atomically
+            result = self._emitting(at, atomically, self._execute, name, args, kwargs)
         except Exception as raised:
             attach_fields(raised, state.types)
             raise
-        if state.chain != chain:
-            at.touch(_CHANGED)
+        if state.chain != before:
+            at.touch(self._topic)
         return result
 
     def _call_in(self, request: Any, role: str) -> tuple[str, list[Any], dict[str, Any]]:
@@ -135,16 +203,25 @@ class ReplicatedMachine(Adapter):
         return plain
 
     def query(self, request: Any) -> Any:
+        if type(request) is dict and len(request) == 1:
+            if calls.SEALED in request:
+                return self.marks_origins or Wait(self.ALL, answer=False)
+            if (answer := self.ledger.query(request)) is not OTHER:
+                return answer
+        return self._read(request)
+
+    def _read(self, request: Any) -> Any:
+        """Answer a query of one object."""
         state = self.state
         match request:
             case {"raftplug.version": int(version)}:
-                return state.version >= version or Wait(_CHANGED, answer=False)
+                return state.version >= version or Wait(*self._topics(), answer=False)
             case {"raftplug.wait": [call, None | bytes() as seen]}:
-                answer = self.query(call)
+                answer = ReplicatedMachine._read(self, call)
                 if seen is None:
-                    return answer if self.types.decode(answer) else Wait(_CHANGED, answer=answer)
+                    return answer if self.types.decode(answer) else Wait(*self._topics(), answer=answer)
                 digest = blake2b(codec.encode(answer), digest_size=16).digest()
-                return Wait(_CHANGED) if digest == seen else [digest, answer]
+                return Wait(*self._topics()) if digest == seen else [digest, answer]
         if state.version == BARE:
             return self._call_bare(request, state.definition.reads)
         try:
@@ -154,30 +231,49 @@ class ReplicatedMachine(Adapter):
             attach_fields(raised, state.types)
             raise
 
+    def _topics(self) -> list[str]:
+        return sorted({self.ALL, self._topic})
+
     def due(self) -> int | None:
         first = self.state.timers.first()
-        return None if first is None else first[0]
+        return self.ledger.due(None if first is None else first[0])
 
     def tick(self, at: ApplyContext) -> None:
-        """Call the timers that are due.  One that fails is dropped."""
+        self.ledger.tick(at)
+        self._run_timers(at, _TIMERS_AT_ONCE, None)
+
+    def _run_timers(self, at: ApplyContext, most: int, random: Any) -> int:
+        """Call the timers that are due, and return their number.  One that fails is dropped, unless it lacked room."""
         state = self.state
-        state.at, state.random = at, None
+        state.at, state.random = at, random
         if self.marks_origins and BARE < state.version < state.definition.version:
             state.keep_early()
         state.enter(at.index * self.marks_origins)
-        for _ in range(_TIMERS_AT_ONCE):
+        for count in range(most):
             first = state.timers.first()
             if first is None or first[0] > at.time_us:
-                break
+                return count
             _, name, args, kwargs = state.timers.table[first[1]]
-            state.atomically(state.timers.cancel, first[1])
+            self._unrefused(state.timers.cancel, first[1])
             try:
-                state.atomically(lambda: _bound(self.subject, name)(*args, **dict(kwargs)))  # noqa: B023
+                self._emitting(at, state.atomically, lambda: _bound(self.subject, name)(*args, **dict(kwargs)))  # noqa: B023
             except Exception as raised:
                 if stops(raised) or not self.is_attached:
                     raise
+                if type(raised) is QuotaExceeded and (self.marks_origins or self.ledger.backlog.limit):
+                    self._unrefused(state.timers.set, first[1], (at.time_us + _POSTPONED_US, name, args, kwargs))
+                    continue
                 log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
-            at.touch(_CHANGED)
+                if self.marks_origins:  # Release 0.3.0 could not load the snapshot.
+                    self.ledger.timer_failed(here.key or "", name, raised, at)
+            at.touch(self._topic)
+        return most
+
+    def _unrefused(self, work: Callable[..., Any], *arguments: Any) -> None:
+        """Make a change of raftplug's own, to which no limit applies."""
+        admit, self.state.admit = self.state.admit, None
+        self.state.atomically(work, *arguments)
+        self.state.admit = admit
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the state to the group's version, through all steps or none.
@@ -205,7 +301,7 @@ class ReplicatedMachine(Adapter):
                 f"the migration of {type_name(self)} {step} failed, and changed nothing: {described(raised)} "
                 f"(at {_place(raised, type(self.subject).__module__)})"
             ) from raised
-        at.touch(_CHANGED)
+        at.touch(self._topic)
 
     def effects_for(self, is_sealed: bool) -> Callable[[], int]:
         """Follow the rules of a group with or without seals, and return its checksum of changes."""
@@ -225,13 +321,30 @@ class ReplicatedMachine(Adapter):
         return b"" if self.state.version == BARE else b"%d %d" % (self.state.version, self.state.chain)
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes] | None:
-        return None if self.state.version == BARE else self.state.capture()
+        if self.state.version == BARE:
+            return None
+        if (ledger := self.ledger.plain()) is None:
+            return self.state.capture()
+        return chain(self.store.capture(codec.encode({"ledger": ledger})), self.state.capture())
 
     def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
-        self.state.load(pieces)
+        frames = Frames(pieces)
+        head = {} if frames.head is None else codec.decode(frames.head)
+        if "objects" in head:
+            raise InvalidArgument(f"the state has one object per key: run raftplug.keyed({type_name(self)})")
+        with self.store.loading(frames):
+            self.state.load(frames.rest())
+        self.ledger = Ledger(self.store, self._count, head.get("ledger"))
 
     def state_sizes(self) -> Any:
         return self.subject.state_sizes()
+
+    def state_problems(self) -> Iterator[Problem]:
+        return self.ledger.problems()
+
+    def state_gauges(self) -> Iterator[Gauge]:
+        yield from self.ledger.gauges()
+        yield from getattr(self.subject, "state_gauges", tuple)()
 
     # A state that the class made before it had the base class.
 

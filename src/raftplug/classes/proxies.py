@@ -6,17 +6,18 @@ import inspect
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
-from functools import wraps
+from functools import cache, wraps
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from raftplug import codec
+from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
-from raftplug.arguments import check_consistency, seconds
+from raftplug.arguments import check_consistency, finite, seconds
 from raftplug.classes import bare
 from raftplug.classes.base import Replicated
-from raftplug.classes.calls import CALL, TYPED, VERSION, WAIT, request_of
+from raftplug.classes.calls import CALL, ONCE, SEALED, TYPED, UNKNOWN, VERSION, WAIT, checked_key, request_of
 from raftplug.classes.definition import definition_of
 from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.errors import (
@@ -66,7 +67,7 @@ def proxy(
         InvalidArgument: the class has no replicated method.
     """
     if isinstance(machine, type) and issubclass(machine, Replicated):
-        return cast("T", _Proxy(_Calls(machine, client, timeout, consistency, group), sync))
+        return cast("T", Proxy(Calls(machine, client, timeout, consistency, group), sync))
     if isinstance(machine, Replicated):
         raise InvalidArgument(f"proxy takes the class, not an instance: pass {type(machine).__name__}")
     if not getattr(machine, bare.NAMES, None):
@@ -85,11 +86,19 @@ def async_proxy(
     """Return a proxy of a `Replicated` class whose methods are coroutine functions; the arguments are `proxy`'s."""
     if not (isinstance(machine, type) and issubclass(machine, Replicated)):
         raise InvalidArgument(f"async_proxy needs a subclass of raftplug.Replicated, not {short(machine)}")
-    return AsyncProxy(_Calls(machine, client, timeout, consistency, group), coroutine)
+    return AsyncProxy(Calls(machine, client, timeout, consistency, group), coroutine)
 
 
-class _Calls:
-    """Turns calls into requests."""
+class Calls:
+    """Turns calls into requests.
+
+    Attributes:
+        key: that of the object, in a group of keyed objects.
+        once: the idempotency key of the calls, and its seconds.
+    """
+
+    key: str | None = None
+    once: tuple[str, float] | None = None
 
     def __init__(self, machine: type, client: Any, timeout: Any, consistency: Any, group: str | None) -> None:
         self.machine, self.definition = machine, definition_of(machine)
@@ -97,6 +106,32 @@ class _Calls:
         self.client = TypedClient(self.definition.types, client, group=group)
         self._timeout, self._consistency = seconds(timeout), consistency
         check_consistency(consistency)
+
+    def replace(self, **attributes: Any) -> Calls:
+        """A copy with another `key` or `once`."""
+        other = object.__new__(Calls)
+        vars(other).update(vars(self), **attributes)
+        return other
+
+    def addressed(self, request: Any) -> Any:
+        return request if self.key is None else {"key": self.key, "call": request}
+
+    def propose(self, request: Any) -> Steps[Any]:
+        return self.in_version(lambda left: self.client.proposing(self.addressed(request), left), self._timeout)
+
+    def read(self, request: Any) -> Steps[Any]:
+        request = self.addressed(request)
+        return self.in_version(lambda left: self.client.reading(request, left, self._consistency), self._timeout)
+
+    def wait(self, request: Any, timeout: float | None) -> Steps[Any]:
+        return self.in_version(lambda left: self.client.waiting(self.addressed(request), left), timeout)
+
+    @staticmethod
+    def countdown(timeout: float | None) -> Callable[[], float | None]:
+        """A function that returns the rest of a timeout."""
+        clock = threads.here.clock.boottime
+        began = clock()
+        return lambda: None if timeout is None else max(0.0, began + timeout - clock())
 
     def request(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         signature = self.definition.writes.get(name) or self.definition.reads[name]
@@ -108,26 +143,34 @@ class _Calls:
     def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[Any]:
         request = self.request(name, args, kwargs)
         if name in self.definition.writes:
-            return self.in_version(lambda timeout: self.client.proposing(request, timeout), self._timeout)
-        return self.in_version(lambda timeout: self.client.reading(request, timeout, self._consistency), self._timeout)
+            return self.propose(request if self.once is None else {ONCE: [*self.once, request]})
+        return self.read(request)
 
     def in_version(self, steps: Callable[[float | None], Steps[Any]], timeout: float | None) -> Steps[Any]:
-        """Run a request; if it needs the class's version, once more when that is in effect."""
-        began = time.monotonic()
-
-        def left() -> float | None:
-            return None if timeout is None else max(0.0, began + timeout - time.monotonic())
-
+        """Run a request; if it needs the class's version or raftplug's, once more when that is in effect."""
+        left = self.countdown(timeout)
         try:
             return (yield from steps(timeout))
         except (TransitionFailed, QueryFailed) as error:
             is_ready = False
             if error.kind == UpgradePending.__name__:
                 with suppress(QueryFailed):  # A member without the base class does not know the query.
-                    is_ready = yield from self.client.waiting({VERSION: self.definition.version}, left())
+                    is_ready = yield from self.client.waiting(
+                        self.addressed({VERSION: self.definition.version}), left()
+                    )
+            elif self.once is not None and self.key is None and UNKNOWN in str(error) and ONCE in str(error):
+                is_ready = yield from self._sealing(left)
             if not is_ready:
                 raise
         return (yield from steps(left()))
+
+    def _sealing(self, left: Callable[[], float | None]) -> Steps[bool]:
+        """Wait until the group takes idempotency keys.  No entry of the machine tells, so it asks repeatedly."""
+        with suppress(QueryFailed):
+            while left() != 0:
+                if (yield from self.client.waiting({SEALED: None}, 0.5)):
+                    return True
+        raise Unavailable("idempotency keys work once every member has been running raftplug 0.4 or later")
 
 
 def _is_plain(request: Any) -> bool:
@@ -147,8 +190,15 @@ class _NoAttributes:
         object.__setattr__(self, name, value)
 
 
-class _Proxy(_NoAttributes):
-    def __init__(self, calls: _Calls, form: Callable[..., Any]) -> None:
+@cache
+def _runner(form: Callable[..., Any]) -> Any:
+    return form(Calls.call)
+
+
+class Proxy(_NoAttributes):
+    """Has the methods of a `Replicated` class."""
+
+    def __init__(self, calls: Calls, form: Callable[..., Any]) -> None:
         self._calls, self._form = calls, form
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
@@ -157,10 +207,15 @@ class _Proxy(_NoAttributes):
         if calls is None or signature is None:
             raise _no_method(calls.machine if calls else type(self), name)
 
-        def steps(*args: Any, **kwargs: Any) -> Steps[Any]:
-            return calls.call(name, args, kwargs)  # type: ignore[no-any-return]
+        run = _runner(self._form)
 
-        method: Any = self._form(steps)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return run(calls, name, args, kwargs)
+
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            return await run(calls, name, args, kwargs)
+
+        method: Any = call if self._form is sync else call_async
         own = getattr(calls.machine, name)
         method.__name__, method.__qualname__, method.__doc__ = name, own.__qualname__, own.__doc__
         method.__signature__, method._raftplug_calls = signature, calls
@@ -171,7 +226,7 @@ class _Proxy(_NoAttributes):
         return [*self._calls.definition.writes, *self._calls.definition.reads]
 
 
-class AsyncProxy(_Proxy, Generic[T]):
+class AsyncProxy(Proxy, Generic[T]):
     """The proxy for asyncio: `await stock.add("apples", 3)`.
 
     A type checker cannot turn methods into coroutine functions.  It checks this equivalent form, arguments and result:
@@ -224,16 +279,41 @@ def _no_method(machine: type, name: str) -> AttributeError:
     return AttributeError(f"{machine.__name__} has no method {name!r}, and only methods can be called")
 
 
-def read_of(method: Any, args: tuple[Any, ...]) -> tuple[_Calls, Any]:
+def calls_of(source: object) -> Calls:
+    """The calls of a proxy, or of a group's keyed objects."""
+    calls = getattr(source, "_calls", None)
+    if not isinstance(calls, Calls):
+        raise InvalidArgument(f"expected a proxy of a Replicated class, or its objects, not {short(source)}")
+    return calls
+
+
+def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0) -> T:
+    """Return a proxy whose replicated call takes effect once for this key, whichever process repeats it.
+
+    A repetition returns the first result, or raises the first exception.  With another method or other arguments it
+    raises `IdempotencyConflict`.  Each keyed object has its own keys.
+
+    Args:
+        target: a proxy of a `Replicated` class or of a keyed object, blocking or for asyncio.
+        key: up to 1,000 characters, such as an HTTP request's `Idempotency-Key`; None makes ordinary calls.
+        ttl: the seconds of logged time after the first call for which its outcome is kept.
+    """
+    if not isinstance(target, Proxy):
+        raise InvalidArgument(f"expected a proxy, as in idempotent(carts[name], key).checkout(), not {short(target)}")
+    once = None if key is None else (checked_key(key, "an idempotency key"), finite(ttl, "ttl"))
+    return type(target)(target._calls.replace(once=once), target._form)
+
+
+def read_of(method: Any, args: tuple[Any, ...]) -> tuple[Calls, Any]:
     """The calls of the proxy that a read method belongs to, and the request for these arguments."""
-    calls: _Calls | None = getattr(method, "_raftplug_calls", None)
+    calls: Calls | None = getattr(method, "_raftplug_calls", None)
     if calls is None or method.__name__ not in calls.definition.reads:
         raise InvalidArgument(f"expected a method of a Replicated class's proxy that only reads, not {short(method)}")
     return calls, calls.request(method.__name__, args, {})
 
 
-def _waiting(calls: _Calls, request: Any, seen: bytes | None, timeout: float | None) -> Steps[Any]:
-    return calls.in_version(lambda left: calls.client.waiting({WAIT: [request, seen]}, left), timeout)
+def _waiting(calls: Calls, request: Any, seen: bytes | None, timeout: float | None) -> Steps[Any]:
+    return calls.wait({WAIT: [request, seen]}, timeout)
 
 
 _wait, _wait_async = sync(_waiting), coroutine(_waiting)
@@ -260,7 +340,7 @@ def wait(method: Any, /, *args: *Ts, timeout: float | None = 10.0) -> Any:
 class Changes(Iterator[R], AsyncIterator[R]):
     """The answers of a method that reads, for `for` or `async for`; `watch` makes it."""
 
-    def __init__(self, calls: _Calls, request: Any, timeout: float | None) -> None:
+    def __init__(self, calls: Calls, request: Any, timeout: float | None) -> None:
         self._call, self._timeout, self._seen = (calls, request), timeout, b""
 
     def __next__(self) -> R:

@@ -62,6 +62,12 @@ def _boxed(values: list[Any]) -> list[Any]:
     return [_Boxed(each) if type(each) in _NATIVE else each for each in values]
 
 
+def packed_header(header: dict[str, Any]) -> bytes:
+    """The beginning of a snapshot."""
+    packed: bytes = msgpack.packb(codec.encode({"format": FORMAT, **header}))
+    return packed
+
+
 class Capture:
     """The state at one moment.  Calls go on while another thread takes its bytes: they `preserve` what they change.
 
@@ -71,6 +77,7 @@ class Capture:
         types, factories, constants: what has a name.
         check_key: raises for a value that cannot be a key.
         aside: fields that are written with their objects.
+        is_small: whether the state has few objects.
 
     Attributes:
         is_overtaken: whether a call has begun since the moment.
@@ -86,6 +93,7 @@ class Capture:
         constants: dict[str, Any],
         check_key: Callable[[Any], None],
         aside: Aside,
+        is_small: bool,
     ) -> None:
         self._aside = aside
         self.is_overtaken = self.has_untracked = False
@@ -94,7 +102,7 @@ class Capture:
         self._frozen: list[Any] = []
         self._table: list[Any] = [subject, *roots]
         # By id, in many dicts: growing or freeing a single one would hold the GIL for too long.
-        self._numbers: list[dict[int, int]] = [{} for _ in range(_SHARDS)]
+        self._numbers: list[dict[int, int]] = [{}] * _SHARDS if is_small else [{} for _ in range(_SHARDS)]
         for number, each in enumerate(self._table):
             self._numbers[id(each) % _SHARDS][id(each)] = number
         self._written = 1
@@ -114,10 +122,10 @@ class Capture:
             with self._lock:
                 self._preserved[key] = target, target._content_()
 
-    def parts(self, header: dict[str, Any], done: Callable[[int], None]) -> Iterator[bytes]:
+    def parts(self, header: bytes, done: Callable[[int], object]) -> Iterator[bytes]:
         """The bytes of the snapshot; `done` is called at their end, with the number of objects."""
         pack = msgpack.Packer(default=self._form, strict_types=True).pack
-        part = bytearray(pack(codec.encode({"format": FORMAT, **header})))
+        part = bytearray(header)
         for target in islice(self._table, 1, None):  # It grows meanwhile.
             with self._lock:
                 kept = self._preserved.pop(id(target), None)
@@ -147,7 +155,7 @@ class Capture:
         done(len(self._table))
         if self.has_untracked and self.is_overtaken:
             raise InvalidTransition("untracked objects may have changed meanwhile; the next snapshot pauses the calls")
-        for numbers in self._numbers:
+        for numbers in filter(None, self._numbers):
             numbers.clear()
         yield bytes(part)
 
@@ -223,7 +231,7 @@ class Loader:
         migrates: whether `migrate` follows, which sees no values of early fields.
 
     Attributes:
-        header: what `Capture.parts` was given.
+        header: what `packed_header` was given.
         has_newer_class: whether fields that the snapshot lacks are hidden; they get their defaults in any case.
         additions: gives those defaults.
         aside: the early fields that the objects do not get.
@@ -273,7 +281,7 @@ class Loader:
         data, self._piece = self._piece[:count], self._piece[count:]
         return data
 
-    def load(self, subject: Tracked, roots: list[TrackedDict], grown: Callable[[int], None]) -> int:
+    def load(self, subject: Tracked, roots: list[TrackedDict], grown: Callable[[int], object]) -> int:
         """Fill the empty roots, and return the number of objects; `grown` is told the number on the way."""
         self._table += [subject, *roots]
         for target in islice(self._table, 1, None):  # It grows meanwhile.
@@ -294,6 +302,17 @@ class Loader:
                 self._check_size(target, total // 2 if isinstance(target, dict) else total)
         self.additions.loaded()
         return len(self._table)
+
+    def load_next(self, body: bytes, subject: Tracked, roots: list[TrackedDict]) -> bool:
+        """Load what follows the same header in another snapshot.  Return whether this code has all of its classes."""
+        self._piece, self._built, self._table, self._carried = body, {}, [], []
+        self.additions.clear()
+        self.load(subject, roots, int)
+        return not self._carried
+
+    def close(self) -> None:
+        """Free the unpacker's buffer, which a cycle would keep."""
+        del self._values
 
     def _check_size(self, made: Any, size: int) -> Any:
         if self.aside.names and len(made) < size:

@@ -24,7 +24,7 @@ from raftplug.classes.definition import definition_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.records import Record
 from raftplug.classes.sharing import counterparts
-from raftplug.classes.snapshots import Capture, Loader
+from raftplug.classes.snapshots import Capture, Loader, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
 from raftplug.errors import InvalidArgument, InvalidTransition
 
@@ -62,6 +62,8 @@ class State:
         log: the undo log of the present call; None outside a call.
         at: time and randomness of the present call; None in `__init__`.
         captures: weak references to the snapshots that are being written.
+        admit: for `Commit.finish`.
+        emit: takes a message of the present call, and returns its id; None where there can be none.
     """
 
     interface: dict[str, Any]
@@ -73,6 +75,8 @@ class State:
         self.types = self.definition.types
         self.at: ApplyContext | None = None
         self.random: Any = None
+        self.admit: Callable[[list[Entry], int], None] | None = None
+        self.emit: Callable[[Any], str] | None = None
         self.log: list[Entry] | None = None
         self.captures: list[weakref.ref[Capture]] = []
         self.chain = self.effects = self.changes = 0
@@ -124,18 +128,28 @@ class State:
     @contextmanager
     def replacing(self) -> Iterator[None]:
         """Return to the present state if the block raises.  The block must replace its objects before changing any."""
-        commit, attributes = self._commit, vars(self.subject)
-        own = self.version, self.interface, self.types, self.timers, self._factories, self._noted, self._aside
-        sums = self.chain, self.effects, self.changes
-        committed = commit.attributes, commit.hidden_attributes, commit.types, commit.count
+        parts, chain = self.parts(), self.chain
+        rest = self.effects, self.changes, self._factories, self._noted, self._commit.count
         try:
             yield
         except BaseException:
-            object.__setattr__(self.subject, "__dict__", attributes)
-            self.version, self.interface, self.types, self.timers, self._factories, self._noted, self._aside = own
-            self.chain, self.effects, self.changes = sums
-            commit.attributes, commit.hidden_attributes, commit.types, commit.count = committed
+            self.resume(parts, chain)
+            self.effects, self.changes, self._factories, self._noted, self._commit.count = rest
             raise
+
+    def parts(self) -> tuple[Any, ...]:
+        """What belongs to the present object rather than to its class; calls change the parts in place."""
+        commit = self._commit
+        rules = self.version, self.interface, self.types, self._aside, commit.hidden_attributes, commit.types
+        return vars(self.subject), self.timers, rules
+
+    def resume(self, parts: tuple[Any, ...], chain: int) -> None:
+        """Go on with the object that had these `parts` and this `chain`."""
+        commit = self._commit
+        commit.attributes, self.timers, rules = parts
+        self.version, self.interface, self.types, self._aside, commit.hidden_attributes, commit.types = rules
+        object.__setattr__(self.subject, "__dict__", commit.attributes)
+        self.chain, self.changes = chain, 0
 
     def begin(self, attributes: dict[str, Any], version: int, timers: dict[Any, Any]) -> None:
         """Replace the state by a tracked copy of these attributes and timers."""
@@ -210,20 +224,24 @@ class State:
         outer, here.state, self.log = here.state, self, log
         try:
             result = self._watching_constants(work, arguments) if self._constants.values else work(*arguments)
-            checksum = self._commit.finish(log) if log else 0
+            checksum = self._commit.finish(log, self.admit) if log else 0
         except BaseException:
             roll_back(log)
             raise
         finally:
             here.state, self.log = outer, None
         if checksum:
-            self.chain = (self.chain * _FACTOR + checksum) % _PRIME
-            self.effects = (self.effects + checksum) & MASK
-            self.changes = (self.changes * _FACTOR + checksum + self._commit.detail) % _PRIME_32
+            self.count(checksum, self._commit.detail)
             if self._commit.count - self._noted >= collector.LARGE:
                 self._noted = self._commit.count
                 collector.note(self, self._noted, False)
         return result
+
+    def count(self, checksum: int, detail: int = 0) -> None:
+        """Add a change to the checksums."""
+        self.chain = (self.chain * _FACTOR + checksum) % _PRIME
+        self.effects = (self.effects + checksum) & MASK
+        self.changes = (self.changes * _FACTOR + checksum + detail) % _PRIME_32
 
     def keep_early(self) -> None:
         """Before an entry of a group with seals, while the class has a later version: hide nothing any more."""
@@ -293,14 +311,37 @@ class State:
         finally:
             self._constants.end()
 
-    def capture(self) -> Iterator[bytes]:
-        """The bytes of the present state; any thread may take them while calls go on."""
+    def _capture(self, is_small: bool) -> Capture:
         commit = self._commit
         attributes = {name: each for name, each in vars(self.subject).items() if name not in commit.hidden_attributes}
         roots = [attributes, self.timers.table]
-        capture = Capture(
-            self.subject, roots, commit.types, self._factories, self._frozen, commit.check_key, self._aside
+        return Capture(
+            self.subject, roots, commit.types, self._factories, self._frozen, commit.check_key, self._aside, is_small
         )
+
+    def _header(self) -> bytes:
+        return packed_header({"version": self.version, "chain": self.chain, "interface": self.interface})
+
+    def dump(self) -> bytes:
+        """The bytes of a small state, without their header."""
+        return b"".join(self._capture(True).parts(b"", int))
+
+    def reader(self) -> Callable[[int, bytes], bool]:
+        """A quick `load` for the `chain` and the `dump` of states like this one; it returns False if it cannot."""
+        loader = Loader(iter([self._header()]), self.types, self._factories, self._frozen, self.version, False, False)
+        rules = self.parts()[2]
+
+        def read(chain: int, body: bytes) -> bool:
+            roots = [TrackedDict.empty(_ATTRIBUTES_TAG), TrackedDict.empty(_TIMERS_TAG)]
+            is_whole = loader.load_next(body, self.subject, roots)
+            self.resume((roots[0], Timers(roots[1]), rules), chain)
+            return is_whole
+
+        return read
+
+    def capture(self) -> Iterator[bytes]:
+        """The bytes of the present state; any thread may take them while calls go on."""
+        capture = self._capture(False)
         self.captures = [*self.captures, weakref.ref(capture)]
 
         def done(count: int) -> None:
@@ -313,7 +354,7 @@ class State:
                     type_name(self.subject),
                 )
 
-        parts = capture.parts({"version": self.version, "chain": self.chain, "interface": self.interface}, done)
+        parts = capture.parts(self._header(), done)
         return iter(list(parts)) if self._has_untracked else parts
 
     def load(self, pieces: Iterator[bytes]) -> None:
@@ -364,13 +405,14 @@ class State:
         self._commit.count = self._noted = loader.load(
             self.subject, roots, lambda count: collector.note(self, count, False)
         )
+        loader.close()
         if version == definition.version:
             edits.withdraw_timers(kind, self._initial_timers, stored.get("timers", {}), roots[1])
         self._install(*roots)
         if held := edits.held_timers(kind, stored, self.timers, version < definition.version):
             self.timers = Timers(roots[1], held)
         timers = [each for each in self.timers.pending() if each[1] not in held]
-        edits.check_timers(kind, timers)
+        edits.check_timers(kind, edits.timer_calls(timers))
         unused = {*stored["attributes"], *stored.get("early", ()), *stored.get("unused", ())} - {*self._initial_names}
         loader.check_carried([*timers, *(each for name, each in roots[0].items() if name not in unused)])
         self.version, self.chain, self.interface = version, loader.header["chain"], stored

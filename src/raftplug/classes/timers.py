@@ -22,7 +22,8 @@ class Timers:
     def __init__(self, table: dict[Any, Any], held: Collection[str] = ()) -> None:
         self.table, self.held = table, held
         self._heap: list[tuple[int, int]] = []
-        self._index()
+        if table:
+            self._index()
 
     def _index(self) -> None:
         self._heap = [(timer[0], id) for id, timer in self.table.items() if id != _LAST and timer[1] not in self.held]
@@ -32,9 +33,20 @@ class Timers:
         """Set a timer, within a call; returns its id."""
         id: int = self.table.get(_LAST, 0) + 1
         self.table[_LAST] = id
-        self.table[id] = due_us, name, args, tuple(kwargs.items())
-        heapq.heappush(self._heap, (due_us, id))
+        self.set(id, (due_us, name, args, tuple(kwargs.items())))
         return id
+
+    def set(self, id: int, timer: tuple[Any, ...]) -> None:
+        """Store a timer under its id, within a call."""
+        self.table[id] = timer
+        heapq.heappush(self._heap, (timer[0], id))
+
+    def delay(self, time_us: int) -> None:
+        """Count the timers of `__init__` from this time, outside a call."""
+        if self.table:
+            later = {id: (timer[0] + time_us, *timer[1:]) for id, timer in self.table.items() if id != _LAST}
+            dict.update(self.table, later)
+            self._index()
 
     def cancel(self, id: Any) -> bool:
         """Remove a timer, within a call; returns whether it was pending."""

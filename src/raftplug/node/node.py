@@ -18,7 +18,7 @@ from raftplug._util import forks, threads
 from raftplug._util.foreign import described, notes_of, short, text_of, type_name
 from raftplug._util.reporters import Reporter, collecting
 from raftplug._util.threads import Executor, Worker
-from raftplug.adapters import subject_of
+from raftplug.adapters import view_of
 from raftplug.arguments import check_consistency, seconds
 from raftplug.constants import LINEARIZABLE, NEVER, Consistency
 from raftplug.core import Future, decode, encode, ends_at
@@ -567,7 +567,7 @@ class Node(forks.OfOneProcess):
     ) -> Future:
         """As `read`, but returns a future."""
         encoded = b"" if callable(query) else encode(query)
-        look = (lambda machine: query(subject_of(machine))) if callable(query) else _asking(encoded)
+        look = (lambda machine: query(view_of(machine))) if callable(query) else _asking(encoded)
         if iscoroutinefunction(query):
             raise InvalidArgument("a read function must not be async")
         level = check_consistency(consistency)

@@ -4,7 +4,7 @@ nodes.py            `ThreeNodes`: a whole cluster in the process of a test
 virtual.py          `VirtualCluster`: the same on a virtual clock
 clock.py            that clock, and the threads that run on it
 processes.py        `NodeProcesses`: a cluster whose nodes are processes
-timers.py           `advance`: logged time for a `Replicated` object in a unit test
+timers.py           `advance` and `emitted`: for a `Replicated` object in a unit test
 fixtures.py         pytest fixtures: a cluster on fakeredis
 kits/               what the state machine, transport or service of a plugin must hold
 simulation/         the simulator
@@ -21,15 +21,17 @@ if TYPE_CHECKING:
     from raftplug.testing.processes import NodeProcesses as NodeProcesses
     from raftplug.testing.processes import Process as Process
     from raftplug.testing.timers import advance as advance
+    from raftplug.testing.timers import emitted as emitted
     from raftplug.testing.virtual import VirtualCluster as VirtualCluster
 
-__all__ = ["NodeProcesses", "Process", "ThreeNodes", "VirtualCluster", "advance"]
+__all__ = ["NodeProcesses", "Process", "ThreeNodes", "VirtualCluster", "advance", "emitted"]
 _HOMES = {
     "NodeProcesses": "processes",
     "Process": "processes",
     "ThreeNodes": "nodes",
     "VirtualCluster": "virtual",
     "advance": "timers",
+    "emitted": "timers",
 }
 
 

@@ -1,8 +1,9 @@
-"""`advance`: logged time for a `Replicated` object that no node runs."""
+"""`advance` and `emitted`: logged time and messages of a `Replicated` object that no node runs."""
 
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 from raftplug._util.foreign import short
 from raftplug.adapters import driven
@@ -19,7 +20,19 @@ def advance(subject: Replicated, delay: float | timedelta) -> None:
         subject: an instance of a `Replicated` class that no node runs.
         delay: seconds, or a timedelta.
     """
+    machine = _unattached(subject)
+    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    machine.advance(round(seconds * 1e6))
+
+
+def emitted(subject: Replicated) -> list[Any]:
+    """Remove and return the messages that an object in a unit test has given to `logged.emit`, the oldest first."""
+    machine = _unattached(subject)
+    backlog = machine.ledger.backlog
+    return [machine.types.decode(each[-1]) for each in backlog.peek(backlog.messages) if backlog.acknowledge(each[0])]
+
+
+def _unattached(subject: Replicated) -> Any:
     if not isinstance(subject, Replicated) or driven(subject).is_attached:
         raise InvalidArgument(f"expected a Replicated object that no node runs, not {short(subject)}")
-    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
-    driven(subject).advance(round(seconds * 1e6))
+    return driven(subject)

@@ -35,14 +35,16 @@ class _Read:
         calls, request = read_of(method, args)
         self.client, self.name = calls.target, f"{calls.machine.__name__}.{method.__name__}"
         self._request = codec.decode(codec.encode(request))  # The caller may change its arguments.
-        self._types = calls.definition.types
+        self._types, self._addressed = calls.definition.types, calls.addressed
         self._options = {} if calls.group is None else {"group": calls.group}
         self._max_bytes = whole(max_bytes, "max_bytes", 1, sys.maxsize)
 
     def fetch(self, client: Any, copy: _Result | None, timeout: float) -> _Result:
         copy = copy or _Result(b"", None)
         try:
-            answer = client.read({WAIT: [self._request, copy.digest]}, timeout=timeout, **self._options)
+            answer = client.read(
+                self._addressed({WAIT: [self._request, copy.digest]}), timeout=timeout, **self._options
+            )
         except QueryFailed as error:
             if error.kind == UpgradePending.__name__:
                 raise Unavailable(error.message) from None
@@ -50,7 +52,9 @@ class _Read:
         return copy if answer is None else self.advance(client, copy, answer, timeout)
 
     def wait(self, client: Any, copy: _Result, timeout: float) -> Future:
-        future: Future = client.wait_async({WAIT: [self._request, copy.digest]}, timeout=timeout, **self._options)
+        future: Future = client.wait_async(
+            self._addressed({WAIT: [self._request, copy.digest]}), timeout=timeout, **self._options
+        )
         return future
 
     def advance(self, client: Any, copy: _Result, answer: Any, timeout: float) -> _Result:

@@ -1,0 +1,10 @@
+"""One `Replicated` object per key, on disk.  One instance, the carrier, runs each object in turn.
+
+No outcome depends on the cache: a loaded object is a function of its row, the code and the group's logged upgrades,
+and only a log entry changes a row's content.
+
+editions.py  turns rows into objects and back, and checks edited code against the stored ones
+cache.py     the objects in memory, and when they are written
+machine.py   the adapter that a replica drives, and its factory
+proxies.py   the caller's side
+"""

@@ -1,0 +1,473 @@
+"""`keyed`: the state machine that runs one `Replicated` object per key."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import astuple, dataclass, field
+from hashlib import blake2b
+from pathlib import Path
+from struct import Struct
+from typing import Any, Final
+from zlib import crc32
+
+from raftplug import codec
+from raftplug._util.foreign import described, short, type_name
+from raftplug.adapters import MigrationFailed
+from raftplug.apply_context import ApplyContext, Tick
+from raftplug.arguments import whole
+from raftplug.classes import calls
+from raftplug.classes.base import Replicated
+from raftplug.classes.current import Entry, here
+from raftplug.classes.keyed.cache import Cache, Loaded
+from raftplug.classes.keyed.editions import Editions
+from raftplug.classes.ledger.ledger import Ledger
+from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.store import Frames, Row, Store, Table, opening
+from raftplug.errors import InvalidArgument, LocalFailure, QuotaExceeded, TooLarge
+from raftplug.failures import stops
+from raftplug.fingerprint import code_of
+from raftplug.gauges import Gauge
+from raftplug.problems import Problem
+from raftplug.state_machine import Snapshot
+
+LARGEST_OBJECT: Final = 1 << 20
+_OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
+_PREFIX: Final = Struct("<QI")  # Of a row's body: `chain` and `written`.
+_ROW_BYTES: Final = 32
+_UNMEASURED_BYTES: Final = 128  # An object is measured after changes of so many bytes, and of a quarter of its size.
+_TIMERS_AT_ONCE: Final = 250
+_SWEPT_AT_ONCE: Final = 50
+_BYTES_AT_ONCE: Final = 256 << 10
+_SWEEP_PAUSE_US: Final = 100_000
+_SWEEP_AGAIN_US: Final = 60_000_000
+_FREE_BYTES: Final = 64 << 20
+_FACTOR, _PRIME = 1_000_003, (1 << 61) - 1
+
+
+@dataclass(slots=True)
+class _Group:
+    """The state of a group beside its rows.
+
+    Attributes:
+        version: that of the class which is in effect.
+        code: the id of the last code that was checked against the rows.
+        initial: the edition and the body from which each new object starts.
+        chain: the checksum of all changes.
+        due: no object has an earlier timer.
+        upgrades: the index, the epoch and the tick of each one that some rows may not have had.
+        migrates: whether the class had `migrate` at one of those.
+        sweep_due, swept, failures: when the sweep that converts all rows goes on, its last key, and its failures.
+        failure: the last failed migration of this sweep or the one before.
+    """
+
+    version: int
+    code: bytes
+    initial: list[Any]
+    chain: int = 0
+    objects: int = 0
+    size: int = 0
+    due: int | None = None
+    upgrades: list[list[Any]] = field(default_factory=list)
+    migrates: bool = False
+    sweep_due: int | None = None
+    swept: str = ""
+    failures: int = 0
+    failure: str | None = None
+
+
+class KeyedMachine(ReplicatedMachine):
+    """Puts the object of each request into the carrier, and executes the request as for a single instance."""
+
+    _failure: str | None  # Why the carrier's object could not be migrated.  Such an object is not cached.
+
+    def open(self, directory: Path, options: Mapping[str, int]) -> None:
+        """Begin without objects, after `start`."""
+        self.is_attached = self.marks_origins = True
+        self._directory, self._code = directory, code_of(self).id
+        self._fresh = self.state.parts(), self.state.chain
+        self._cache = Cache(options["cache_objects"], options["cache_bytes"], self._write)
+        self._begin()
+
+    def _begin(self) -> None:
+        self.store = Store(self._directory / "objects.db", self._reset)
+        self.ledger, self._table = Ledger(self.store, self._count), Table(self.store, "objects")
+        self._editions, self._changes = Editions(self.state), 0
+        self._group = _Group(self.state.definition.version, self._code, self._initial())
+        self._cache.clear()
+
+    def _reset(self) -> bool:
+        if shutil.disk_usage(self._directory).free < _FREE_BYTES + self._group.size:
+            return False
+        self.close()
+        self._begin()
+        return True
+
+    def _initial(self) -> list[Any]:
+        self.state.resume(*self._fresh)
+        return [self._editions.current(), _PREFIX.pack(self.state.chain, 0) + self._editions.dump()]
+
+    def close(self) -> None:
+        self.store.close()
+
+    def view(self) -> Any:
+        return self
+
+    # Requests
+
+    def _route(self, transition: Any, at: ApplyContext) -> Any:
+        match transition:
+            case {"key": key, "call": call}:
+                return self._changing(calls.checked_key(key), at, ReplicatedMachine._route, call)
+            case {calls.DELETE: key}:
+                return self._delete(calls.checked_key(key), at)
+        raise self._unaddressed(transition)
+
+    def _read(self, request: Any) -> Any:
+        match request:
+            case {"key": key, "call": call}:
+                try:
+                    self._enter(calls.checked_key(key), 0)
+                    return super()._read(call)
+                finally:
+                    here.key = None
+            case {calls.KEYS: [str(prefix), str(after), limit]}:
+                return self._table.keys(prefix, after, whole(limit, "limit", 1, calls.MOST_KEYS))
+            case {calls.COUNT: None}:
+                return self._group.objects
+        raise self._unaddressed(request)
+
+    def _unaddressed(self, request: Any) -> ValueError:
+        return ValueError(
+            f'this group has one {type_name(self)} per key: use raftplug.objects, or send {{"key": KEY, "call": '
+            f"[METHOD, ARGUMENT, ...]}}, not {short(request)}"
+        )
+
+    def _delete(self, key: str, at: ApplyContext) -> bool:
+        self._cache.remove(key)
+        row = self._table.get(key)
+        if row is not None:
+            self._table.delete(key)
+            self._group.objects -= 1
+            self._group.size -= row.size
+            self._count(key.encode())
+            at.touch("/" + key)
+        return row is not None
+
+    def _count(self, change: bytes) -> None:
+        self._changes = crc32(change, self._changes)
+        self._group.chain = (self._group.chain * _FACTOR + crc32(change) + 1) % _PRIME
+
+    def effects_for(self, is_sealed: bool) -> Callable[[], int]:
+        return self.take_changes
+
+    def take_changes(self) -> int:
+        changes, self._changes = self._changes, 0
+        return changes
+
+    take_effects = take_changes
+
+    def digest(self) -> bytes:
+        return b"%d %d" % (self._group.version, self._group.chain)
+
+    # One object
+
+    def _enter(self, key: str, time_us: int) -> Loaded:
+        """Put an object into the carrier; if it does not exist, one that was made at this time."""
+        here.key, self._topic, self._failure = key, "/" + key, None
+        loaded = self._cache.get(key)
+        if loaded is None:
+            row = self._table.get(key)
+            try:
+                loaded = self._load(key, row, time_us)
+            except Exception as raised:  # As a result, it would depend on this replica's cache.
+                raise LocalFailure(f"the object {short(key)} cannot be loaded: {described(raised)}") from raised
+            if row is not None and self._failure is None:
+                self._cache.add(key, loaded)
+        self.state.resume(loaded.parts, loaded.chain)
+        return loaded
+
+    def _load(self, key: str, row: Row | None, time_us: int) -> Loaded:
+        state, group = self.state, self._group
+        due, edition, size, body = row or (None, group.initial[0], 0, group.initial[1])
+        chain, written = _PREFIX.unpack_from(body)
+        known = self._editions.load(edition, chain, body[_PREFIX.size :])
+        if row is None:
+            state.timers.delay(time_us)
+        try:
+            for upgrade in () if known else group.upgrades:
+                self._migrate(key, *upgrade)
+        except MigrationFailed as error:
+            self._failure = str(error)
+        if state.version < state.definition.version:
+            state.keep_early()
+        return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size, written)
+
+    def _migrate(self, key: str, index: int, epoch: int, time_us: int, wall_us: int, seed: bytes, version: int) -> None:
+        """Upgrade the carrier's object as of the entry at which the group did, whenever it is loaded."""
+        if self.state.version < version - 1:
+            at = ApplyContext()
+            at.index, at.epoch = index, epoch
+            at.set_tick(Tick(time_us, wall_us, blake2b(seed + key.encode(), digest_size=8).digest(), version))
+            super().upgraded(at)
+
+    def _changing(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> Any:
+        """Call `work(self, argument, at)` with an object in the carrier, and keep what it has changed."""
+        state = self.state
+        try:
+            loaded = self._loaded = self._enter(key, at.time_us)
+            size, due, state.admit = loaded.size, loaded.due, self._admit
+            self._room = (at.max_state_bytes or _PRIME) - self._used() + size
+            self._is_changed = False
+            result = work(self, argument, at)
+            if self._is_changed:
+                self._keep(key, loaded, size, due)
+            return result
+        finally:
+            here.key = state.admit = None
+
+    def _admit(self, log: list[Entry], written: int) -> None:
+        """At the end of a call: account for its changes, or refuse them."""
+        loaded = self._loaded
+        size, written, body = loaded.size + written, loaded.written + written, None
+        is_near_limit = size + written > LARGEST_OBJECT or size > self._room
+        if is_near_limit or not loaded.size or (written > _UNMEASURED_BYTES and 4 * written > loaded.size):
+            body = self._editions.dump()
+            size, written = _ROW_BYTES + len(self._topic) + len(body), 0
+            if size > loaded.size and size > LARGEST_OBJECT:
+                raise TooLarge(
+                    f"the object would have {size:,} bytes, and the limit is {LARGEST_OBJECT:,}: spread its data over "
+                    "several keys; nothing was changed"
+                )
+            if size > loaded.size and size > self._room:
+                raise QuotaExceeded("the objects would exceed their quota: delete some, or raise max_state_bytes")
+        loaded.size, loaded.written, loaded.body, self._is_changed = size, written, body, True
+
+    def _keep(self, key: str, loaded: Loaded, size: int, due: int | None) -> None:
+        """The carrier's object has changed; it had this size and this deadline."""
+        state, group = self.state, self._group
+        loaded.chain = state.chain
+        self._count(b"%d %d %b" % (state.chain, state.changes, key.encode()))
+        group.objects += not size
+        group.size += loaded.size - size
+        if state.timers.table and (first := state.timers.first()) is not None:
+            loaded.due = min(first[0], loaded.due or first[0])
+            group.due = min(first[0], group.due or first[0])
+        if size and self._failure is None:
+            self._cache.change(key, loaded, loaded.size - size)
+            if loaded.due != due:
+                self._cache.save(key)
+        else:
+            self._write(key, loaded)
+            if self._failure is None:
+                self._cache.add(key, loaded)
+
+    def _write(self, key: str, loaded: Loaded) -> None:
+        body, loaded.body = loaded.body, None
+        if body is None:
+            self.state.resume(loaded.parts, loaded.chain)
+            try:
+                body = self._editions.dump()
+            except Exception as raised:
+                raise LocalFailure(f"the object {short(key)} cannot be stored: {described(raised)}") from raised
+        self._table.put(key, loaded.due, loaded.edition, loaded.size, _PREFIX.pack(loaded.chain, loaded.written) + body)
+
+    # Timers and upgrades
+
+    def due(self) -> int | None:
+        due, sweep = self._group.due, self._group.sweep_due
+        return self.ledger.due(due if sweep is None else min(sweep, due or sweep))
+
+    def tick(self, at: ApplyContext) -> None:
+        group = self._group
+        self.ledger.tick(at)
+        if group.due is not None and group.due <= at.time_us:
+            timers, size, random = _TIMERS_AT_ONCE, _BYTES_AT_ONCE, at.random()
+            for key in self._table.due(at.time_us, timers):
+                timers -= self._changing(key, at, KeyedMachine._wake, (timers, random))
+                if timers <= 0 or (size := size - self._loaded.size) <= 0:
+                    break
+            group.due = self._table.first_due()
+        if group.sweep_due is not None and group.sweep_due <= at.time_us:
+            self._sweep(at)
+
+    def _wake(self, allowed: tuple[int, Any], at: ApplyContext) -> int:
+        self._loaded.due, self._is_changed = None, True
+        count = self._run_timers(at, *allowed)
+        self._loaded.body = None
+        return count
+
+    def _sweep(self, at: ApplyContext) -> None:
+        """Store the next few objects at the group's version."""
+        group, size = self._group, _BYTES_AT_ONCE
+        group.sweep_due = at.time_us + _SWEEP_PAUSE_US
+        keys = self._table.keys("", group.swept, _SWEPT_AT_ONCE)
+        for group.swept in keys:
+            self._changing(group.swept, at, KeyedMachine._convert, None)
+            if self._failure is not None:
+                group.failures, group.failure = group.failures + 1, f"object {short(group.swept)}: {self._failure}"
+            if (size := size - self._loaded.size) <= 0:
+                return
+        if len(keys) == _SWEPT_AT_ONCE:
+            return
+        if group.failures:
+            group.swept, group.failures, group.sweep_due = "", 0, at.time_us + _SWEEP_AGAIN_US
+        else:
+            group.upgrades, group.migrates, group.sweep_due, group.failure = [], False, None, None
+
+    def _convert(self, _: None, at: ApplyContext) -> None:
+        loaded, self._is_changed = self._loaded, self._failure is None
+        loaded.body = self._editions.dump()
+        loaded.size, loaded.written = _ROW_BYTES + len(self._topic) + len(loaded.body), 0
+
+    def upgraded(self, at: ApplyContext) -> None:
+        """Raise the group's version, unless the migration fails for one of the first objects."""
+        group, state = self._group, self.state
+        if group.version >= at.version - 1:
+            return
+        upgrade: list[Any] = [at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version]
+        self._cache.save_all()
+        self._cache.clear()
+        try:
+            size = _BYTES_AT_ONCE
+            for here.key in self._table.keys("", "", _SWEPT_AT_ONCE):
+                if size > 0:
+                    size -= self._load(here.key, self._table.get(here.key), 0).size
+                    self._migrate(here.key, *upgrade)
+            if at.version == self.version:
+                group.initial = self._initial()
+            else:
+                here.key = ""
+                self._load("", None, 0)
+                self._migrate("", at.index, at.epoch, 0, *upgrade[3:])
+                group.initial = [self._editions.current(), _PREFIX.pack(state.chain, 0) + self._editions.dump()]
+        finally:
+            here.key = None
+        group.version, group.migrates = at.version - 1, group.migrates or state.definition.migrates
+        group.upgrades.append(upgrade)
+        group.sweep_due, group.swept, group.failures = at.time_us + _SWEEP_PAUSE_US, "", 0
+        at.touch(self.ALL)
+
+    # Snapshots
+
+    def _head(self, index: int, term: int) -> bytes:
+        self._cache.save_all()
+        parts = {"objects": [*astuple(self._group)], "editions": self._editions.plain(), "ledger": self.ledger.plain()}
+        return codec.encode({"place": [index, term], **parts})
+
+    def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
+        return self.store.capture(self._head(index, term))
+
+    def checkpoint(self, index: int, term: int, note: bytes) -> None:
+        """Keep the present state in the directory, with a note of the replica's."""
+        self.store.commit(self._head(index, term), note)
+
+    def last_checkpoint(self) -> tuple[bytes, bytes] | None:
+        """Before any other use: the last note, and the bytes with which `load_snapshot` returns to its state."""
+        head, note = self.store.saved()
+        return (note, opening(head)) if head and note else None
+
+    def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
+        frames, before = Frames(pieces), (self._group, self._editions)
+        head = {} if frames.head is None else codec.decode(frames.head)
+        if "objects" not in head:
+            self.set_snapshot(Snapshot(index, term, None))
+        try:
+            with self.store.loading(frames):
+                self._group, self._editions = _Group(*head["objects"]), Editions(self.state, *head["editions"])
+                self._check_code()
+        except BaseException:
+            self._group, self._editions = before
+            raise
+        self.ledger = Ledger(self.store, self._count, head["ledger"])
+        self._cache.clear()
+
+    def set_snapshot(self, snapshot: Snapshot) -> None:
+        raise InvalidArgument("the state is not that of keyed objects: run raftplug.keyed in a new group")
+
+    def _check_code(self) -> None:
+        """Refuse code that cannot load every stored object, without loading all where their editions tell."""
+        group, definition = self._group, self.state.definition
+        if group.migrates and not definition.migrates and group.version <= definition.version:
+            raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
+        if group.code != self._code:
+            samples = self._table.samples()
+            self._editions.keep({*samples, group.initial[0]})
+            if group.version != definition.version:
+                self._check("")
+            for key in self.keys() if self._editions.may_lack() else samples.values():
+                self._check(key)
+            group.code = self._code
+        if group.version == definition.version:
+            group.initial = self._initial()
+
+    def _check(self, key: str) -> None:
+        row, here.key = self._table.get(key), key
+        edition, body = self._group.initial if row is None else (row.tag, row.body)
+        try:
+            self._editions.check(edition, body[_PREFIX.size :])
+        except Exception as raised:
+            if stops(raised) or row is None:
+                raise
+            raise InvalidArgument(f"object {short(key)}: {described(raised)}") from raised
+        finally:
+            here.key = None
+
+    def keys(self) -> Iterator[str]:
+        """All keys, in order."""
+        page = [""]
+        while page := self._table.keys("", page[-1], calls.MOST_KEYS):
+            yield from page
+
+    # Reports
+
+    def _used(self) -> int:
+        return self._group.size + self.ledger.receipts.size
+
+    def state_sizes(self) -> Any:
+        return {"state": self._used(), "history": self.ledger.backlog.size}
+
+    def state_problems(self) -> Iterator[Problem]:
+        yield from super().state_problems()
+        if (failure := self._group.failure) is not None:
+            yield Problem("migration_failed", failure, "Deploy a corrected migrate, or delete the object.")
+
+    def state_gauges(self) -> Iterator[Gauge]:
+        yield Gauge("objects", self._group.objects, help="Keyed objects that exist.")
+        yield Gauge(
+            "objects_migrating", bool(self._group.upgrades), help="1 while objects may have an earlier version."
+        )
+        yield from self.ledger.gauges()
+
+
+class _Factory:
+    def __init__(self, kind: type[Replicated]) -> None:
+        self.kind, self.__name__, self.__doc__ = kind, kind.__name__, kind.__doc__
+
+    def __call__(self, directory: Path, options: Mapping[str, Any]) -> KeyedMachine:
+        machine = KeyedMachine.around(self.kind, (), {})
+        machine.open(Path(directory), self.check_options(options))
+        return machine
+
+    @staticmethod
+    def check_options(options: Mapping[str, Any]) -> dict[str, int]:
+        checked = dict(_OPTIONS)
+        for name, value in options.items():
+            if name not in checked:
+                raise InvalidArgument(f"unknown option {short(name)}: keyed objects have {' and '.join(_OPTIONS)}")
+            checked[name] = whole(int(value) if str(value).isdecimal() else value, name, 1, 1 << 40)
+        return checked
+
+
+def keyed(kind: type[Replicated]) -> Callable[..., Any]:
+    """Return the factory of a state machine that keeps one object of a `Replicated` class per key, on disk.
+
+    Name it in a plugin, or pass it to a `Node`; callers use `raftplug.objects`.  Its options `cache_objects` (10,000)
+    and `cache_bytes` (16 MiB, as stored) bound the objects in memory.
+
+    Raises:
+        InvalidArgument: `kind` is no such class.
+    """
+    if not (isinstance(kind, type) and issubclass(kind, Replicated)):
+        raise InvalidArgument(f"keyed needs a subclass of raftplug.Replicated, not {short(kind)}")
+    return _Factory(kind)

@@ -1,0 +1,7 @@
+"""What the group of a `Replicated` class keeps beside its objects.
+
+receipts.py  the results of calls with idempotency keys
+backlog.py   the messages that calls have emitted
+ledger.py    both, and the timers that failed: their requests, deadlines and reports
+workers.py   the application's side of messages and failed timers
+"""

@@ -1,0 +1,292 @@
+"""`Store`: tables of rows in sqlite3, for the parts of a class's group that are too many to keep as Python objects.
+
+A file is only a faster way to a state that snapshots and the log also hold.  It is committed together with a *head*,
+which describes the rest of that state, and a start uses it only if it is asked for exactly that head.
+
+Its stream is `MAGIC` and frames, each after its length: the head, [table, rows] in msgpack, and an empty one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import cached_property
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from zlib import crc32
+
+import msgpack
+
+from raftplug.errors import LocalFailure, MalformedMessage, OutOfSpace
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
+MAGIC: Final = b"\xc1rows 1\n"
+"""No msgpack value begins like it, so no snapshot of a single object does."""
+_TABLES: Final = ("objects", "receipts", "messages")
+_SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
+    f"CREATE TABLE {each}(key BLOB NOT NULL UNIQUE, due, tag, size, crc, body);"
+    f"CREATE INDEX {each}_due ON {each}(due, key) WHERE due IS NOT NULL;"
+    for each in _TABLES
+)
+_PRAGMAS: Final = "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=67108864;"
+_FRAME_BYTES: Final = 32 << 10
+_FULL: Final = 13  # SQLite's result code.
+
+
+class Row(NamedTuple):
+    """A row without its key.
+
+    Attributes:
+        due: the logged time in µs by which `Table.due` orders it; None to leave it out.
+        tag: a number of the owner's.
+        size: the bytes that it counts for.
+    """
+
+    due: int | None
+    tag: int
+    size: int
+    body: bytes
+
+
+class Frames:
+    """Reads a snapshot that may begin with the stream of a store.
+
+    Attributes:
+        head: that of the stream; None if there is no stream.
+    """
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces, self._buffer = iter(pieces), bytearray()
+        self.head: bytes | None = None
+        if self._fill(len(MAGIC)) and self._buffer.startswith(MAGIC):
+            self._take(len(MAGIC))
+            self.head = self.next()
+
+    def next(self) -> bytes:
+        """The next frame."""
+        return self._take(int.from_bytes(self._take(4)))
+
+    def rest(self) -> Iterator[bytes]:
+        """The bytes that were not read yet."""
+        return chain([bytes(self._buffer)], self._pieces)
+
+    def _fill(self, count: int) -> bool:
+        while len(self._buffer) < count and (piece := next(self._pieces, None)) is not None:
+            self._buffer += piece
+        return len(self._buffer) >= count
+
+    def _take(self, count: int) -> bytes:
+        if not self._fill(count):
+            raise MalformedMessage("the snapshot ends within its rows")
+        data = bytes(self._buffer[:count])
+        del self._buffer[:count]
+        return data
+
+
+class Store:
+    """The tables of one replica.  It is empty unless `loading` is its first use.
+
+    After an error of SQLite, which may have undone earlier changes, every use raises LocalFailure.
+
+    Args:
+        path: the file; None keeps the rows in memory.
+        reset: for `OutOfSpace`.
+    """
+
+    def __init__(self, path: Path | None = None, reset: Callable[[], bool] | None = None) -> None:
+        self._path, self._reset = path, reset
+        self._failure: LocalFailure | None = None
+
+    @cached_property
+    def _db(self) -> Connection:
+        self._discard()
+        db = self._connect()
+        db.executescript(f"BEGIN; {_SCHEMA} COMMIT; BEGIN;")
+        return db
+
+    def _connect(self) -> Connection:
+        import sqlite3  # Some Pythons lack it, and most classes never need it.
+
+        class Closing(sqlite3.Connection):
+            __del__ = sqlite3.Connection.close
+
+        db = Closing(self._path or ":memory:", isolation_level=None, check_same_thread=False)
+        db.executescript(_PRAGMAS)
+        return db
+
+    def _discard(self) -> None:
+        for suffix in ("", "-wal", "-shm") if self._path else ():
+            Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+
+    def run(self, statement: str, *values: Any) -> list[Any]:
+        """Execute a statement, and return its rows."""
+        if self._failure is not None:
+            raise self._failure.with_traceback(None)
+        try:
+            return self._db.execute(statement, values).fetchall()
+        except Exception as error:
+            self.fail(error)
+
+    def fail(self, cause: object) -> NoReturn:
+        """Stop using the rows, and have the next start rebuild them."""
+        text = f"{self._path or 'a table in memory'}: {cause}"
+        if self._reset is not None and getattr(cause, "sqlite_errorcode", 0) == _FULL:
+            self._failure = OutOfSpace(text, self._reset)
+        else:
+            self._failure = LocalFailure(f"{text}; restart this node, which rebuilds it from the snapshot and the log")
+            with suppress(OSError):
+                self._discard()
+        raise self._failure
+
+    def commit(self, head: bytes, note: bytes | None = None) -> None:
+        """Make the present rows those of the file.  A power loss may return it to an earlier commit."""
+        self.run("REPLACE INTO saved(rowid, head, note) VALUES (1, ?, ?)", _sealed(head), note and _sealed(note))
+        self.run("COMMIT")
+        self.run("BEGIN")
+
+    def saved(self) -> tuple[bytes | None, bytes | None]:
+        """Before the first use: the head and the note of the file's last commit, if they are intact."""
+        if self._path is not None and "_db" not in vars(self) and self._path.exists():
+            with suppress(Exception), closing(self._connect()) as db:
+                head, note = db.execute("SELECT head, note FROM saved").fetchone()
+                return _unsealed(head), note and _unsealed(note)
+        return None, None
+
+    def capture(self, head: bytes) -> Iterator[bytes]:
+        """Commit, and return the stream.  Any thread may take it while the rows change."""
+        self.commit(head)
+        reader = self._connect()
+        if self._path is None:
+            self._db.backup(reader)
+        reader.execute("BEGIN")
+        reader.execute("SELECT count(*) FROM saved").fetchall()  # From here on it sees no later commit.
+        return self._stream(head, reader)
+
+    def _stream(self, head: bytes, reader: Connection) -> Iterator[bytes]:
+        yield opening(head)
+        try:
+            for number, table in enumerate(_TABLES):
+                rows, size = [], 0
+                for row in reader.execute(f"SELECT * FROM {table} ORDER BY key"):
+                    if crc32(row[5], crc32(row[0])) != row[4]:
+                        raise ValueError("a row is damaged")
+                    rows.append(row)
+                    if (size := size + len(row[0]) + len(row[5])) >= _FRAME_BYTES:
+                        yield _framed(msgpack.packb([number, rows]))
+                        rows, size = [], 0
+                yield _framed(msgpack.packb([number, rows]))
+        except Exception as error:
+            self.fail(error)
+        finally:
+            reader.close()
+        yield _framed(b"")
+
+    @contextmanager
+    def loading(self, frames: Frames) -> Iterator[None]:
+        """Replace the rows by those of a stream, unless the block raises.  If the file has them, none is read."""
+        if frames.head is None and "_db" not in vars(self):
+            yield
+        elif frames.head is not None and frames.head == self.saved()[0]:
+            self._db = self._connect()
+            self.run("BEGIN")
+            try:
+                yield
+            except BaseException:
+                self.close()
+                raise
+        else:
+            self.run("SAVEPOINT load")
+            try:
+                self._replace(frames)
+                yield
+            except BaseException:
+                self.run("ROLLBACK TO load")
+                self.run("RELEASE load")
+                raise
+            self.commit(frames.head or b"")
+
+    def _replace(self, frames: Frames) -> None:
+        for table in _TABLES:
+            self.run(f"DELETE FROM {table}")
+        while frames.head is not None and (frame := frames.next()):
+            number, rows = msgpack.unpackb(frame)
+            for first in range(0, len(rows), 32):  # Each statement waits for the GIL once.
+                some = rows[first : first + 32]
+                places = ",".join(["(?,?,?,?,?,?)"] * len(some))
+                self.run(f"INSERT INTO {_TABLES[number]} VALUES {places}", *chain.from_iterable(some))
+
+    def close(self) -> None:
+        """Forget the changes since the last commit."""
+        if "_db" in vars(self):
+            vars(self).pop("_db").close()
+
+
+class Table:
+    """One table of a store.  Keys are ordered by their UTF-8 bytes."""
+
+    def __init__(self, store: Store, name: str) -> None:
+        self._run, self._fail, self._name = store.run, store.fail, name
+        self._select = f"SELECT due, tag, size, body, crc FROM {name} WHERE key = ?"
+        self._upsert = (
+            f"INSERT INTO {name} VALUES (?,?,?,?,?,?) ON CONFLICT(key) DO UPDATE "
+            "SET (due, tag, size, crc, body) = (excluded.due, excluded.tag, excluded.size, excluded.crc, excluded.body)"
+        )
+
+    def get(self, key: str) -> Row | None:
+        name = key.encode()
+        for found in self._run(self._select, name):
+            if type(found[3]) is not bytes or crc32(found[3], crc32(name)) != found[4]:
+                self._fail("a row is damaged")
+            return tuple.__new__(Row, found[:4])
+        return None
+
+    def put(self, key: str, due: int | None, tag: int, size: int, body: bytes) -> None:
+        name = key.encode()
+        self._run(self._upsert, name, due, tag, size, crc32(body, crc32(name)), body)
+
+    def delete(self, key: str) -> None:
+        self._run(f"DELETE FROM {self._name} WHERE key = ?", key.encode())
+
+    def keys(self, prefix: str, after: str, limit: int) -> list[str]:
+        """The first keys with a prefix that follow `after`."""
+        least, end = max(prefix.encode(), after.encode() + b"\0"), prefix.encode() + b"\xff"
+        found = self._run(
+            f"SELECT key FROM {self._name} WHERE key >= ? AND key < ? ORDER BY key LIMIT ?", least, end, limit
+        )
+        return [key.decode() for (key,) in found]
+
+    def due(self, time_us: int, limit: int) -> list[str]:
+        """The keys of the first rows that are due by then."""
+        found = self._run(f"SELECT key FROM {self._name} WHERE due <= ? ORDER BY due, key LIMIT ?", time_us, limit)
+        return [key.decode() for (key,) in found]
+
+    def first_due(self) -> int | None:
+        first: int | None = self._run(f"SELECT min(due) FROM {self._name} WHERE due IS NOT NULL")[0][0]
+        return first
+
+    def samples(self) -> dict[int, str]:
+        """By each tag in use, the key of a row that has it."""
+        tags = [tag for (tag,) in self._run(f"SELECT DISTINCT tag FROM {self._name}")]
+        return {
+            tag: self._run(f"SELECT key FROM {self._name} WHERE tag = ? LIMIT 1", tag)[0][0].decode() for tag in tags
+        }
+
+
+def opening(head: bytes) -> bytes:
+    """The beginning of a stream, which is all that a store needs whose file has this head."""
+    return MAGIC + _framed(head)
+
+
+def _framed(data: bytes) -> bytes:
+    return len(data).to_bytes(4) + data
+
+
+def _sealed(data: bytes) -> bytes:
+    return crc32(data).to_bytes(4) + data
+
+
+def _unsealed(data: bytes) -> bytes | None:
+    return data[4:] if _sealed(data[4:]) == data else None

@@ -1,0 +1,303 @@
+"""One object per key: on disk, whatever the cache, through edits and upgrades."""
+
+import enum
+import sqlite3
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import raftplug
+from raftplug import errors, logged
+from raftplug.adapters import MigrationFailed
+from raftplug.classes import calls
+from raftplug.testing import VirtualCluster
+from support.carts import Cart, Cart2, Driven, Empty
+
+KEYS = st.sampled_from("abcd")
+CALLS = st.one_of(
+    st.tuples(st.just("add"), st.sampled_from(["tea", "milk" * 20]), st.integers(-2, 3)),
+    st.tuples(st.just("annotate"), st.just("bad"), st.sampled_from([0, 1, 30, 200])),
+    st.tuples(st.just("checkout_in"), st.integers(0, 5)),
+    st.just(("checkout",)),
+)
+STEPS = st.one_of(
+    *[st.builds(lambda key, call: ("call", key, *call), KEYS, CALLS) for _ in range(5)],
+    st.builds(lambda key, call: ("apply", {"key": key, "call": {calls.ONCE: ["k", 2, [*call]]}}), KEYS, CALLS),
+    st.builds(lambda key: ("apply", {calls.DELETE: key}), KEYS),
+    st.tuples(st.just("read"), KEYS, st.just("whole")),
+    st.tuples(st.just("sleep"), st.sampled_from([0.05, 2, 70])),
+    st.sampled_from([("apply", {calls.RECEIVE: 1}), ("restart", Cart2), ("upgrade",)]),
+)
+LOCAL = st.sampled_from([(), (), (), ("snapshot",), ("restart",), ("read", "a", "whole"), ("read", "b", "whole")])
+
+
+@pytest.fixture
+def carts(tmp_path):
+    return Driven(Cart, tmp_path)
+
+
+@given(st.lists(st.tuples(STEPS, LOCAL), min_size=15, max_size=50), st.sampled_from([0, 1_200]))
+def test_caches_of_1_and_of_10_000_objects_give_equal_results(steps, quota):
+    """Only the replica with the small cache also reads, makes snapshots and restarts on its own."""
+
+    def observed(driven, step):
+        driven.at.max_state_bytes = quota
+        outcome, machine = driven.outcome(*step), driven.machine
+        effects = machine.take_changes(), driven.at.take_touched(), machine.digest()
+        return outcome, effects, machine.due(), machine.state_sizes(), list(machine.keys())
+
+    with tempfile.TemporaryDirectory() as directory:
+        small, large = (Driven(Cart, Path(directory, str(most)), cache_objects=most) for most in (1, 10_000))
+        for step, local in [*steps, *((("read", key, "whole"), ()) for key in "abcd")]:
+            assert observed(small, step) == observed(large, step)
+            if local:
+                getattr(small, local[0])(*local[1:])
+
+
+def test_objects_have_their_own_calls_timers_and_watches():
+    with VirtualCluster(raftplug.keyed(Cart)) as cluster:
+        carts = raftplug.objects(Cart, cluster.client)
+        assert [carts[key].add("tea", 2) for key in ("alice", "alice", "bob")] == [2, 4, 2]
+        with pytest.raises(Empty) as caught:
+            carts["carol"].checkout()
+        assert caught.value.owner == carts["carol"].whole()["key"] == "carol"
+        assert (list(carts), carts.count(), "bob" in carts, "bo" in carts) == (["alice", "bob"], 2, True, False)
+        changes = {key: raftplug.watch(carts[key].count, "tea", timeout=2) for key in carts}
+        assert [*map(next, changes.values())] == [4, 2]
+        carts["alice"].checkout_in(1)
+        carts["bob"].checkout_in(20)
+        assert [*map(list, changes.values())] == [[0], []]
+        cluster.client.snapshot()
+        cluster.kill(leader := cluster.leader())
+        cluster.restart(leader)
+        del carts["bob"]
+        assert next(changes["bob"]) == 0
+        cluster.sleep(30)
+        assert (raftplug.outbox(carts).backlog().messages, carts.delete("bob")) == (1, False)
+        with pytest.raises(errors.TransitionFailed, match=r"use raftplug\.objects"):
+            raftplug.proxy(Cart, cluster.client).add("tea")
+
+        async def main():
+            carts = raftplug.async_objects(Cart, cluster.client)
+            assert await carts["dan"](Cart.add, "tea") == await raftplug.wait(carts["dan"].count, "tea") == 1
+            with await raftplug.mirror(carts["dan"].count, "tea") as mirror:
+                return [key async for key in carts], mirror.value
+
+        assert cluster.run(main()) == (["alice", "dan"], 1)
+
+
+def test_keys_are_listed_in_pages_by_prefix(carts):
+    keys = ["a", "a\0", "a%", "a/1", "a/2", "a/\U0010ffff", "a0", "é"]
+    for key in reversed(keys):
+        carts.call(key, "add", "tea")
+    for page, found in [(["", "", 9], keys), (["", "a", 2], keys[1:3]), (["a/", "a/1", 9], keys[4:6])]:
+        assert carts.machine.query({calls.KEYS: page}) == found
+
+
+@pytest.mark.parametrize("key", ["", 7, b"a", "x" * 1001, "\ud800"], ids=range(5))
+def test_an_invalid_key_is_refused(carts, key):
+    with pytest.raises(errors.InvalidArgument, match="must be a str"):
+        carts.call(key, "add", "tea")
+
+
+def test_a_write_wakes_only_the_watchers_of_its_key(carts):
+    waits = {key: carts.machine.query({"key": key, "call": {calls.WAIT: [["count", "tea"], None]}}) for key in "ab"}
+    carts.call("a", "add", "tea")
+    touched = carts.at.take_touched().keys()
+    assert [key for key, wait in waits.items() if touched & {*wait.topics}] == ["a"]
+
+
+@pytest.mark.parametrize(("quota", "error"), [(0, errors.TooLarge), (10_000, errors.QuotaExceeded)])
+def test_a_call_beyond_a_limit_changes_nothing(carts, quota, error):
+    carts.at.max_state_bytes = quota
+    for name in ("tea", "milk"):
+        carts.call("a", "add", name)
+    before = repr(carts.read("a", "whole")), carts.snapshot()[1:], carts.machine.digest()
+    for key in "ab":
+        with pytest.raises(error):
+            carts.call(key, "annotate", "x", quota or 1 << 20)
+    assert (repr(carts.read("a", "whole")), carts.snapshot()[1:], carts.machine.digest()) == before
+
+
+def test_objects_over_their_quota_can_shrink(carts):
+    carts.call("a", "annotate", "x", 50_000)
+    carts.at.max_state_bytes = 10_000
+    assert carts.outcome("call", "b", "add", "tea")[0] == "QuotaExceeded"
+    carts.call("a", "annotate", "x", 20_000)
+    carts.call("a", "annotate", "")
+    assert carts.call("b", "add", "tea") == 1
+
+
+def test_an_object_cannot_call_another_one():
+    class Caller(Cart):
+        @raftplug.replicated
+        @raftplug.unchecked
+        def give(self, other):
+            self.add("tea")
+            callers[other].add("tea")
+
+    with VirtualCluster(raftplug.keyed(Caller)) as cluster:
+        callers = raftplug.objects(Caller, cluster.client)
+        with pytest.raises(errors.TransitionFailed, match="cannot call another one"):
+            callers["a"].give("b")
+        assert callers.count() == 0
+
+
+def test_timers_that_fall_due_together_run_once_each_with_different_ids(carts):
+    keys = [*map(str, range(600))]
+    for key in keys:
+        carts.call(key, "add", "tea")
+        carts.call(key, "checkout_in", 5)
+    carts.restart()
+    carts.sleep(5)
+    assert len({id for key in keys for id in carts.read(key, "whole")["ids"]}) == len(keys)
+    assert carts.machine.due() is None
+
+
+def test_the_timers_of_init_count_from_the_creation(tmp_path):
+    class Expiring(Cart):
+        def __init__(self):
+            super().__init__()
+            logged.call_later(10, self.checkout)
+
+    carts = Driven(Expiring, tmp_path)
+    carts.sleep(100)
+    carts.call("a", "add", "tea")
+    assert carts.machine.due() == 110 * 10**6
+
+
+def test_a_start_reads_no_rows_that_its_file_has_and_forgets_later_changes(carts):
+    carts.call("a", "add", "tea")
+    pieces = carts.snapshot()
+    carts.call("b", "add", "tea")
+    carts.restart(pieces=pieces[:1])
+    assert list(carts.machine.keys()) == ["a"]
+    carts.call("c", "add", "tea")
+    carts.snapshot()
+    carts.restart(pieces=[bytes([each]) for each in b"".join(pieces)])
+    assert list(carts.machine.keys()) == ["a"]
+    carts.machine.close()
+    assert list(carts.make(Cart).keys()) == []
+
+
+def test_a_snapshot_has_no_later_change(carts):
+    carts.call("a", "add", "tea")
+    stream = carts.machine.stream_snapshot(1, 1)
+    carts.call("a", "add", "tea")
+    carts.snapshot()
+    carts.restart(pieces=list(stream))
+    assert carts.read("a", "count", "tea") == 1
+
+
+@pytest.mark.parametrize("use", [("call", "a", "add", "tea"), ("snapshot",)])
+def test_a_damaged_row_stops_the_replica_and_a_restart_repairs_it(carts, tmp_path, use):
+    carts.call("a", "add", "tea")
+    carts.restart(pieces=(pieces := carts.snapshot()))
+    with closing(sqlite3.connect(tmp_path / "objects.db")) as db, db:
+        db.execute("UPDATE objects SET body = ?", [b"damaged"])
+    with pytest.raises(errors.LocalFailure, match="restart this node"):
+        carts.outcome(*use)
+    carts.restart(pieces=pieces)
+    assert carts.read("a", "count", "tea") == 1
+
+
+def test_after_a_full_disk_nothing_is_stored_until_a_reset(carts):
+    carts.call("a", "add", "tea")
+    pieces = carts.snapshot()
+    carts.machine.store.run("PRAGMA max_page_count = 1")
+    for times in (100_000, 1):
+        with pytest.raises(errors.OutOfSpace) as caught:
+            carts.call("b", "annotate", "x", times)
+    assert caught.value.reset()
+    carts.machine.load_snapshot(1, 1, iter(pieces))
+    assert (carts.call("a", "add", "tea"), carts.machine.query({calls.COUNT: None})) == (2, 1)
+
+
+def test_a_read_a_call_and_the_sweep_see_the_same_migration(carts):
+    carts.call("a", "add", "tea", 2)
+    carts.restart(Cart2)
+    carts.call("b", "add", "tea", 3)
+    carts.restart(Cart)  # A rollback, with an object that the later code has made.
+    carts.call("b", "add", "tea")
+    carts.restart(Cart2)
+    carts.upgrade()
+    seen = [carts.read(key, "whole") for key in "abc"]
+    assert [each["total"] for each in seen] == [2, 4, None]
+    assert seen[0]["mark"] != seen[1]["mark"]
+    carts.restart()
+    carts.call("a", "add", "tea", 0)
+    carts.sleep(1)
+    carts.restart(type("Cart", (Cart2,), {"migrate": None}))
+    assert [carts.read(key, "whole") for key in "abc"] == seen
+
+
+def test_migrate_stays_until_the_sweep_has_ended(carts):
+    carts.call("a", "add", "tea")
+    carts.restart(Cart2)
+    carts.upgrade()
+    with pytest.raises(errors.InvalidArgument, match="not migrated yet"):
+        carts.restart(type("Cart", (Cart2,), {"migrate": None}))
+
+
+def test_a_migration_that_fails_for_the_first_objects_can_be_rolled_back(carts):
+    carts.call("a", "annotate", "bad")
+    carts.restart(Cart2)
+    with pytest.raises(MigrationFailed, match="a bad note"):
+        carts.upgrade()
+    carts.restart(Cart)
+    assert carts.call("a", "add", "tea") == 1
+
+
+def test_an_object_whose_migration_fails_goes_on_at_its_version(carts):
+    for key in range(60):
+        carts.call(str(key), "add", "tea")
+    carts.call("z", "annotate", "bad")
+    carts.restart(Cart2)
+    carts.upgrade()
+    carts.sleep(1)
+    assert [(each.code, "'z'" in each) for each in carts.machine.state_problems()] == [("migration_failed", True)]
+    assert [carts.call("z", "add", "milk") for _ in "12"] == [1, 2]
+    carts.call("z", "annotate", "good")
+    assert carts.read("z", "whole")["total"] == 2
+    carts.sleep(70)
+    assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
+
+
+def lamp(colors="RED BLUE", name="color", timer="_off"):
+    color = enum.Enum("Color", colors)
+
+    def paint(self, given):
+        setattr(self, name, color[given])
+        if given == "BLUE":
+            logged.call_later(9, getattr(self, timer))
+
+    members = {"__init__": lambda self: setattr(self, name, None), timer: lambda self: None}
+    members |= {"paint": raftplug.replicated(paint), "code_version": colors + name + timer}
+    return type("Lamp", (raftplug.Replicated,), {**members, "types": raftplug.Types(color)})
+
+
+@pytest.mark.parametrize(
+    ("edit", "text"), [({"colors": "RED"}, "Color.BLUE"), ({"name": "hue"}, "hue"), ({"timer": "_end"}, "_off")]
+)
+def test_code_that_cannot_load_one_cold_object_is_refused_at_the_start(tmp_path, edit, text):
+    lamps, other = Driven(lamp(), tmp_path / "1"), Driven(lamp(**edit), tmp_path / "2")
+    for key, color in zip("abc", ["RED", "BLUE", "RED"], strict=True):
+        lamps.call(key, "paint", color)
+    other.call("own", "paint", "RED")
+    with pytest.raises(errors.InvalidArgument, match=text):
+        other.machine.load_snapshot(3, 1, iter(lamps.snapshot()))
+    assert list(other.machine.keys()) == ["own"]
+    for key in "abc" if "name" in edit else "b":
+        lamps.apply({calls.DELETE: key})
+    lamps.restart(lamp(**edit))
+
+
+def test_one_instance_and_keyed_objects_refuse_each_other_s_state(carts):
+    single = Driven(Cart)
+    for one, other in [(single, carts), (carts, single)]:
+        with pytest.raises(errors.InvalidArgument, match=r"raftplug\.keyed"):
+            one.machine.load_snapshot(1, 1, iter(other.snapshot()))

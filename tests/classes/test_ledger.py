@@ -1,0 +1,134 @@
+"""Idempotency keys, emitted messages and failed timers, of one instance and of keyed objects."""
+
+import pytest
+
+import raftplug
+from raftplug import errors
+from raftplug.classes import calls
+from raftplug.gauges import read_gauges
+from raftplug.testing import VirtualCluster, emitted
+from support.carts import Cart, Driven, Empty, Line
+
+
+@pytest.fixture(params=["", "alice"], ids=["single", "keyed"])
+def key(request):
+    return request.param
+
+
+@pytest.fixture
+def driven(key, tmp_path):
+    return Driven(Cart, tmp_path if key else None)
+
+
+@pytest.fixture
+def group(key):
+    with VirtualCluster(raftplug.keyed(Cart) if key else Cart) as cluster:
+        source = (raftplug.objects if key else raftplug.proxy)(Cart, cluster.client)
+        yield cluster, source[key] if key else source, raftplug.outbox(source, lease=20)
+
+
+def restart_all(cluster):
+    cluster.client.snapshot()
+    for id in list(cluster.nodes):
+        cluster.kill(id)
+        cluster.restart(id)
+
+
+def once(driven, key, *call, owner="a"):
+    return driven.outcome("apply", driven.addressed(owner, {calls.ONCE: [key, 60, [*call]]}))
+
+
+def test_a_repeated_key_gives_the_first_outcome_for_its_time(group, key):
+    cluster, cart, _ = group
+    for _ in range(2):
+        with pytest.raises(Empty) as caught:
+            raftplug.idempotent(cart, "failed").checkout()
+        assert caught.value.owner == key
+        assert raftplug.idempotent(cart, "k", ttl=60).add("tea") == 1
+        assert raftplug.idempotent(cart, "k").add(count=1, name="tea") == 1
+        with pytest.raises(errors.IdempotencyConflict):
+            raftplug.idempotent(cart, "k").add("tea", 2)
+        restart_all(cluster)
+    cluster.sleep(61)
+    assert raftplug.idempotent(cart, "k").add("tea", 2) == 3
+    assert [raftplug.idempotent(cart, None).add("tea") for _ in "12"] == [4, 5]
+
+
+def test_each_object_has_its_own_idempotency_keys(tmp_path):
+    carts = Driven(Cart, tmp_path)
+    pairs = [("a", "bc"), ("ab", "c"), ("b", "c")]
+    assert [once(carts, key, "add", "tea", at, owner=owner) for at, (owner, key) in enumerate(pairs)] == [0, 1, 2]
+
+
+def test_a_full_quota_forgets_no_key_and_is_not_kept_as_an_outcome(driven):
+    driven.at.max_state_bytes = 2_000
+    outcomes = [once(driven, str(number), "add", "tea") for number in range(40)]
+    assert (outcomes[-1][0], once(driven, "0", "add", "tea")) == ("QuotaExceeded", 1)
+    driven.sleep(70)
+    assert driven.machine.due() is None
+    assert once(driven, "39", "add", "tea") == 1 + max(each for each in outcomes if type(each) is int)
+
+
+def test_beside_release_0_3_the_outcomes_and_the_snapshot_stay_those_of_that_release():
+    single = Driven(Cart)
+    single.machine.effects_for(False)
+    assert once(single, "k", "add", "tea")[0] == single.outcome("apply", {calls.RECEIVE: 1})[0] == "ValueError"
+    single.call("", "checkout_in", 1)
+    single.sleep(1)
+    assert single.snapshot() == list(single.machine.state.capture())
+
+
+def test_a_message_is_delivered_until_it_is_acknowledged(group, key):
+    cluster, cart, outbox = group
+    with pytest.raises(Empty):
+        cart.checkout()
+    assert outbox.receive(0) is None
+    waiting = cluster.spawn(next, outbox)
+    cart.add("tea", 2)
+    id, first = cart.checkout(), waiting.result(1)
+    assert (first.id, first.key, first.attempt, first.body) == (id, key, 1, {"tea": Line(2)})
+    restart_all(cluster)
+    assert (outbox.receive(5), outbox.backlog()[:2], outbox.backlog().oldest) == (None, (1, 1), first)
+    second = outbox.receive(30)
+    assert (second.id, second.attempt, outbox.defer(first, 0), outbox.defer(second, 0)) == (id, 2, False, True)
+
+    async def work():
+        source = (raftplug.async_objects if key else raftplug.async_proxy)(Cart, cluster.client)
+        message = await anext(aiter(box := raftplug.outbox(source)))
+        return message.attempt, await box.ack(message), await box.ack(id)
+
+    assert cluster.run(work()) == (3, True, False)
+    assert (outbox.receive(40), outbox.backlog()) == (None, (0, 0, 0, None))
+
+
+def test_a_full_outbox_refuses_calls_and_postpones_timers(driven):
+    driven.at.history_bytes = 500
+    ids = [driven.call("a", "add", "tea") and driven.outcome("call", "a", "checkout") for _ in range(3)]
+    assert ids[2][0] == "QuotaExceeded"
+    driven.call("a", "checkout_in", 1)
+    driven.sleep(25)
+    driven.restart()
+    assert driven.read("a", "count", "tea") == 1
+    assert [each.code for each in driven.machine.state_problems()] == ["outbox_filling"]
+    assert {each.name: each.value for each in read_gauges(driven.machine.view())[0]}["outbox_messages"] == 2
+    assert [driven.apply({calls.RECEIVE: 60})[0] for _ in "12"] == ids[:2]
+    assert driven.apply({calls.ACKNOWLEDGE: ids[0]})
+    driven.sleep(10)
+    assert driven.apply({calls.RECEIVE: 60})[0] not in ids
+
+
+def test_a_failed_timer_is_visible(group, key):
+    cluster, cart, outbox = group
+    cart.checkout_in(2)
+    cluster.sleep(3)
+    restart_all(cluster)
+    (failed,) = outbox.failed_timers()
+    assert (failed.key, failed.method, failed.error.partition(":")[0]) == (key, "checkout", "Empty")
+    assert "timer_failed" in str(cluster.client.status())
+
+
+def test_a_unit_test_takes_the_messages_of_its_object():
+    cart = Cart()
+    cart.add("tea")
+    cart.checkout()
+    assert [emitted(cart), emitted(cart)] == [[{"tea": Line(1)}], []]
