@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from raftplug.kit.mirror.reads import mirror as mirror
     from raftplug.node.events import Event as Event
     from raftplug.node.node import Node as Node
+    from raftplug.rehearsal.opening import LocalObjects as LocalObjects
+    from raftplug.rehearsal.opening import open_backup as open_backup
     from raftplug.replica.little_raft import Replica as Replica
     from raftplug.replicated_class import replicated as replicated
     from raftplug.settings import Settings as Settings
@@ -67,6 +69,7 @@ _HOMES = {
     "Event": "node.events",
     "Future": "core",
     "Gauge": "gauges",
+    "LocalObjects": "rehearsal.opening",
     "Message": "classes.ledger.workers",
     "MirroredRead": "kit.mirror.reads",
     "Node": "node.node",
@@ -89,6 +92,7 @@ _HOMES = {
     "keyed": "classes.keyed.machine",
     "mirror": "kit.mirror.reads",
     "objects": "classes.keyed.proxies",
+    "open_backup": "rehearsal.opening",
     "outbox": "classes.ledger.workers",
     "proxy": "classes.proxies",
     "replicated": "replicated_class",

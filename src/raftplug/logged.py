@@ -16,6 +16,7 @@ from typing import Any, Final, ParamSpec
 
 from raftplug._util.foreign import short
 from raftplug.apply_context import ApplyContext
+from raftplug.classes import local_keys
 from raftplug.classes.current import here
 from raftplug.classes.definition import signature_in
 from raftplug.errors import InvalidArgument, ReadOnlyState
@@ -115,7 +116,7 @@ def key() -> str:
     """Return the key of this object, also in a read; for a single instance, an empty string."""
     if here.state is not None and here.state.at is None:
         raise InvalidArgument("logged.key has no value in __init__, which all keys share: call it in the methods")
-    return here.key or ""
+    return here.key or local_keys.current()
 
 
 def emit(message: object) -> str:

@@ -35,6 +35,7 @@ PACKAGES = (
     "node",
     "client",
     "kit",
+    "rehearsal",
     "bench",
     "testing",
     "cli",

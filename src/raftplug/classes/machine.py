@@ -387,6 +387,10 @@ class ReplicatedMachine(Adapter):
 
     # An object that no replica drives, as in a unit test.
 
+    def detach(self, at: ApplyContext) -> None:
+        """Go on without a replica, from the time of this entry."""
+        self.is_attached, self._local = False, at
+
     def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Execute a call as a replica would; an exception arrives as it was raised."""
         encode = self.types.encode

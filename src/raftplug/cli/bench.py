@@ -209,7 +209,7 @@ def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str,
         stack.callback(machine_factory.close, made)
         machine, random = driven(made), Random(0)
         try:
-            example = examples(None, machine, "example_transition")()
+            example = examples(None, machine, "example_transition", _EXAMPLES)()
         except InvalidArgument:
             raise InvalidArgument(f"machine {name} has no method example_transition: give --transition JSON") from None
         return Workload(name, own, [example(machine, random) for _ in range(_EXAMPLES)])

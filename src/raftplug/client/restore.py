@@ -98,8 +98,8 @@ def restore(
         found: list[Backup] = []
         for each in file if isinstance(file, list | tuple) else [cast(File, file)]:
             name = name_of(each, "read")
-            found += verified(_seekable(each, name, directory, stack), name, progress)
-        backups = _chosen(found, [group] if isinstance(group, str) else group)
+            found += verified(seekable(each, name, directory, stack), name, progress)
+        backups = chosen_groups(found, [group] if isinstance(group, str) else group)
         configuration = core.Configuration(voters).plain()
         ids = sorted(restored_cluster(backup.group, voters, backup.snapshot) for backup in backups)
         uuid = ids[0] if len(ids) == 1 else hashlib.blake2b(b"".join(ids), digest_size=16).digest()
@@ -121,7 +121,7 @@ def restore(
         return Restored(directory, uuid, made[0], tuple(backup.describe() for backup in backups))
 
 
-def _seekable(file: File, name: str, directory: str, stack: contextlib.ExitStack) -> BinaryIO:
+def seekable(file: File, name: str, directory: str, stack: contextlib.ExitStack) -> BinaryIO:
     """Open a backup.  A stream goes to an unnamed file on the disk of `directory`, since /tmp may be memory."""
     if isinstance(file, str | os.PathLike):
         with os_errors(name, "read"):
@@ -136,7 +136,7 @@ def _seekable(file: File, name: str, directory: str, stack: contextlib.ExitStack
     return copy
 
 
-def _chosen(backups: list[Backup], groups: Sequence[str] | None) -> list[Backup]:
+def chosen_groups(backups: list[Backup], groups: Sequence[str] | None) -> list[Backup]:
     """The backups of `groups`, or all; raises InvalidArgument unless there is exactly one of each."""
     chosen: dict[str, Backup] = {}
     for backup in backups:

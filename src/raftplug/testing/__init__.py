@@ -4,7 +4,7 @@ nodes.py            `ThreeNodes`: a whole cluster in the process of a test
 virtual.py          `VirtualCluster`: the same on a virtual clock
 clock.py            that clock, and the threads that run on it
 processes.py        `NodeProcesses`: a cluster whose nodes are processes
-timers.py           `advance` and `emitted`: for a `Replicated` object in a unit test
+timers.py           `with_key`, `advance` and `emitted`: for a `Replicated` object in a unit test
 fixtures.py         pytest fixtures: a cluster on fakeredis
 kits/               what the state machine, transport or service of a plugin must hold
 simulation/         the simulator
@@ -22,9 +22,10 @@ if TYPE_CHECKING:
     from raftplug.testing.processes import Process as Process
     from raftplug.testing.timers import advance as advance
     from raftplug.testing.timers import emitted as emitted
+    from raftplug.testing.timers import with_key as with_key
     from raftplug.testing.virtual import VirtualCluster as VirtualCluster
 
-__all__ = ["NodeProcesses", "Process", "ThreeNodes", "VirtualCluster", "advance", "emitted"]
+__all__ = ["NodeProcesses", "Process", "ThreeNodes", "VirtualCluster", "advance", "emitted", "with_key"]
 _HOMES = {
     "NodeProcesses": "processes",
     "Process": "processes",
@@ -32,6 +33,7 @@ _HOMES = {
     "VirtualCluster": "virtual",
     "advance": "timers",
     "emitted": "timers",
+    "with_key": "timers",
 }
 
 

@@ -1,14 +1,23 @@
-"""`advance` and `emitted`: logged time and messages of a `Replicated` object that no node runs."""
+"""`with_key`, `advance` and `emitted`: the key, logged time and messages of a `Replicated` object that no node runs."""
 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 from raftplug._util.foreign import short
 from raftplug.adapters import driven
+from raftplug.classes import calls, local_keys
 from raftplug.classes.base import Replicated
 from raftplug.errors import InvalidArgument
+
+R = TypeVar("R", bound=Replicated)
+
+
+def with_key(subject: R, key: str) -> R:
+    """Give an object in a unit test the key that `logged.key` returns in its methods, and return the object."""
+    local_keys.assign(_unattached(subject).subject, calls.checked_key(key))
+    return subject
 
 
 def advance(subject: Replicated, delay: float | timedelta) -> None:

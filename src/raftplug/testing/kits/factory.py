@@ -10,10 +10,12 @@ from functools import cached_property, reduce
 from importlib import import_module
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from raftplug import machine_factory
 from raftplug._util.foreign import short
+from raftplug.classes.base import Replicated
+from raftplug.classes.keyed.machine import keyed
 from raftplug.errors import InvalidArgument
 from raftplug.plugins import default
 from raftplug.state_machine import keeps_index
@@ -23,7 +25,8 @@ class Factory:
     """Makes state machines, each in its own scratch directory if it asks for one.
 
     Args:
-        place: module, file and qualified name of a function or class; or the name of an installed state machine.
+        place: module, file and qualified name of a function or class, and "keyed" for one object per key; or the name
+            of an installed state machine.
         options: for a factory that asks for them; plain data.
     """
 
@@ -43,6 +46,8 @@ class Factory:
         """
         if isinstance(make, str):
             return cls(make, options)
+        if type(make) is type(keyed(Replicated)):
+            return cls([*cls.of(vars(make)["kind"]).place, "keyed"], options)
         module = sys.modules.get(getattr(make, "__module__", None) or "")
         place = [str(getattr(module, "__name__", "")), str(getattr(module, "__file__", "")), _name(make)]
         found: Any = module
@@ -59,9 +64,9 @@ class Factory:
     def _make(self) -> Callable[..., Any]:
         if isinstance(self.place, str):
             return default().machine_factory(self.place)
-        module, file, name = self.place
-        make: Callable[..., Any] = reduce(getattr, name.split("."), _module(module, file))
-        return make
+        module, file, name, *is_keyed = self.place
+        make: Any = reduce(getattr, name.split("."), _module(module, file))
+        return keyed(make) if is_keyed else cast("Callable[..., Any]", make)
 
     @cached_property
     def asked(self) -> tuple[str, ...]:

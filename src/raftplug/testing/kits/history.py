@@ -13,6 +13,7 @@ from typing import Any, Final
 from raftplug import codec
 from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.adapters import subject_of
+from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.constants import NEVER, NOOP, SESSION_OPEN, SESSION_TRANSITION, TRANSITION
 from raftplug.core import decode_transition, encode_open, encode_transition
@@ -128,7 +129,7 @@ def _transition(entry: Entry) -> Any:
     return codec.decode(payload if kind == TRANSITION else decode_transition(payload)[4])
 
 
-def examples(given: Any, machine: Any, method: str) -> Callable[[], Next]:
+def examples(given: Any, machine: Any, method: str, keys: int = 3) -> Callable[[], Next]:
     """Make a source of examples from what a kit was given: call it once for each log.
 
     Args:
@@ -136,19 +137,32 @@ def examples(given: Any, machine: Any, method: str) -> Callable[[], Next]:
             for the machine's own method.
         machine: has that method.
         method: its name.
+        keys: the number of keyed objects to which calls go that name no key.
 
     Raises:
         InvalidArgument: it is none of these, or there is no such method, or no example.
     """
     source = _source(given, machine, method)
-    if not isinstance(machine, ReplicatedMachine | TypedMachine) or (given is None and not _gives(machine, method)):
-        return source
+    if isinstance(machine, ReplicatedMachine | TypedMachine) and (given is not None or _gives(machine, method)):
+        source = partial(_encoded, source)
+    return partial(_addressed, source, keys) if isinstance(machine, KeyedMachine) else source
 
-    def encoded() -> Next:
-        example = source()
-        return lambda machine, random: machine.types.encode(example(machine, random))
 
-    return encoded
+def _encoded(source: Callable[[], Next]) -> Next:
+    example = source()
+    return lambda machine, random: machine.types.encode(example(machine, random))
+
+
+def _addressed(source: Callable[[], Next], keys: int) -> Next:
+    example = source()
+
+    def request(machine: KeyedMachine, random: Random) -> Any:
+        key = f"key-{random.randrange(keys)}"
+        machine.query({"key": key, "call": {"raftplug.version": 0}})  # The example's `self` is that object.
+        call = example(machine, random)
+        return call if type(call) is dict and "key" in call else {"key": key, "call": call}
+
+    return request
 
 
 def has_example_queries(machine: Any) -> bool:

@@ -11,6 +11,7 @@ from raftplug import codec
 from raftplug import core as chosen_core
 from raftplug._util.foreign import short, text_of, type_name
 from raftplug.apply_context import Tick
+from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
 from raftplug.errors import TransitionFailed
 from raftplug.failures import error_of
@@ -126,7 +127,8 @@ class Replica:
         """The data of a snapshot of the state as it is now, a copy; empty without snapshots."""
         if not self.applier.abilities.snapshots:
             return {}
-        kind, parts = self.applier.capture(self.applier.applied, TERM)
+        index = FIRST if isinstance(self.machine, KeyedMachine) else self.applier.applied  # Its bytes hold the index.
+        kind, parts = self.applier.capture(index, TERM)
         data = b"".join(parts)
         return {"snapshot": data if kind == snapshot_format.STREAM else codec.decode(data, codec.SNAPSHOT_DEPTH)}
 

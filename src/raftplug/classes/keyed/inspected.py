@@ -1,0 +1,45 @@
+"""`InspectedMachine`: keyed objects that are loaded and migrated singly, so that one failure hides no other object."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from raftplug.apply_context import ApplyContext
+from raftplug.classes import local_keys
+from raftplug.classes.current import here
+from raftplug.classes.keyed.machine import KeyedMachine
+from raftplug.classes.machine import ReplicatedMachine
+
+
+class InspectedMachine(KeyedMachine):
+    """Its methods change no row.  Their argument `at` is the entry at which the class's version would take effect."""
+
+    def _check(self, key: str) -> None:
+        if not key:  # The initial object, which the whole group needs.
+            super()._check(key)
+
+    @contextmanager
+    def _carrying(self, key: str, at: ApplyContext) -> Iterator[None]:
+        outer, here.key = here.key, key
+        try:
+            self._load(key, self._table.get(key), 0)
+            self._migrate(key, at.index, at.epoch, at.time_us, at.wall_us, b"", self.version)
+            yield
+        finally:
+            here.key = outer
+
+    def rehearse(self, key: str, at: ApplyContext) -> None:
+        """Load an object, migrate it, encode it and load it again."""
+        with self._carrying(key, at):
+            self._editions.check(self._editions.current(), self._editions.dump())
+
+    def copy(self, key: str, at: ApplyContext) -> Any:
+        """Return a migrated copy of an object, which no replica drives."""
+        machine = ReplicatedMachine.around(type(self.subject), (), {})
+        with self._carrying(key, at):
+            machine.load_snapshot(at.index, 0, self.state.capture())
+        machine.detach(at)
+        local_keys.assign(machine.subject, key)
+        return machine.subject

@@ -1,0 +1,29 @@
+"""The keys of objects that no replica drives.  Their reads are ordinary method calls, so the stack tells whose runs."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+import weakref
+from typing import Final
+
+from raftplug.adapters import HOOK
+from raftplug.classes.current import here
+
+_keys: Final[dict[int, str]] = {}
+
+
+def assign(subject: object, key: str) -> None:
+    """Give an object a key for its lifetime."""
+    _keys[id(subject)] = key
+    weakref.finalize(subject, _keys.pop, id(subject), None)
+
+
+def current() -> str:
+    """The key of the innermost object whose method runs; empty if it has none."""
+    if here.state is not None:
+        return _keys.get(id(here.state.subject), "")
+    for frame, _ in traceback.walk_stack(sys._getframe()) if _keys else ():
+        if frame.f_code.co_argcount and hasattr(type(first := frame.f_locals.get(frame.f_code.co_varnames[0])), HOOK):
+            return _keys.get(id(first), "")
+    return ""

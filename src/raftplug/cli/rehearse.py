@@ -1,0 +1,109 @@
+"""`raftplug rehearse`: tries the installed code against a backup."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import redirect_stdout
+from dataclasses import asdict
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from raftplug.cli import options, output
+from raftplug.errors import InvalidArgument, MalformedMessage, StorageError
+
+if TYPE_CHECKING:
+    from raftplug.client.backup import Backup
+    from raftplug.rehearsal.steps import Report
+
+_MOST_SHOWN: Final = 20
+
+
+@click.command("rehearse")
+@click.argument("file", type=options.NamedPath(exists=True, dir_okay=False, allow_dash=True), metavar="FILE")
+@click.option(
+    "--group", "groups", multiple=True, metavar="NAME[=MACHINE]", help="Try only this group; repeatable. Default: all."
+)
+@click.option(
+    "--machine",
+    metavar="MACHINE",
+    help="Installed state machine, or MODULE:NAME of a class or factory. Default: the one that the backup names.",
+)
+@click.option(
+    "--machine-option",
+    "pairs",
+    multiple=True,
+    metavar="[GROUP:]NAME=VALUE",
+    help="Option for a state machine; by default for the first group's. Repeatable.",
+)
+@options.as_json
+def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tuple[str, ...], as_json: bool) -> None:
+    """Try the installed code against a backup.
+
+    Loads each group, migrates it, takes a snapshot and loads that again. Of keyed objects it tries every one, and names
+    those that fail. It needs no Redis, writes only to TMPDIR, and never changes FILE; - reads standard input.
+
+    \b
+    Exit codes: 0 passed; 1 the code failed; 2 usage error, or an unreadable backup.
+
+    \b
+    Examples:
+      raftplug rehearse all.backup
+      raftplug rehearse all.backup --group carts=shop.carts:Cart --json
+    """
+    from raftplug.client.restore import chosen_groups
+    from raftplug.rehearsal.replica import groups_in
+    from raftplug.rehearsal.steps import rehearse
+
+    named, reports = dict(each.partition("=")[::2] for each in groups), []
+    try:
+        with groups_in(sys.stdin.buffer if file == "-" else file) as found, redirect_stdout(sys.stderr):
+            backups = chosen_groups(found, list(named) or None)
+            names = {each.group: named.get(each.group) or machine or _plugin_of(each) for each in backups}
+            given = options.machine_options(pairs, next(iter(named or names)))
+            if unknown := given.keys() - names.keys():
+                raise InvalidArgument(f"machine options for unknown group {min(unknown)!r}")
+            if any(":" in name for name in names.values()):
+                sys.path.append(os.getcwd())
+            for each in backups:
+                with output.progress(f"rehearsal of {each.group}") as progress:
+                    reports.append(rehearse(each, names[each.group], given.get(each.group, {}), progress))
+    except (MalformedMessage, StorageError) as error:
+        raise InvalidArgument(str(error)) from None
+    is_ok = all(each.error is None for each in reports)
+    if as_json:
+        output.emit_json({"ok": is_ok, "groups": [{"ok": each.error is None, **asdict(each)} for each in reports]})
+    else:
+        _show(reports)
+    if not is_ok:
+        raise click.exceptions.Exit(1)
+
+
+def _plugin_of(backup: Backup) -> str:
+    from raftplug.rehearsal.replica import recorded
+
+    name = recorded(backup)
+    if name is None or not name.plugin:
+        raise InvalidArgument(
+            f"the backup names no plugin for group {backup.group!r}: give --group {backup.group}=MACHINE, with an "
+            f"installed state machine or MODULE:{name or 'CLASS'}"
+        )
+    return name.plugin
+
+
+def _show(reports: list[Report]) -> None:
+    rows = []
+    for each in reports:
+        versions = " to ".join(map(str, dict.fromkeys([each.from_version, each.to_version])))
+        result = "passed" if each.error is None else f"failed to {each.step}"
+        rows.append([each.group, each.machine, versions if each.to_version else None, each.objects, result])
+    output.table(("group", "machine", "version", "objects", "result"), rows)
+    for each in reports:
+        if each.error is not None:
+            output.error(f"group {each.group}: {each.error.removeprefix(f'group {each.group}: ')}")
+        for key, error in islice(each.failures.items(), _MOST_SHOWN):
+            output.note(f"object {key!r}: {error}")
+        if each.failed_objects > _MOST_SHOWN:
+            output.note(f"and {each.failed_objects - _MOST_SHOWN:,} more; --json names {len(each.failures):,}")

@@ -1,0 +1,161 @@
+"""`LocalReplica`: one group of a backup in an `Applier`, with a scratch directory."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import IO, Any, Final
+
+from raftplug import codec, core, machine_factory
+from raftplug._util.foreign import described, is_interrupt, text_of
+from raftplug.adapters import MigrationFailed
+from raftplug.apply_context import ApplyContext, Tick
+from raftplug.classes.base import Replicated
+from raftplug.classes.keyed.inspected import InspectedMachine
+from raftplug.classes.keyed.machine import KeyedMachine, keyed
+from raftplug.classes.store import Frames
+from raftplug.client.backup import Backup, File, name_of, verified
+from raftplug.client.restore import seekable
+from raftplug.constants import TICK
+from raftplug.errors import InvalidArgument, MachineFailed
+from raftplug.plugins import default
+from raftplug.replica.applier import Applier
+from raftplug.replica.results import Results
+from raftplug.settings import Settings
+from raftplug.state_machine import keeps_index
+from raftplug.storage import snapshot_format
+from raftplug.storage.snapshot_format import Reader, SnapshotBuilder
+from raftplug.wire.description import MachineName, description_of
+
+Machine = Callable[..., Any] | str
+"""A class, a factory, or the name of an installed state machine."""
+_PIECE_BYTES: Final = 256 << 10
+
+
+@contextmanager
+def groups_in(file: File) -> Iterator[list[Backup]]:
+    """Open and verify a backup.  A stream is copied to a temporary file."""
+    with ExitStack() as stack:
+        name = name_of(file, "read")
+        yield verified(seekable(file, name, os.path.join(tempfile.gettempdir(), "raftplug"), stack), name)
+
+
+def recorded(backup: Backup) -> MachineName | None:
+    """The machine that ran a group; early releases did not record it."""
+    return description_of(core.Configuration.from_plain(backup.reader().configuration)).machine
+
+
+@contextmanager
+def explained(prefix: str = "") -> Iterator[None]:
+    """Turn whatever a machine raises into MachineFailed, without the advice for a node's operator."""
+    try:
+        yield
+    except BaseException as raised:
+        if is_interrupt(raised):
+            raise
+        cause = (raised.__cause__ if type(raised) is MachineFailed else None) or raised
+        text = text_of(cause) if type(cause) is MigrationFailed else described(cause)
+        raise MachineFailed(prefix + text.removesuffix(", and start this node again")) from cause
+
+
+class LocalReplica:
+    """A new state machine for a group of a backup.  A `Replicated` class is keyed if the group is.
+
+    Attributes:
+        machine: as a replica drives it.
+
+    Raises:
+        InvalidArgument: the machine cannot be made, or would write to its real storage.
+    """
+
+    def __init__(self, machine: Machine, backup: Backup, options: Mapping[str, Any]) -> None:
+        self._backup = backup
+        if isinstance(machine, str):
+            machine = default().machine_factory(machine)
+        elif isinstance(machine, type) and issubclass(machine, Replicated) and _is_keyed(backup.reader()):
+            machine = keyed(machine)
+        if options:
+            machine_factory.require_options(machine, "the state machine")
+        with ExitStack() as stack:
+            made = self._make(machine, options, stack)
+            self.applier = Applier(
+                group=backup.group, machine=made, settings=Settings(), clock=lambda: 0, core=core, results=Results()
+            )
+            self.machine = self.applier.machine
+            self.applier.start(0)
+            self.close = stack.pop_all().close
+
+    def _make(self, factory: Callable[..., Any], options: Mapping[str, Any], stack: ExitStack) -> Any:
+        asked = machine_factory.asked(factory)
+        offered: dict[str, Any] = {"node_id": "rehearsal", "group": self._backup.group, "options": dict(options)}
+        if "directory" in asked:
+            offered["directory"] = Path(tempfile.mkdtemp(prefix="raftplug-"))
+            stack.callback(shutil.rmtree, offered["directory"], ignore_errors=True)
+        else:
+            _refuse_own_storage(factory)
+        made = machine_factory.make(factory, "the state machine", "the factory", **offered)
+        if isinstance(made, KeyedMachine) and "directory" in asked:
+            made.close()
+            made = InspectedMachine.around(type(made.subject), (), {})
+            made.open(offered["directory"], {"cache_objects": 1, "cache_bytes": 1})
+        if asked:
+            stack.callback(machine_factory.close, made)
+        if "directory" in asked:
+            weakref.finalize(made, shutil.rmtree, offered["directory"], ignore_errors=True)
+        else:
+            _refuse_own_storage(made)
+        return made
+
+    def load(self, reader: Reader) -> None:
+        """Load a snapshot, and go on by the rules of a group whose members all run this release."""
+        self.applier.load(reader)
+        self.applier.set_sealed(True)
+
+    def _tick(self) -> Tick:
+        backup, applier = self._backup, self.applier
+        time_us = applier.sessions.tick.time_us
+        return Tick(time_us, 1000 * backup.made_at_ms, backup.snapshot.digest[:8], applier.abilities.version)
+
+    def next_entry(self) -> ApplyContext:
+        """An entry at the time of the backup, and at the machine's version."""
+        at = ApplyContext()
+        at.index, at.epoch = self.applier.applied + 1, self.applier.sessions.protocol.epoch
+        at.set_tick(self._tick())
+        return at
+
+    def upgrade(self) -> None:
+        """Let the machine's version take effect."""
+        applier = self.applier
+        if applier.sessions.tick.version < applier.abilities.version:
+            applier.apply(applier.applied + 1, [(TICK, self._backup.snapshot.term, self._tick().encode())], 1, False)
+        if applier.failed_migration is not None:
+            raise MigrationFailed(applier.failed_migration)
+
+    def save(self, file: IO[bytes]) -> Reader:
+        """Write a snapshot to an empty file."""
+        place = self.applier.applied, self._backup.snapshot.term
+        parts = snapshot_format.contents([], self.applier.sessions.snapshot(), *self.applier.capture(*place))
+        making = SnapshotBuilder(*place, 0, 0, parts, _PIECE_BYTES)
+        file.writelines(piece.data for piece in making.step(lambda: False))
+        file.flush()
+        return Reader(making.made(), lambda number: os.pread(file.fileno(), _PIECE_BYTES, number * _PIECE_BYTES))
+
+    def digest(self) -> bytes | None:
+        return self.machine.digest() if self.applier.abilities.has_digest else None
+
+
+def _is_keyed(reader: Reader) -> bool:
+    head = Frames(reader.stream()).head
+    return head is not None and "objects" in codec.decode(head)
+
+
+def _refuse_own_storage(machine: object) -> None:
+    if keeps_index(machine):
+        raise InvalidArgument(
+            "the backup would replace the state machine's real data: give its factory a required parameter 'directory'"
+        )

@@ -1,0 +1,100 @@
+"""`rehearse`: does to one group of a backup what a deployment would, and reports the step that fails."""
+
+from __future__ import annotations
+
+import enum
+import pkgutil
+import tempfile
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import IO, Any, Final
+
+from raftplug.classes import calls
+from raftplug.classes.keyed.inspected import InspectedMachine
+from raftplug.client.backup import Backup, Progress
+from raftplug.errors import MachineFailed
+from raftplug.rehearsal.replica import LocalReplica, Machine, explained
+from raftplug.storage.snapshot_format import Reader
+
+_MOST_NAMED: Final = 1_000
+
+
+class Step(enum.StrEnum):
+    LOAD = "load"
+    MIGRATE = "migrate"
+    SNAPSHOT = "snapshot"
+    RELOAD = "reload"
+
+
+@dataclass(slots=True)
+class Report:
+    """The result for one group.
+
+    Attributes:
+        step: the last one that began.
+        error: why it failed; None if all have passed.
+        from_version, to_version: those of the backup and of the code.
+        objects, failed_objects: the numbers of keyed objects.
+        failures: the errors of the first failed objects, by key.
+    """
+
+    group: str
+    machine: str
+    step: Step = Step.LOAD
+    error: str | None = None
+    from_version: int | None = None
+    to_version: int | None = None
+    objects: int | None = None
+    failed_objects: int = 0
+    failures: dict[str, str] = field(default_factory=dict)
+
+
+def rehearse(backup: Backup, name: str, options: Mapping[str, Any], progress: Progress) -> Report:
+    """Try the installed state machine of that name, or MODULE:NAME.  `progress` estimates the bytes done."""
+    report = Report(backup.group, name)
+    try:
+        with tempfile.TemporaryFile() as file, explained():
+            machine = pkgutil.resolve_name(name) if ":" in name else name
+            saved, digest = _convert(machine, backup, options, file, report, progress)
+            report.step = Step.RELOAD
+            with closing(LocalReplica(machine, backup, options)) as replica:
+                replica.load(saved)
+                if replica.digest() != digest:
+                    raise MachineFailed("the state has another digest after its snapshot is loaded")
+    except MachineFailed as error:
+        report.error = str(error)
+    return report
+
+
+def _convert(
+    machine: Machine, backup: Backup, options: Mapping[str, Any], file: IO[bytes], report: Report, progress: Progress
+) -> tuple[Reader, bytes | None]:
+    with closing(LocalReplica(machine, backup, options)) as replica:
+        reader, able = backup.reader(), replica.applier.abilities
+        report.from_version, report.to_version = map(able.shown_version, (reader.sessions.tick.version, able.version))
+        replica.load(reader)
+        if report.from_version != report.to_version or not isinstance(replica.machine, InspectedMachine):
+            report.step = Step.MIGRATE
+        if isinstance(replica.machine, InspectedMachine):
+            size = backup.snapshot.size
+            _try_objects(replica, report, lambda done, of: progress(size * done // of, size))
+        replica.upgrade()
+        report.step = Step.SNAPSHOT
+        return replica.save(file), replica.digest()
+
+
+def _try_objects(replica: LocalReplica, report: Report, progress: Progress) -> None:
+    machine, at = replica.machine, replica.next_entry()
+    count = report.objects = machine.query({calls.COUNT: None})
+    for number, key in enumerate(machine.keys(), 1):
+        try:
+            with explained():
+                machine.rehearse(key, at)
+        except MachineFailed as error:
+            report.failed_objects += 1
+            if report.failed_objects <= _MOST_NAMED:
+                report.failures[key] = str(error)
+        progress(number, count)
+    if report.failed_objects:
+        raise MachineFailed(f"{report.failed_objects:,} of {count:,} objects failed")
