@@ -157,7 +157,8 @@ class Store:
 
     def capture(self, head: bytes) -> Iterator[bytes]:
         """Commit, and return the stream.  Any thread may take it while the rows change."""
-        self.commit(head)
+        notes = self.run("SELECT note FROM saved WHERE head = ? AND note NOT NULL", _sealed(head))
+        self.commit(head, _unsealed(notes[0][0]) if notes else None)  # A checkpoint of this state stays.
         reader = self._connect()
         if self._path is None:
             self._db.backup(reader)

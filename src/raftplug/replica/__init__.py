@@ -16,6 +16,7 @@ reads from its storage, `status` what it shows.
 * `replay` compares `checksums` of outcomes after a restart; `skips` gets past an entry that stops every replica.
 * `transition_states` passes the state of each transition to the state machine and the hooks.
 * `snapshots` are those on this disk, `compaction` makes them and shortens the log, `install` fetches a leader's.
+* `checkpoints` let keyed objects start from a later state than the snapshot.
 * `standing` holds the status and its permissions; `agreement` seals outcomes, and heals a replica that differs.
 * `stuck` finds a leader that makes no progress, `quiescence` idle groups.
 * `cluster_identity` judges to which cluster a frame belongs.

@@ -14,6 +14,7 @@ from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
+from raftplug.replica.checkpoints import Checkpoints
 from raftplug.replica.compaction import Compaction
 from raftplug.replica.directory_ids import DirectoryIds
 from raftplug.replica.driver import Driver
@@ -25,7 +26,7 @@ from raftplug.replica.replay import Replay
 from raftplug.replica.results import Results
 from raftplug.replica.skips import Skips
 from raftplug.replica.snapshots import ReadPiece, Snapshots
-from raftplug.replica.startup import recover, rules
+from raftplug.replica.startup import recover, resume, rules
 from raftplug.replica.status import inspect, status
 from raftplug.replica.upgrades import Upgrades
 from raftplug.replica.waits import Waits
@@ -124,8 +125,9 @@ def make_driver(
     reads = driver.reads = core.Reads(context, requester, replay)
     waits = driver.waits = Waits(context, reads, lambda: applier.applied)
     installer = driver.installer = Installer(context, stored, snapshots, directory_ids)
+    checkpoints = Checkpoints(context, applier, code, lambda: verifier.checkpoint())
     compaction = driver.compaction = Compaction(
-        context, applier, job, snapshots, installer, replay, lambda: verifier.plain()
+        context, applier, job, snapshots, installer, replay, checkpoints, lambda: verifier.plain()
     )
     skips = driver.skips = Skips(context, applier, replay, compaction)
     verifier: Verifier = Verifier(context, code, applier, replay, skips, compaction, divergences)
@@ -198,5 +200,6 @@ def make_driver(
     driver.abilities, driver.initial_write = applier.abilities, recovered.initial_write
     driver.status, driver.inspect = partial(status, driver), partial(inspect, driver)
     driver.notice_configuration()
-    execution.start(recovered.snapshot, replay, skips, failure, healing)
+    reader = recovered.snapshot and (resume(context, checkpoints, replay, membership) or recovered.snapshot)
+    execution.start(reader, replay, skips, failure, healing)
     return driver

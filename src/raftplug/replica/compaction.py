@@ -14,6 +14,7 @@ from raftplug.constants import NEVER, SESSION_TRANSITION, TRANSITION
 from raftplug.errors import ChangeRefused, Corrupt, InvalidArgument, MalformedMessage
 from raftplug.replica import results
 from raftplug.replica.applier import Applier
+from raftplug.replica.checkpoints import Checkpoints
 from raftplug.replica.environment import Context
 from raftplug.replica.install import Installer
 from raftplug.replica.job import MachineJob
@@ -33,6 +34,7 @@ _LEAST_BYTES: Final = 16 << 20  # So much log is worth a snapshot, however few i
 _CAPTURE_WEIGHT: Final = 10  # A capture is rare: it is slow only if it takes as long as so many slow entries.
 _SHARE: Final = 2  # By default the log grows to the last snapshot's size divided by this (§5.1.2).
 _WHOLE_BYTES: Final = 80 << 20  # Or to all of that size, up to this: a small state with the default history.
+_SHARE_ON_DISK: Final = 8  # As `_SHARE`, for a state that is not in memory, as the log is.
 
 
 class Compaction:
@@ -45,6 +47,7 @@ class Compaction:
         store: the snapshots on this disk.
         installer: says whether a snapshot of the leader's is being installed.
         replay: says which states are not verified yet, and has the record to trim.
+        checkpoints: save the state between snapshots.
         agreement: returns what a snapshot of the present state keeps of its outcomes.
 
     Attributes:
@@ -61,11 +64,13 @@ class Compaction:
         store: Snapshots,
         installer: Installer,
         replay: Replay,
+        checkpoints: Checkpoints,
         agreement: Callable[[], Any],
     ) -> None:
         self.failed = False
         self.has_begun = self.is_capturing = False
         self._replay = replay
+        self._checkpoints = checkpoints
         self._agreement = agreement
         self._kept_index = 0  # A snapshot there is made also during a replay.
         self._group = context.group
@@ -81,7 +86,7 @@ class Compaction:
         self._asked_index = 0  # A request wants a snapshot there or later.
         self._pinned_index = 0  # The first snapshot there or later keeps no entries behind it.
         self.due_from = 0
-        """No snapshot is due while less is applied."""
+        """No snapshot or checkpoint is due while less is applied."""
         self._writing: StoredSnapshot | None = None  # The present write completes it.
         self._empty_index = 0  # The snapshot there covers no transition.
 
@@ -99,7 +104,33 @@ class Compaction:
         return log.base_index <= index == self._empty_index
 
     def is_due(self, applied: int) -> bool:
-        """Whether `begin` has work: a step of the snapshot in the making, or a new one that is wanted and possible."""
+        """Whether `begin` has work."""
+        if self._is_snapshot_due(applied):
+            return True
+        self.due_from = min(self.due_from, self._checkpoints.due_index(applied))
+        return self._is_checkpoint_due(applied)
+
+    def _is_checkpoint_due(self, applied: int) -> bool:
+        return self._checkpoints.due_index(applied) <= applied and self._may_checkpoint(applied)
+
+    def _may_checkpoint(self, applied: int) -> bool:
+        if not self._checkpoints.are_kept or self._standing.is_witness is not False:
+            return False
+        if max(self._kept_index, self._pinned_index) > self._raft.snapshot_index:
+            return False  # After a crash, only the replay would ask for that snapshot again.
+        return self._standing.may_save and self._replay.until <= applied and self._installer.is_idle()
+
+    def deadline(self) -> int:
+        """When `turn` is due: µs."""
+        return self._checkpoints.due
+
+    def turn(self, now: int) -> None:
+        """Let a checkpoint fall due."""
+        if self._checkpoints.turn(now):
+            self.due_from = 0
+
+    def _is_snapshot_due(self, applied: int) -> bool:
+        """Whether a step of the snapshot in the making is due, or a new one is wanted and possible."""
         making = self._store.making
         if making is not None:
             self.due_from = 0
@@ -118,6 +149,8 @@ class Compaction:
         if not isinstance(every, DefaultEntries):
             return last + every if every > 0 else NEVER
         needed, latest = max(self._size() // _SHARE, min(self._size(), _WHOLE_BYTES)), NEVER
+        if self._checkpoints.are_kept:
+            needed = max(self._size() // _SHARE_ON_DISK, min(self._size(), _LEAST_BYTES))
         if applied < last + every:
             needed, latest = max(needed, _LEAST_BYTES), last + every
         missing = needed - self._bytes_after(last, applied)
@@ -178,7 +211,8 @@ class Compaction:
 
     def is_at_work(self) -> bool:
         """Whether a snapshot is about to become durable."""
-        is_due = self._applier.abilities.snapshots and self.is_due(self._applier.applied)
+        is_due = self._applier.abilities.snapshots and self._is_snapshot_due(self._applier.applied)
+        self.due_from = 0
         return is_due or self.is_capturing or self._store.making is not None or self.is_writing()
 
     def abandon_after(self, index: int) -> None:
@@ -192,7 +226,10 @@ class Compaction:
         self.want(index)
 
     def begin(self, index: int, is_witness: bool) -> None:
-        """Have the state machine capture its state, which is that at `index`; or run a step of the captured one."""
+        """Have the state machine save or capture its state, that at `index`; or run a step of the captured one."""
+        if self._is_checkpoint_due(index):
+            self._job.run(self._checkpoints.job(index), lambda _: None)
+            return
         if (making := self._store.making) is not None:
             self._steps.run(making, index, lambda error: self._stepped(making, error))
             return
@@ -200,8 +237,11 @@ class Compaction:
         term, checksum = raft.log.term_at(index), raft.log.checksum_at(index)
         configuration, agreement = raft.configuration_at(index).plain(), self._agreement()
         contents = partial(snapshot_format.contents, is_empty=self.is_empty())
+        checkpoint = self._checkpoints.job(index) if self._may_checkpoint(index) else None
 
         def capture() -> Iterator[bytes] | Exception:
+            if checkpoint is not None:  # A capture ends that of any earlier state.
+                checkpoint()
             try:
                 kind, machine = snapshot_format.WITNESS, iter(list[bytes]())
                 if not is_witness:

@@ -122,7 +122,8 @@ class Skips:
             self._decided = {at: each for at, each in self._decided.items() if at > raft.log.base_index}
             if index in self._decided or index in self._record.skipped:
                 continue
-            if verdict == SKIP and max(applier.loaded, applier.on_disk) < index <= applier.applied:
+            loaded = min(applier.loaded, raft.snapshot_index)  # This replica has executed the entries of a checkpoint.
+            if verdict == SKIP and max(loaded, applier.on_disk) < index <= applier.applied:
                 raise MachineFailed(
                     f"group {self._context.group}: this replica has executed entry {index}, which the others skipped: "
                     "start it once with the setting accept_changed_outcomes, or replace it by a new member"

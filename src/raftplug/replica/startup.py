@@ -8,7 +8,11 @@ from raftplug.constants import Limits
 from raftplug.errors import Corrupt, MalformedMessage
 from raftplug.ids import Id
 from raftplug.replica.applier import Applier
-from raftplug.replica.environment import Environment, NodeView
+from raftplug.replica.checkpoints import Checkpoints
+from raftplug.replica.environment import Context, Environment, NodeView
+from raftplug.replica.membership import Membership
+from raftplug.replica.replay import Replay
+from raftplug.replica.skips import SKIP, decisions_in
 from raftplug.replica.snapshots import Snapshots
 from raftplug.settings import Settings
 from raftplug.storage import snapshot_format
@@ -79,6 +83,23 @@ def recover(
     except MalformedMessage as error:
         raise Corrupt(f"group {group!r}: the stored snapshot at {stored.snapshot.index}: {error}") from None
     return Recovered(log, reader.configuration, reader, None)
+
+
+def resume(context: Context, checkpoints: Checkpoints, replay: Replay, membership: Membership) -> Reader | None:
+    """Return the checkpoint to load in place of the stored snapshot, if a replay would reach the same state."""
+    reader, log = checkpoints.last(), context.raft.log
+    if reader is None or not replay.covers(index := reader.snapshot.index):
+        return None
+    decisions = decisions_in(log, log.base_index + 1, log.last_index)
+    if any(verdict == SKIP and log.base_index < at <= index for _, verdict, at in decisions):
+        return None
+    membership.learn_whether_witness()
+    replay.resume()
+    membership.learn_whether_witness()  # It may have joined after the snapshot.
+    if context.standing.is_witness is not False:
+        return None
+    checkpoints.index = index
+    return reader
 
 
 def _whole(group: str, term: int, store: Snapshots) -> Write:

@@ -5,6 +5,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 
 from mutants import (
     agreement,
+    checkpoints,
     compiled,
     description,
     directory,
@@ -26,6 +27,7 @@ from mutants.mutant import Mutant
 
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "agreement": agreement.MUTANTS,
+    "checkpoints": checkpoints.MUTANTS,
     "replay": replay.MUTANTS,
     "rules": rules.MUTANTS,
     "joining": joining.MUTANTS,

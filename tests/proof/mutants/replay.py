@@ -13,7 +13,7 @@ MUTANTS = (
     Mutant(
         "snapshot of an unverified replay",
         "replica/compaction.py",
-        "Compaction.is_due",
+        "Compaction._is_snapshot_due",
         "self._replay.until",
         "0",
         tests=(_REPLAY + "no_snapshot_is_made_before_the_replay_is_verified",),

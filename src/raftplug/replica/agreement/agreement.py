@@ -93,7 +93,8 @@ class Agreement:
         if self._seen != self._present():
             return 0
         vote = NEVER if self.verifier.trail.verified else self.vote.deadline()
-        return min(vote, self.sealer.due, self._healing.due, self._tell_at, self.verifier.wary_until or NEVER)
+        parts = min(vote, self.sealer.due, self._healing.due, self._compaction.deadline())
+        return min(parts, self._tell_at, self.verifier.wary_until or NEVER)
 
     def turn(self, now: int) -> None:
         """Do what is due.  Raises as `Failure.stop`."""
@@ -116,6 +117,7 @@ class Agreement:
             self._ask_for_code()
         if verifier.trail.verified:
             self._tell_leader(now)
+        self._compaction.turn(now)
         self._seen = self._present()
 
     def _tell_leader(self, now: int) -> None:

@@ -90,6 +90,11 @@ class Verifier:
             return None
         return [self.is_proven, *self.author(self.trail.changed), self.trail.plain(), self.seals.plain()]
 
+    def checkpoint(self) -> list[Any] | None:
+        """As `plain`, with what a replay by this code would find out for Keep; None unless the state is proven."""
+        plain = self.plain() if self.is_proven else None
+        return plain and [*plain, self._own_seal, self._inherited[0], [*self._inherited[1]], [*self.seals.code]]
+
     def load(self, index: int, data: Any) -> None:
         """The state was replaced by the snapshot at `index`, which kept `data`.
 
@@ -103,10 +108,13 @@ class Verifier:
         trail.last, self.is_proven, self._own_seal, self._proven = index, True, 0, 0
         if data is not None:
             try:
-                is_proven, id, label, checksums, seals = data
+                is_proven, id, label, checksums, seals, *replayed = data
                 trail.load(index, checksums)
                 self.seals.load(seals)
                 self.is_proven, self._inherited = is_proven is True, (trail.changed, Code(id + b"", label + ""))
+                if replayed:
+                    self._own_seal, inherited, author, last = replayed
+                    self._inherited, self.seals.code = (inherited, Code(*author)), Code(*last)
             except (TypeError, ValueError, OverflowError):
                 raise MalformedMessage("a snapshot whose checksums of outcomes cannot be read") from None
         self.seals.rewind(index)
