@@ -6,31 +6,43 @@ from decimal import Decimal
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import FastAPI, Query, Request
+from fastapi import FastAPI, Header, Path, Query, Request
 from fastapi.responses import JSONResponse
+from raftplug_carts import Cart, EmptyCart
 from raftplug_shop import NotFound, Order, Product, Shop, SoldOut
 
 import raftplug
-from raftplug.errors import ClusterError
+from raftplug import idempotent
+from raftplug.errors import ClusterError, IdempotencyConflict
 
 Count = Annotated[int, Query(ge=1)]
+Customer = Annotated[str, Path(pattern=r"^[\w.@-]+$", max_length=100)]
+Key = Annotated[str | None, Header(alias="Idempotency-Key", min_length=1, max_length=100)]
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI):
-    async with raftplug.Client(os.environ["RAFTPLUG_REDIS"], group="shop") as client:
-        yield {"shop": raftplug.async_proxy(Shop, client, timeout=30)}
+    url = os.environ["RAFTPLUG_REDIS"]
+    async with raftplug.Client(url, group="shop") as shop, raftplug.Client(url, group="carts") as carts:
+        yield {
+            "shop": raftplug.async_proxy(Shop, shop, timeout=30),
+            "carts": raftplug.async_objects(Cart, carts, timeout=30),
+        }
 
 
 app = FastAPI(lifespan=lifespan)
 app.add_exception_handler(NotFound, lambda _, error: JSONResponse({"error": str(error)}, 404))
 app.add_exception_handler(SoldOut, lambda _, error: JSONResponse({"error": "sold out", "left": error.left}, 409))
+app.add_exception_handler(EmptyCart, lambda _, error: JSONResponse({"error": str(error)}, 409))
+app.add_exception_handler(IdempotencyConflict, lambda _, error: JSONResponse({"error": str(error)}, 422))
 app.add_exception_handler(ClusterError, lambda _, error: JSONResponse({"error": str(error)}, 503))
 
 
 @app.post("/products/{name}")
-async def supply(request: Request, name: str, price: Annotated[Decimal, Query(ge=0)], count: Count) -> Product:
-    return await request.state.shop.supply(name, price, count)
+async def supply(
+    request: Request, name: str, price: Annotated[Decimal, Query(ge=0)], count: Count, key: Key = None
+) -> Product:
+    return await idempotent(request.state.shop, key).supply(name, price, count)
 
 
 @app.get("/products/{name}")
@@ -40,9 +52,13 @@ async def product(request: Request, name: str) -> Product:
 
 @app.post("/reservations")
 async def reserve(
-    request: Request, product: str, count: Count = 1, seconds: Annotated[float, Query(gt=0, le=3600)] = 600
+    request: Request,
+    product: str,
+    count: Count = 1,
+    seconds: Annotated[float, Query(gt=0, le=3600)] = 600,
+    key: Key = None,
 ) -> UUID:
-    return await request.state.shop.reserve(product, count, seconds)
+    return await idempotent(request.state.shop, key).reserve(product, count, seconds)
 
 
 @app.put("/orders/{reservation}")
@@ -53,3 +69,18 @@ async def buy(request: Request, reservation: UUID) -> Order:
 @app.get("/orders")
 async def orders(request: Request, start: Annotated[int, Query(ge=0)] = 0) -> list[Order]:
     return await request.state.shop.list_orders(start)
+
+
+@app.post("/carts/{customer}/items")
+async def add(request: Request, customer: Customer, product: str, count: Count = 1, key: Key = None) -> dict[str, int]:
+    return await idempotent(request.state.carts[customer], key).add(product, count)
+
+
+@app.get("/carts/{customer}")
+async def cart(request: Request, customer: Customer) -> dict[str, int]:
+    return await request.state.carts[customer].contents()
+
+
+@app.post("/carts/{customer}/checkout")
+async def checkout(request: Request, customer: Customer, key: Key = None) -> str:
+    return await idempotent(request.state.carts[customer], key).checkout()

@@ -1,9 +1,8 @@
-"""The shop in examples/ keeps every acknowledged order through a killed leader and an upgrade under load."""
+"""The shop in examples/ keeps every acknowledged order through killed processes and an upgrade under load."""
 
 import contextlib
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,27 +15,16 @@ import pytest
 
 from raftplug.testing import NodeProcesses
 from raftplug.transport.embedded_server import EmbeddedServer
-from support.pages import ROOT
 from support.ports import free_ports
 from support.processes import PEERS
+from support.shop import CART_EDIT, SHOP, STOCK, Nodes, Storefront, install
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
 
-SHOP = ROOT / "examples" / "shop"
-STOCK = 10**6
-
-
-def install(version, directory):
-    """Install a release with pip, apart from the environment of the other tests; returns its PYTHONPATH."""
-    source, site = shutil.copytree(SHOP / version, directory / version), directory / f"site-{version}"
-    pip = [sys.executable, "-m", "pip", "install", "-q", "--no-index", "--no-deps", "--no-build-isolation"]
-    subprocess.run([*pip, "--target", site, source], check=True)
-    return os.pathsep.join([str(site), *filter(None, [os.environ.get("PYTHONPATH")])])
-
 
 def test_every_acknowledged_order_is_there_once(tmp_path, core):
-    paths = {version: install(version, tmp_path) for version in ("v1", "v2")}
+    paths = {version: install(version, tmp_path / version) for version in ("v1", "v2")}
     (port,), bought, done = free_ports(1), [], threading.Event()
 
     def ask(method, path):
@@ -105,3 +93,19 @@ def test_every_acknowledged_order_is_there_once(tmp_path, core):
         client.transfer_leadership(timeout=60)  # The replicas are compared after an election.
         assert all(each.process.poll() is None for each in nodes.values())
         assert not any("diverged" in cluster.log(id) for id in PEERS)
+
+
+def test_every_checkout_is_ordered_once_and_confirmed(tmp_path):
+    release, shop, upgraded = (sys.executable, {}), install("v1", tmp_path / "v1"), install("v2", tmp_path / "v2")
+    edited = install("v1", tmp_path / "edited", CART_EDIT)
+    with (
+        EmbeddedServer(real=True) as server,
+        NodeProcesses("shop", (), url=server.url, directory=tmp_path, group="shop") as cluster,
+        Storefront(Nodes(cluster, "--group", "carts=carts"), shop, stride=5) as front,
+    ):
+        front.nodes.start_all(release, shop)
+        front.open()
+        front.kill("web", "worker", front.leader())
+        front.edit(release, edited, front.serve)
+        front.upgrade(release, upgraded, front.serve)
+        front.check()

@@ -2,8 +2,11 @@
 
     python tests/system/shop_deployments.py NEWER_PYTHON [--old-python PATH]
 
-Only /readyz paces the rollouts.  The script exits with 0 if no call failed and every answer holds on each replica;
-otherwise it keeps the logs.  It installs release 0.3.0, and this checkout for the newer Python, with the Python core.
+No call may fail, and every answer must hold on each replica.  Then the carts are added, edited and upgraded under load,
+while nodes, the web process and the worker are killed: each order must exist once, and each confirmation must arrive.
+
+Only /readyz paces the rollouts of the shop.  After a failure the script keeps the logs.  It installs release 0.3.0, and
+this checkout for the newer Python, with the Python core.
 """
 
 import argparse
@@ -14,10 +17,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 
@@ -29,20 +29,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.earlier_releases import PYTHON_CORE, install_old
 from support.pages import ROOT
-from support.ports import free_ports
+from support.shop import CART_EDIT, IDS, STOCK, Nodes, Storefront, install
 from support.waiting import PATIENCE_S, wait_until
 
-IDS = ("n1", "n2", "n3")
-STOCK = 10**6
+NO_CARTS = ("pyproject.toml", 'carts = "raftplug_carts"', "")  # Release 0.3.0 has no keyed objects.
+HOT_FIX = ("raftplug_shop.py", "product.price * count", "product.price * count - 1")
 PIP = ("-m", "pip", "install", "--quiet", "--no-compile")
-
-
-def install_shop(target, total="product.price * count"):
-    source = shutil.copytree(ROOT / "examples/shop/v1", target.with_suffix(".source"))
-    module = source / "raftplug_shop.py"
-    module.write_text(module.read_text().replace("product.price * count", total))
-    subprocess.run([sys.executable, *PIP, "--no-deps", "--target", target, source], check=True)
-    return str(target)
 
 
 def install_checkout(target, python):
@@ -55,10 +47,10 @@ def install_checkout(target, python):
 
 
 class Deployment:
-    """The nodes and their customers.  A release is an interpreter and its environment; a shop is a directory."""
+    """The customers of the group shop, and its rollouts."""
 
-    def __init__(self, cluster):
-        self.cluster, self.client, self.ports = cluster, cluster.client, dict(zip(IDS, free_ports(3), strict=True))
+    def __init__(self, nodes):
+        self.nodes, self.cluster, self.client = nodes, nodes.cluster, nodes.cluster.client
         self.orders, self.errors, self.done = [], [], threading.Event()
 
     def call(self, *request):
@@ -76,32 +68,12 @@ class Deployment:
         goal = len(self.orders) + 30
         wait_until(lambda: len(self.orders) >= goal, "more orders")
 
-    def start(self, id, release, shop):
-        python, env = release
-        env = env | {"PYTHONPATH": os.pathsep.join(filter(None, [shop, env.get("PYTHONPATH")]))}
-        options = ["--bootstrap", "--peers", ",".join(IDS), "--serve", f"http://127.0.0.1:{self.ports[id]}"]
-        self.cluster.start(id, *options, program=[python, "-P", "-m", "raftplug"], **env)
-
-    def wait_for(self, id):
-        def is_ready():
-            assert self.cluster.nodes[id].process.poll() is None, self.cluster.log(id)
-            with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{self.ports[id]}/readyz", timeout=10):
-                return True
-
-        wait_until(is_ready, f"/readyz of {id}", lambda: time.sleep(0.1))
-
-    def copies(self):
-        return sum(self.cluster.log(id).count("has copied the state") for id in IDS)
-
     def roll(self, step, release, shop):
         """Return the code that the nodes run afterwards, and how often one has copied a state."""
-        before = self.copies()
-        for id in IDS:
-            assert self.cluster.nodes[id].end(signal.SIGTERM) == 0, self.cluster.log(id)
-            self.start(id, release, shop)
-            self.wait_for(id)
+        before = self.nodes.copies()
+        self.nodes.roll(release, shop)
         self.serve()
-        code, copies = self.code(), self.copies() - before
+        code, copies = self.code(), self.nodes.copies() - before
         print(f"{step}: {code}; {copies} copies, {len(self.orders)} orders, {len(self.errors)} errors", flush=True)
         return code, copies
 
@@ -113,10 +85,7 @@ class Deployment:
         return code
 
     def play(self, old, new, newer, shop, fixed):
-        for id in IDS:
-            self.start(id, old, shop)
-        for id in IDS:
-            self.wait_for(id)
+        self.nodes.start_all(old, shop)
         assert {row["version"] for row in self.client.status()["nodes"]} == {"0.3.0"}
         self.call("supply", "tea", {"~decimal": "3.50"}, STOCK)
         held = self.call("reserve", "tea", 2, 3600)
@@ -133,10 +102,7 @@ class Deployment:
         assert code == original and copies
         code, _ = self.roll("newer Python", newer, shop)
         assert code != original
-        self.cluster.kill(leader := self.cluster.leader())
-        self.serve()
-        self.start(leader, newer, shop)
-        self.wait_for(leader)
+        self.nodes.crash(self.cluster.leader(), meanwhile=self.serve)
         assert self.code() == code
 
         self.done.set()
@@ -160,6 +126,30 @@ class Deployment:
         assert "Traceback" not in self.cluster.log(id), self.cluster.log(id)
 
 
+def play_carts(nodes, release, shop, edited, upgraded):
+    def report(step):
+        print(f"{step}: {len(front.checkouts)} checkouts", flush=True)
+
+    def kill_some():
+        front.serve()
+        front.kill("web", "worker", front.leader())
+
+    nodes.options = ("--group", "carts=carts")
+    nodes.roll(release, shop)
+    with Storefront(nodes, shop, stride=25) as front:
+        front.open()
+        front.kill("web")
+        front.kill(front.leader())
+        front.kill(*IDS)
+        report("killed processes")
+        front.edit(release, edited, kill_some)
+        report("edited cart")
+        front.upgrade(release, upgraded, kill_some)
+        report("version 2")
+        front.kill("web", "worker", *IDS)
+        print(", ".join(f"{number} {name}" for name, number in front.check().items()))
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("newer_python", help="an interpreter of a later Python than this one")
@@ -172,12 +162,19 @@ def main():
     print(f"logs in {directory}", flush=True)
     old = (arguments.old_python, {}) if arguments.old_python else (sys.executable, install_old(directory, "fa54a75"))
     newer = install_checkout(directory / "newer", arguments.newer_python)
-    shops = install_shop(directory / "shop"), install_shop(directory / "fixed", "product.price * count - 1")
+    shops = install("v1", directory / "shop", NO_CARTS), install("v1", directory / "fixed", NO_CARTS, HOT_FIX)
+    carts = (
+        install("v1", directory / "v1"),
+        install("v1", directory / "edit", CART_EDIT),
+        install("v2", directory / "v2"),
+    )
     with (
         EmbeddedServer(real=True) as server,
         NodeProcesses("shop", (), url=server.url, directory=directory, group="shop") as cluster,
     ):
-        Deployment(cluster).play(old, (sys.executable, {}), newer, *shops)
+        nodes, new = Nodes(cluster), (sys.executable, {})
+        Deployment(nodes).play(old, new, newer, *shops)
+        play_carts(nodes, new, *carts)
     shutil.rmtree(directory)
     print("passed")
 

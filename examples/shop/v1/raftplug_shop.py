@@ -79,6 +79,11 @@ class Shop(Replicated):
             self.orders[id] = Order(id, reserved.product, reserved.count, reserved.total, logged.now())
         return self.orders[id]
 
+    @replicated
+    def buy_all(self, items: dict[str, int]) -> list[Order]:
+        """Place an order for each product, or none: an exception undoes the whole call."""
+        return [self.buy(self.reserve(name, count, 1)) for name, count in items.items()]
+
     def product(self, name: str) -> Product:
         if name not in self.products:
             raise NotFound(f"there is no product {name!r}")

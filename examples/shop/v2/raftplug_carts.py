@@ -1,0 +1,54 @@
+"""A cart for each customer.  Version 2 counts its units."""
+
+from raftplug import Replicated, hookimpl, keyed, logged, replicated
+
+KEPT_DAYS = 30
+
+
+class EmptyCart(Exception):
+    pass
+
+
+class Cart(Replicated):
+    version = 2
+
+    def __init__(self):
+        self.items = {}
+        self.timer = None
+        self.units = 0
+
+    def migrate(self, old_version):
+        self.units = sum(self.items.values())
+
+    def size(self) -> int:
+        return self.units
+
+    @replicated
+    def add(self, product: str, count: int) -> dict[str, int]:
+        self.items[product] = self.items.get(product, 0) + count
+        self.units += count
+        logged.cancel(self.timer)
+        self.timer = logged.call_later(KEPT_DAYS * 86400, self._clear)
+        return self.items
+
+    @replicated
+    def checkout(self) -> str:
+        """Hand the items to the worker, and return the id that its confirmation will have."""
+        if not self.items:
+            raise EmptyCart(f"the cart of {logged.key()} is empty")
+        id = logged.emit(self.items)
+        self._clear()
+        return id
+
+    def _clear(self):
+        logged.cancel(self.timer)
+        self.items = {}
+        self.units = 0
+
+    def contents(self) -> dict[str, int]:
+        return self.items
+
+
+@hookimpl
+def raftplug_state_machines():
+    return {"carts": keyed(Cart)}

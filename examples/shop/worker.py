@@ -1,0 +1,41 @@
+"""Places the orders of each checkout, and confirms them.  Run any number of these, and kill them at any time."""
+
+import json
+import os
+import sys
+
+from raftplug_carts import Cart
+from raftplug_shop import NotFound, Shop, SoldOut
+
+import raftplug
+from raftplug.errors import ClusterError
+
+
+def send(id: str, customer: str, **content):
+    """Stands for a mail service.  A confirmation may be sent again, so give the service `id` as its idempotency key."""
+    print(json.dumps({"id": id, "to": customer, **content}), flush=True)
+
+
+def confirm(shop: Shop, message):
+    try:
+        orders = raftplug.idempotent(shop, message.id).buy_all(message.body)  # A second delivery buys nothing.
+    except (NotFound, SoldOut) as error:
+        send(message.id, message.key, refused=repr(error))
+    else:
+        send(message.id, message.key, orders=[str(order.id) for order in orders])
+
+
+def main(url: str):
+    with raftplug.Client(url, group="shop") as shop_client, raftplug.Client(url, group="carts") as carts_client:
+        shop = raftplug.proxy(Shop, shop_client)
+        outbox = raftplug.outbox(raftplug.objects(Cart, carts_client), lease=10)
+        for message in outbox:
+            try:
+                confirm(shop, message)
+                outbox.ack(message)
+            except ClusterError as error:
+                print(f"{message.id} is left for its next delivery: {error}", file=sys.stderr)
+
+
+if __name__ == "__main__":
+    main(os.environ["RAFTPLUG_REDIS"])
