@@ -1,6 +1,7 @@
 """`open_backup` and `raftplug rehearse`."""
 
 import gc
+import gzip
 import io
 import json
 import tempfile
@@ -74,7 +75,9 @@ def rehearse(*arguments, **options):
 
 
 def test_a_backup_opens_as_a_migrated_local_object(backup):
-    cart = raftplug.open_backup(Lenient, io.BytesIO(backup.read_bytes()), group="one")
+    cart = raftplug.open_backup(
+        Lenient, gzip.GzipFile(fileobj=io.BytesIO(gzip.compress(backup.read_bytes()))), group="one"
+    )
     assert (type(cart), cart.mark, cart.add("jam")) == (Lenient, "", 3)
     assert raftplug.open_backup(Items, backup).items == ["a"]
     with pytest.raises(MachineFailed, match="a bad note"):
@@ -140,7 +143,20 @@ def test_backups_of_earlier_releases_open(release, tmp_path):
 def test_fitting_code_passes(backup):
     groups = [f"one={__name__}:Lenient", f"many={__name__}:Lenient", f"items={__name__}:Items", "kv"]
     done = rehearse("-", *(f"--group={each}" for each in groups), input=backup.read_bytes())
-    assert (done.exit_code, done.stdout.count("passed")) == (0, 4), done.output
+    assert (done.exit_code, done.stdout.count("passed"), done.stderr) == (0, 4, ""), done.output
+
+
+def test_a_machine_of_another_name_gets_a_warning(backup):
+    assert "only with `renamed`" in rehearse(backup, "--group", "items=kv").stderr
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_a_rollback_across_a_version_fails(is_keyed, tmp_path):
+    with VirtualCluster(raftplug.keyed(Cart2) if is_keyed else Cart2) as cluster:
+        cluster.client.propose({"key": "a", "call": ["add", "tea"]} if is_keyed else ["add", "tea"])
+        cluster.client.backup(tmp_path / "b")
+    done = rehearse(tmp_path / "b", "--machine", "support.carts:Cart")
+    assert done.exit_code == 1 and "version 2" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -166,7 +182,10 @@ def test_a_failure_names_its_step_and_objects(backup, group, name, step, text):
 
 
 def test_an_impossible_rehearsal_has_its_own_exit_code(backup, tmp_path):
-    (tmp_path / "cut").write_bytes(backup.read_bytes()[:-1])
+    data = backup.read_bytes()
+    (tmp_path / "cut").write_bytes(data[:-1])
+    for damaged in (b"", data + b"\n", data.replace(b"\n", b"\r\n"), b"\xef\xbb\xbf" + data, gzip.compress(data)):
+        assert rehearse("-", "--group", "kv", input=damaged).exit_code == 2
     for arguments in ([backup], [backup, "--group", "none"], [tmp_path / "cut", "--group", "kv"], [tmp_path / "no"]):
         assert rehearse(*arguments).exit_code == 2
     with pytest.raises(MalformedMessage):

@@ -101,6 +101,8 @@ def _show(reports: list[Report]) -> None:
         rows.append([each.group, each.machine, versions if each.to_version else None, each.objects, result])
     output.table(("group", "machine", "version", "objects", "result"), rows)
     for each in reports:
+        if each.warning is not None:
+            output.note(f"warning: group {each.group}: {each.warning}")
         if each.error is not None:
             output.error(f"group {each.group}: {each.error.removeprefix(f'group {each.group}: ')}")
         for key, error in islice(each.failures.items(), _MOST_SHOWN):

@@ -10,12 +10,14 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import IO, Any, Final
 
+from raftplug.adapters import subject_of
 from raftplug.classes import calls
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.client.backup import Backup, Progress
 from raftplug.errors import MachineFailed
-from raftplug.rehearsal.replica import LocalReplica, Machine, explained
+from raftplug.rehearsal.replica import LocalReplica, Machine, explained, recorded
 from raftplug.storage.snapshot_format import Reader
+from raftplug.wire.description import MachineName
 
 _MOST_NAMED: Final = 1_000
 
@@ -34,6 +36,7 @@ class Report:
     Attributes:
         step: the last one that began.
         error: why it failed; None if all have passed.
+        warning: what a node would need besides this code.
         from_version, to_version: those of the backup and of the code.
         objects, failed_objects: the numbers of keyed objects.
         failures: the errors of the first failed objects, by key.
@@ -43,6 +46,7 @@ class Report:
     machine: str
     step: Step = Step.LOAD
     error: str | None = None
+    warning: str | None = None
     from_version: int | None = None
     to_version: int | None = None
     objects: int | None = None
@@ -73,6 +77,9 @@ def _convert(
     with closing(LocalReplica(machine, backup, options)) as replica:
         reader, able = backup.reader(), replica.applier.abilities
         report.from_version, report.to_version = map(able.shown_version, (reader.sessions.tick.version, able.version))
+        name = MachineName.of(subject_of(replica.machine), machine if isinstance(machine, str) else "")
+        if (ran := recorded(backup)) is not None and not name.matches(ran, {}):
+            report.warning = f"the backup is of {ran}: a node runs {name} on it only with `renamed`"
         replica.load(reader)
         if report.from_version != report.to_version or not isinstance(replica.machine, InspectedMachine):
             report.step = Step.MIGRATE
