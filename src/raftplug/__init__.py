@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from raftplug.classes.ledger.workers import outbox as outbox
     from raftplug.classes.proxies import AsyncProxy as AsyncProxy
     from raftplug.classes.proxies import async_proxy as async_proxy
+    from raftplug.classes.proxies import getter as getter
     from raftplug.classes.proxies import idempotent as idempotent
     from raftplug.classes.proxies import proxy as proxy
     from raftplug.classes.proxies import wait as wait
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from raftplug.state_machine import Wait as Wait
     from raftplug.transport.cluster import Cluster as Cluster
     from raftplug.typed.client import TypedClient as TypedClient
+    from raftplug.typed.stored import StoredAs as StoredAs
     from raftplug.typed.types import Types as Types
 
     __version__: str
@@ -83,11 +85,13 @@ _HOMES = {
     "TransitionAbandonedReason": "state_machine",
     "TransitionState": "state_machine",
     "TypedClient": "typed.client",
+    "StoredAs": "typed.stored",
     "Types": "typed.types",
     "Wait": "state_machine",
     "async_objects": "classes.keyed.proxies",
     "async_proxy": "classes.proxies",
     "hookimpl": "hooks",
+    "getter": "classes.proxies",
     "idempotent": "classes.proxies",
     "keyed": "classes.keyed.machine",
     "mirror": "kit.mirror.reads",

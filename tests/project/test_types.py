@@ -26,6 +26,40 @@ class Stock(raftplug.Replicated):
     def names(self, prefix: str) -> list[str]:
         return []
 
+    @property
+    def total(self) -> int:
+        return 0
+
+raftplug.Types(raftplug.StoredAs(complex, lambda each: [each.real, each.imag], lambda parts: complex(*parts)))
+raftplug.StoredAs(complex, lambda each: each.rael, complex)  # wrong
+
+async def keyed(client: Client) -> None:
+    stocks, later = raftplug.objects(Stock, client), raftplug.async_objects(Stock, client)
+    assert_type(stocks["a"].add("tea"), int)
+    stocks["a"].add(1)  # wrong
+    stocks[1]  # wrong
+    assert_type(stocks.keys("a", limit=1), list[str])
+    assert_type(await later.keys("a"), list[str])
+    await later.delete(1)  # wrong
+    assert_type(await later["a"](Stock.add, "tea"), int)
+    await later["a"](Stock.add, 1)  # wrong
+    assert_type(raftplug.idempotent(stocks["a"], "key").add("tea"), int)
+    raftplug.idempotent(stocks["a"], "key").add(1)  # wrong
+    raftplug.idempotent(stocks["a"], 1)  # wrong
+    assert_type(await raftplug.idempotent(later["a"], None)(Stock.add, "tea"), int)
+    for message in raftplug.outbox(stocks):
+        assert_type(message.id, str)
+        assert_type(raftplug.outbox(stocks["a"]).ack(message), bool)
+    async for message in raftplug.outbox(later):
+        assert_type(await raftplug.outbox(later["a"]).ack(message), bool)
+    raftplug.outbox(stocks).receive(1).body  # wrong
+    assert_type(stocks["a"].total, int)
+    await later["a"].total
+    assert_type(await later["a"](Stock.total), int)
+    assert_type(raftplug.wait(raftplug.getter(stocks["a"], Stock.total)), int)
+    assert_type(await raftplug.wait(raftplug.getter(later["a"], Stock.total)), int)
+    assert_type(raftplug.mirror(raftplug.getter(stocks["a"], Stock.total)).value, int)
+
 async def call(client: Client) -> None:
     stock, later = raftplug.proxy(Stock, client), raftplug.async_proxy(Stock, client)
     assert_type(stock.add("tea"), int)

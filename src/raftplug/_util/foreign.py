@@ -17,6 +17,8 @@ from raftplug.errors import RaftplugError
 
 MOST: Final = 1_000
 """Characters of an exception's text that are kept, sent and logged."""
+SECRET: Final = "~secret"
+"""In plain data, the key of a value that no message shows."""
 _NAME_CHARACTERS: Final = 100
 _SHORT_CHARACTERS: Final = 60
 _NOTES: Final = 10
@@ -84,11 +86,13 @@ def notes_of(error: BaseException) -> list[str]:
 
 
 def short(value: object, most: int = _SHORT_CHARACTERS) -> str:
-    """The `repr` of a value in one line, cut off after `most` characters."""
+    """The `repr` of a value in one line, cut off after `most` characters or before a secret."""
     try:
         text = " ".join(_bounded(repr(value), 10 * most).split())
     except BaseException:
         text = f"<{type_name(value)}>"
+    before, key, _ = text.partition(f"'{SECRET}': ")
+    text = f"{before}{key}…" if key else text
     return text if len(text) <= most else text[: most - 1] + "…"
 
 

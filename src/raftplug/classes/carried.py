@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from raftplug.classes.records import Record
-from raftplug.typed.shapes import is_value_class, shape_of
+from raftplug.typed.shapes import has_fields, shape_of
 
 
 class CarriedValue(NamedTuple):
@@ -39,7 +39,7 @@ def reached(roots: Iterable[Any], skipped: Container[int]) -> dict[int, Any]:
             pending += [*each, *each.values()]
         elif isinstance(each, list | tuple | set | frozenset | deque):
             pending += each
-        elif isinstance(each, Record | CarriedRecord) or is_value_class(type(each)):
+        elif isinstance(each, Record | CarriedRecord) or has_fields(type(each)):
             pending += shape_of(each.__class__).read(each).values()
         else:
             continue

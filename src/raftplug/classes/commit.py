@@ -27,10 +27,11 @@ from raftplug.classes.containers import TRACKED, Keyed, Spliced, TrackedDefaultD
 from raftplug.classes.current import GONE, Entry, Tracked
 from raftplug.classes.records import Record, new_record, retire
 from raftplug.errors import InvalidTransition, UpgradePending
-from raftplug.typed.scalars import SCALARS, keeps_zone
+from raftplug.typed.scalars import SCALARS, is_parsed, keeps_zone
 from raftplug.typed.sets import in_order, sorted_key
-from raftplug.typed.shapes import shape_of
-from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
+from raftplug.typed.shapes import is_frozen_attrs, shape_of
+from raftplug.typed.stored import standard_name
+from raftplug.typed.types import ATOMS, NEEDS_SEALS, STANDS_FOR, Types, member_name
 
 MASK: Final = (1 << 32) - 1
 MACHINE_TAG: Final = 1
@@ -58,6 +59,8 @@ def immutable_form(value: Any, types: Types) -> dict[str, Any]:
         return {tag: write(value)}
     if kind is tuple:
         return {"~tuple": list(value)}
+    if name := types.stored_name(kind):
+        return {"~object": [name, codec.encode(types.encode_stored(value))]}
     if isinstance(value, frozenset):
         return {"~frozenset": list(in_order(value))}
     if isinstance(value, enum.Enum):
@@ -67,7 +70,9 @@ def immutable_form(value: Any, types: Types) -> dict[str, Any]:
 
 
 @cache
-def _is_mutable(kind: Any) -> bool:
+def _is_mutable(kind: Any, is_legacy: bool) -> bool:
+    if is_legacy and is_frozen_attrs(kind):
+        return True
     return not issubclass(kind, enum.Enum | Exception) and not shape_of(kind).is_frozen
 
 
@@ -92,6 +97,7 @@ class Commit:
         known: the classes that the present call may store outside hidden places, see `Types.known`; None allows all.
         detail: that of the last call.
         is_legacy: see `State`.
+        is_initial: whether the present values are those of `__init__`, which no entry could refuse.
     """
 
     def __init__(self, subject: Any, types: Types, accepts: Callable[[Any], bool]) -> None:
@@ -99,6 +105,7 @@ class Commit:
         self.hidden_attributes: frozenset[str] = frozenset()
         self.count = self.detail = 0
         self.types, self.is_legacy = types, False
+        self.is_initial = False
         self._subject, self._accepts = subject, accepts
         self._origin = self._written = 0
         self._twins: dict[int, int] = {}  # By tag, the number of new objects in this entry.
@@ -270,7 +277,7 @@ class Commit:
                 )
             made = TRACKED[kind].empty(self._with_origin(tag), option)
             self._unfilled.append((made, value))
-        elif self.types.name_of(kind) and _is_mutable(kind):
+        elif self._is_record(kind):
             made = new_record(kind, self._with_origin(tag))
             self._unfilled.append((made, shape_of(kind).read(value)))
         else:
@@ -279,6 +286,15 @@ class Commit:
             self._finalized.append(value)
         self._copies[id(value)] = value, made
         return made
+
+    def _accepted(self) -> Types:
+        return self.types.legacy() if self.is_legacy and not self.is_initial else self.types
+
+    def _is_record(self, kind: type) -> bool:
+        if (self.is_legacy or self.is_initial) and self.types.legacy().name_of(kind):
+            return _is_mutable(kind, True)
+        types = self._accepted()
+        return bool(types.name_of(kind)) and _is_mutable(kind, False) and not types.stored_name(kind)
 
     def _immutable(self, value: Any, kind: type, tag: int | None, depth: int) -> Any:
         if depth <= 0:
@@ -292,12 +308,18 @@ class Commit:
             for each in value:
                 self.check_key(each, depth)
             return sorted_key(value)
+        types = self._accepted()
         if kind is datetime or kind is time:
-            if not keeps_zone(value):
+            if is_parsed(value) and types is not self.types:
+                raise InvalidTransition(f"a time in TzInfo cannot be stored: a Replicated class takes it {NEEDS_SEALS}")
+            if not (keeps_zone(value) or is_parsed(value)):
                 raise InvalidTransition(f"a time in {type_name(value.tzinfo)} cannot be stored: use zoneinfo.ZoneInfo")
             return value
-        if self.types.name_of(kind) is None or issubclass(kind, Exception):
-            raise self.types.unsupported(value)
+        if types.stored_name(kind):
+            types.check_stored(value)
+            return value
+        if types.name_of(kind) is None or issubclass(kind, Exception):
+            raise types.unsupported(value)
         if issubclass(kind, enum.Enum):
             return value
         shape = shape_of(kind)
@@ -307,26 +329,37 @@ class Commit:
         is_kept = not (has_more or self.is_legacy) and all(map(is_, tracked.values(), fields.values()))
         return value if is_kept else shape.build(tracked)
 
-    def check_key(self, key: Any, depth: int = codec.DEPTH) -> None:
+    def check_key(self, key: Any, depth: int = codec.DEPTH, types: Types | None = None) -> None:
         """A key must not change, and must mean the same after a snapshot."""
-        kind = type(key)
+        kind: Any = type(key)
         if kind in _AS_THEY_ARE or kind is CarriedValue:
+            return
+        types = types or self._accepted()
+        if types.stored_name(kind):
+            if kind.__eq__ is object.__eq__:
+                raise InvalidTransition(f"{type_name(key)} has no __eq__, and cannot be a key or in a set")
+            types.check_stored(key)
             return
         if kind is tuple or isinstance(key, frozenset):
             parts = key
         elif kind in (datetime, time) or isinstance(key, enum.Enum):
-            self._immutable(key, kind, None, depth)
+            if not (types.name_of(kind) or (kind in SCALARS and is_parsed(key) and types is not types.legacy())):
+                self._immutable(key, kind, None, depth)
             return
-        elif self.types.name_of(kind) is not None and shape_of(kind).is_frozen:
+        elif types.name_of(kind) and shape_of(kind).is_frozen and not _is_mutable(kind, types is types.legacy()):
             parts = shape_of(kind).read(key).values()
-        elif isinstance(key, Tracked | list | dict | set) or self.types.name_of(kind) is not None:
+        elif isinstance(key, Record) and is_frozen_attrs(key.__class__) and not self.is_legacy:
+            raise InvalidTransition(
+                f"this {type_name(key)} was stored as a plain object, since Types lists it: use a copy.copy as the key"
+            )
+        elif isinstance(key, Tracked | list | dict | set) or types.name_of(kind) is not None:
             raise InvalidTransition(f"{type_name(key)} is mutable, and cannot be a key or in a set: use its id")
         else:
-            raise self.types.unsupported(key)
+            raise types.unsupported(key)
         if depth <= 0:
             raise InvalidTransition("a key is nested too deep to be stored")
         for each in parts:
-            self.check_key(each, depth - 1)
+            self.check_key(each, depth - 1, types)
 
     def _fill(self) -> None:
         for made, content in self._unfilled:  # It grows meanwhile.
@@ -374,6 +407,7 @@ class Commit:
     def _known_form(self, value: Any) -> Any:
         """Refuse a value that a member with the earlier class could not load."""
         name, known = self.types.name_of(value.__class__), self.known or {}
+        name = name or (None if standard_name(value.__class__) else self.types.stored_name(value.__class__))
         aliases = (
             [key for key, each in type(value).__members__.items() if each is value]
             if isinstance(value, enum.Enum)

@@ -19,7 +19,7 @@ from raftplug.errors import InvalidArgument
 from raftplug.protocol import NO_MACHINE_VERSION
 from raftplug.typed.machine import DECLARED
 from raftplug.typed.shapes import annotated, is_value_class, shape_of
-from raftplug.typed.types import Types
+from raftplug.typed.types import Types, is_implied
 
 MIGRATE: Final = "migrate"
 _HOOKS: Final = (MIGRATE, "example_transition", "example_query", "state_gauges", "state_sizes")
@@ -43,6 +43,7 @@ class Definition:
     Attributes:
         version: the class's.
         writes, reads: the methods that callers may call, by name, with their signatures without `self`.
+        properties: the reads that are properties.
         functions: the replicated methods without their guards against direct calls.
         types: the classes that it declares, or that its code names.
         constants: the name and the value of each container outside the state that the replicated methods use.
@@ -68,10 +69,15 @@ class Definition:
         if self.migrates and self.version == 1:
             raise InvalidArgument(f"{kind.__name__}.migrate would never be called: set version = 2 in the class")
         given: Types = getattr(kind, DECLARED, None) or Types()
-        named = [*Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given()).classes]
-        self.types = given.extended([*named, *filter(is_value_class, annotated(kind))])
-        scan = Scan(kind, [*self.writes, MIGRATE], self.types.classes().values())
-        require_safe(kind, scan)
+        scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
+        named = [*scan.classes, *filter(is_value_class, annotated(kind))]
+        self.properties = [name for name in public if isinstance(inspect.getattr_static(kind, name, None), property)]
+        if self.properties:
+            self.reads.update(dict.fromkeys(self.properties, inspect.Signature()))
+            scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
+        self.types = given.extended(named, [*scan.later, *filter(is_implied, annotated(kind))])
+        scan = Scan(kind, [*self.writes, MIGRATE], self.types.legacy().classes().values())
+        require_safe(kind, scan, self.types.classes().values())
         self.constants = list(scan.containers.values())
         self.defaults = {
             name: each

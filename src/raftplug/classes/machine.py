@@ -88,6 +88,9 @@ class ReplicatedMachine(Adapter):
     def types(self) -> Types:
         return self.state.types
 
+    def _entry_types(self) -> Types:
+        return self.state.types if self.marks_origins or not self.state.is_legacy else self.state.types.legacy()
+
     def attach(self) -> None:
         self.is_attached = True
 
@@ -156,7 +159,7 @@ class ReplicatedMachine(Adapter):
             atomically = state.before_upgrade if state.version < state.definition.version else state.atomically
             result = self._emitting(at, atomically, self._execute, name, args, kwargs)
         except Exception as raised:
-            attach_fields(raised, state.types)
+            attach_fields(raised, self._entry_types())
             raise
         if state.chain != before:
             at.touch(self._topic)
@@ -174,7 +177,7 @@ class ReplicatedMachine(Adapter):
                 raise self._pending(name)
         if not kwargs and _SCALARS.issuperset(map(type, args)):
             return name, args, kwargs
-        decode, known = self.types.decode, state.interface["classes"]
+        decode, known = (self._entry_types() if role == "writes" else state.types).decode, state.interface["classes"]
         try:
             return name, decode(args, known), {key: decode(each, known) for key, each in kwargs.items()}
         except Undeclared:
@@ -194,7 +197,7 @@ class ReplicatedMachine(Adapter):
         if result is None or (type(result) is int and abs(result) >> 63 == 0):
             return result
         try:
-            plain = self.types.encode(result)
+            plain = self._entry_types().encode(result)
             size = 0 if type(plain) in _SMALL else len(codec.encode(plain))
         except InvalidTransition as error:
             raise InvalidTransition(f"the result: {error}") from None
@@ -226,6 +229,8 @@ class ReplicatedMachine(Adapter):
             return self._call_bare(request, state.definition.reads)
         try:
             name, args, kwargs = self._call_in(request, "reads")
+            if name in state.definition.properties:
+                return self.types.encode(getattr(type(self.subject), name).fget(self.subject, *args, **kwargs))
             return self.types.encode(_bound(self.subject, name)(*args, **kwargs))
         except Exception as raised:
             attach_fields(raised, state.types)
@@ -379,6 +384,8 @@ class ReplicatedMachine(Adapter):
             bare.require_plain(self.subject, self._added)
         if type(request) is dict and TYPED in request:
             raise self._pending("a method with such arguments")
+        if methods is state.definition.reads and (name := call_in(request, methods)[0]) in state.definition.properties:
+            raise self._pending(name)
         state.at, here.state = None, state
         try:
             return bare.call(self.subject, request, methods)

@@ -31,6 +31,7 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.client import TypedClient
+from raftplug.typed.types import NEEDS_SEALS
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -50,7 +51,7 @@ def proxy(
     consistency: Consistency = LINEARIZABLE,
     group: str | None = None,
 ) -> T:
-    """Return an object with the methods of `machine`, which run on the nodes.
+    """Return an object with the methods and properties of `machine`, which run on the nodes.
 
     A replicated method is a transition, and any other one a read.  Both block, and raise as `Client.propose` and
     `Client.read` do.  An exception of the method is a TransitionFailed or QueryFailed; if the class is `Replicated`
@@ -159,18 +160,21 @@ class Calls:
                         self.addressed({VERSION: self.definition.version}), left()
                     )
             elif self.once is not None and self.key is None and UNKNOWN in str(error) and ONCE in str(error):
+                if not (is_ready := (yield from self._sealing(left))):
+                    raise Unavailable(f"idempotency keys work {NEEDS_SEALS}") from None
+            elif self.key is None and error.message.endswith(NEEDS_SEALS):
                 is_ready = yield from self._sealing(left)
             if not is_ready:
                 raise
         return (yield from steps(left()))
 
     def _sealing(self, left: Callable[[], float | None]) -> Steps[bool]:
-        """Wait until the group takes idempotency keys.  No entry of the machine tells, so it asks repeatedly."""
+        """Wait until the group has seals.  No entry of the machine tells, so it asks repeatedly."""
         with suppress(QueryFailed):
             while left() != 0:
                 if (yield from self.client.waiting({SEALED: None}, 0.5)):
                     return True
-        raise Unavailable("idempotency keys work once every member has been running raftplug 0.4 or later")
+        return False
 
 
 def _is_plain(request: Any) -> bool:
@@ -196,12 +200,19 @@ def _runner(form: Callable[..., Any]) -> Any:
 
 
 class Proxy(_NoAttributes):
-    """Has the methods of a `Replicated` class."""
+    """Has the methods and properties of a `Replicated` class."""
 
     def __init__(self, calls: Calls, form: Callable[..., Any]) -> None:
         self._calls, self._form = calls, form
 
-    def __getattr__(self, name: str) -> Callable[..., Any]:
+    def __getattr__(self, name: str) -> Any:
+        method = self._method(name)
+        if name in self._calls.definition.properties:
+            return method()
+        vars(self)[name] = method
+        return method
+
+    def _method(self, name: str) -> Callable[..., Any]:
         calls = vars(self).get("_calls")
         signature = calls and (calls.definition.writes.get(name) or calls.definition.reads.get(name))
         if calls is None or signature is None:
@@ -217,9 +228,8 @@ class Proxy(_NoAttributes):
 
         method: Any = call if self._form is sync else call_async
         own = getattr(calls.machine, name)
-        method.__name__, method.__qualname__, method.__doc__ = name, own.__qualname__, own.__doc__
+        method.__name__, method.__qualname__, method.__doc__ = name, getattr(own, "__qualname__", name), own.__doc__
         method.__signature__, method._raftplug_calls = signature, calls
-        vars(self)[name] = method
         return method  # type: ignore[no-any-return]
 
     def __dir__(self) -> list[str]:
@@ -230,12 +240,14 @@ class AsyncProxy(Proxy, Generic[T]):
     """The proxy for asyncio: `await stock.add("apples", 3)`.
 
     A type checker cannot turn methods into coroutine functions.  It checks this equivalent form, arguments and result:
-    `await stock(Stock.add, "apples", 3)`.
+    `await stock(Stock.add, "apples", 3)`.  A property is read with `await stock.total` or `await stock(Stock.total)`.
     """
 
     def __call__(
         self, method: Callable[Concatenate[T, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, R]:
+        if isinstance(method, property):
+            return getter(self, method)(*args, **kwargs)
         return getattr(self, method.__name__)(*args, **kwargs)  # type: ignore[no-any-return]
 
 
@@ -304,11 +316,33 @@ def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0) -> T:
     return type(target)(target._calls.replace(once=once), target._form)
 
 
+@overload
+def getter(target: AsyncProxy[T], member: Callable[[T], R] | property, /) -> Callable[[], Awaitable[R]]: ...
+@overload
+def getter(target: T, member: Callable[[T], R] | property, /) -> Callable[[], R]: ...
+def getter(target: Any, member: Any, /) -> Any:
+    """Return a proxy's property as a read method, for `wait`, `watch` and `mirror`.
+
+    Args:
+        target: a proxy of a `Replicated` class or of a keyed object, blocking or for asyncio.
+        member: the property of the class, as in `raftplug.watch(raftplug.getter(cart, Cart.total))`.
+    """
+    for name in target._calls.definition.properties if isinstance(target, Proxy) else ():
+        if isinstance(member, property) and any(
+            vars(each).get(name) is member for each in target._calls.machine.__mro__
+        ):
+            return target._method(name)
+    raise InvalidArgument("expected a proxy and a public property of its class, as in getter(cart, Cart.total)")
+
+
 def read_of(method: Any, args: tuple[Any, ...]) -> tuple[Calls, Any]:
     """The calls of the proxy that a read method belongs to, and the request for these arguments."""
     calls: Calls | None = getattr(method, "_raftplug_calls", None)
     if calls is None or method.__name__ not in calls.definition.reads:
-        raise InvalidArgument(f"expected a method of a Replicated class's proxy that only reads, not {short(method)}")
+        raise InvalidArgument(
+            f"expected a method of a Replicated class's proxy that only reads, not {short(method)}; for a property, "
+            "pass raftplug.getter(proxy, Class.name)"
+        )
     return calls, calls.request(method.__name__, args, {})
 
 

@@ -31,10 +31,10 @@ def check(kind: type, names: Iterable[str]) -> None:
     require_safe(kind, Scan(kind, names, declared.given() if declared else ()))
 
 
-def require_safe(kind: type, scan: Scan) -> None:
+def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
     """Repeat a basic scan thoroughly; raise `UnsafeCode` for the findings, or log each once."""
     try:
-        findings = list(scan.thorough().findings)
+        findings = list(scan.thorough(declared).findings)
     except Exception as error:  # It inspects more of the application's objects, and perhaps a later Python's bytecode.
         _logger.warning("%s was only partly checked for clocks, randomness and I/O: %r", kind.__name__, error)
         findings = list(scan.findings)

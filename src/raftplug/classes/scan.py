@@ -21,6 +21,7 @@ from raftplug.classes.bytecode import CONSTRUCTORS, CONTAINERS, Code
 from raftplug.classes.steps import UNKNOWN
 from raftplug.errors import RaftplugError
 from raftplug.typed.shapes import annotated, is_value_class, shape_of
+from raftplug.typed.types import is_implied
 
 UNCHECKED: Final = "_raftplug_unchecked"
 """The attribute of a function whose hazards do not count."""
@@ -55,6 +56,7 @@ class Scan:
     Attributes:
         findings: the hazards.
         classes: the value classes and exceptions that the code or its annotations name.
+        later: those, and the ones that release 0.3.0 did not declare.
         containers: by id, the name and the value of each container outside the state that the code uses.
         assigned: the names of the attributes that it assigns.
     """
@@ -68,6 +70,7 @@ class Scan:
         self._results: dict[Any, Any] = {}
         self.findings: dict[Finding, None] = {}
         self.classes: dict[type, None] = {}
+        self.later: dict[type, None] = {}
         self.containers: dict[int, tuple[str, Any]] = {}
         self.assigned: set[str] = set()
         self.machine = machine
@@ -84,9 +87,9 @@ class Scan:
         while self._pending:
             self._pending.popleft().read()
 
-    def thorough(self) -> Scan:
-        """The thorough scan of the same code."""
-        return Scan(self.machine, *self._roots, is_thorough=True)
+    def thorough(self, declared: Iterable[type] = ()) -> Scan:
+        """The thorough scan of the same code, with further declared classes."""
+        return Scan(self.machine, self._roots[0], [*self._roots[1], *declared], is_thorough=True)
 
     def result(self, function: Any, arguments: list[Any], keywords: dict[str, Any]) -> Any:
         """Read a function of the application's with the arguments of one call; returns its result, if that is known."""
@@ -136,8 +139,8 @@ class Scan:
                 if is_cache and is_state and not issubclass(kind, enum.Enum):
                     what = f"the cache of {owner.__name__}.{name}"
                     self.add(_place_of(getattr(member, "func", member)), what, "it would outlast changes; remove it")
-                is_implied = name.startswith("__") and name not in (*CONSTRUCTORS[:-1], *_NOT_IMPLIED)
-                if name in self._names or (is_implied and type(member) is FunctionType):
+                is_implicit = name.startswith("__") and name not in (*CONSTRUCTORS[:-1], *_NOT_IMPLIED)
+                if name in self._names or (is_implicit and type(member) is FunctionType):
                     self._member(owner, name)
 
     def _member(self, owner: type, name: str) -> None:
@@ -186,6 +189,8 @@ class Scan:
         is_base = _package(kind) in ("enum", "pydantic") or kind is Exception or kind in self.machine.__mro__
         if (is_error or is_value_class(kind)) and not is_base:
             self.classes[kind] = None
+        if not is_base and (is_error or is_implied(kind)):
+            self.later[kind] = None
 
     def _follow(self, value: Any, place: tuple[str, int], what: str) -> None:
         parts: Iterable[Any] = ()

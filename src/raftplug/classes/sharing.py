@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from raftplug.typed.shapes import is_value_class, shape_of
+from raftplug.typed.shapes import has_fields, shape_of
 
 
 def links_in(data: dict[str, Any]) -> list[list[Any]]:
@@ -70,7 +70,7 @@ def counterparts(initial: dict[str, Any], stored: dict[str, Any]) -> dict[int, t
             pairs += zip(new, old, strict=False)
         elif type(old) is not kind and old.__class__ is kind:  # A record.
             pairs.append((shape_of(kind).read(new), shape_of(kind).read(old)))
-        elif is_value_class(kind) and shape_of(kind).is_frozen:
+        elif has_fields(kind) and shape_of(kind).is_frozen:
             pairs.append((shape_of(kind).read(new), shape_of(kind).read(old)))
             continue
         elif not isinstance(new, set):

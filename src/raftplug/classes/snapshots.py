@@ -17,6 +17,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from datetime import datetime, time
+from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
@@ -32,15 +33,16 @@ from raftplug.classes.current import Tracked
 from raftplug.classes.names import Factories
 from raftplug.classes.records import Record, new_record
 from raftplug.errors import InvalidTransition, MalformedMessage
-from raftplug.typed.scalars import READERS, SCALARS, reloads_zone
+from raftplug.typed.scalars import READERS, SCALARS, as_parsed, is_parsed, reloads_zone
 from raftplug.typed.sets import SortedFrozenSet, in_order
-from raftplug.typed.shapes import shape_of
+from raftplug.typed.shapes import is_frozen_attrs, shape_of
 from raftplug.typed.types import STANDS_FOR, Types, Undeclared, member_name, member_of
 
 FORMAT: Final = 1
 _SEEN, _NEW = 0, 1
 _CLASSES: Final = tuple(TRACKED.values())  # A snapshot has their positions: only append.
 _POSITIONS: Final = {kind: position for position, kind in enumerate(TRACKED)}
+_PARSED: Final = "pydantic.TzInfo"  # In place of a class: the time that follows has such a zone.
 _UNTRACKED: Final = -1
 _NATIVE: Final = frozenset({list, dict, bytearray, memoryview, msgpack.ExtType, msgpack.Timestamp})
 _PART_BYTES: Final = 16 << 10
@@ -68,6 +70,13 @@ def packed_header(header: dict[str, Any]) -> bytes:
     return packed
 
 
+def legacy_interface(interface: dict[str, Any], types: Types) -> dict[str, Any]:
+    """Return an interface that release 0.3.0 accepts: it knows no fields of attrs classes."""
+    plain = {name for name, kind in types.legacy().classes().items() if is_frozen_attrs(kind)}
+    classes: dict[str, Any] = {name: [] if name in plain else each for name, each in interface["classes"].items()}
+    return {**interface, "classes": classes}
+
+
 class Capture:
     """The state at one moment.  Calls go on while another thread takes its bytes: they `preserve` what they change.
 
@@ -91,13 +100,13 @@ class Capture:
         types: Types,
         factories: Factories,
         constants: dict[str, Any],
-        check_key: Callable[[Any], None],
+        check_key: Callable[..., None],
         aside: Aside,
         is_small: bool,
     ) -> None:
         self._aside = aside
         self.is_overtaken = self.has_untracked = False
-        self._types, self._factories, self._check_key = types, factories, check_key
+        self._types, self._factories, self._check_key = types, factories, partial(check_key, types=types)
         self._constants = {id(each): name for name, each in reversed(constants.items())}
         self._frozen: list[Any] = []
         self._table: list[Any] = [subject, *roots]
@@ -166,7 +175,11 @@ class Capture:
         kind, types = STANDS_FOR.get(type(value), type(value)), self._types
         if kind in SCALARS:
             if (kind is datetime or kind is time) and not reloads_zone(value):
+                if is_parsed(value):
+                    return {"~object": [_PARSED, immutable_form(value, types)]}
                 raise types.unsupported(value.tzinfo)
+            return immutable_form(value, types)
+        if types.stored_name(kind):
             return immutable_form(value, types)
         if kind is CarriedValue:
             is_object = value.tag == "~object"
@@ -266,6 +279,10 @@ class Loader:
             is_known = False
         if not is_known:
             raise MalformedMessage("the snapshot is not that of a Replicated class of this release")
+        stored = self.header["interface"]["classes"]
+        for name, kind in types.classes().items():  # See `legacy_interface`.
+            if stored.get(name) == [] and is_frozen_attrs(kind):
+                stored[name] = list(shape_of(kind).names)
         self._may_be_rollback = self.header["version"] == version
         self.has_newer_class = not self._may_be_rollback and not reveals
         self.aside = Aside(early_fields(types, self.header["interface"], lacking=not migrates))
@@ -385,6 +402,8 @@ class Loader:
         if tag not in ("~enum", "~object"):
             return form
         try:
+            if tag == "~object" and len(body) == 2:
+                return as_parsed(body[1]) if body[0] == _PARSED else self._types.decode(codec.decode(body[1]))
             kind = self._types.declared(body[0])
         except Undeclared as error:
             parts = tuple(tuple(each) if type(each) is list else each for each in body[:3])

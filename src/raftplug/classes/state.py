@@ -24,7 +24,7 @@ from raftplug.classes.definition import definition_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.records import Record
 from raftplug.classes.sharing import counterparts
-from raftplug.classes.snapshots import Capture, Loader, packed_header
+from raftplug.classes.snapshots import Capture, Loader, legacy_interface, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
 from raftplug.errors import InvalidArgument, InvalidTransition
 
@@ -100,7 +100,7 @@ class State:
 
         Then an upgrade adds no timers, sharing or private attributes, and leaves default factories that are not
         constant to `migrate`.  A call copies frozen values, cannot write to a record's `__dict__`, and may store
-        another `Replicated` object.
+        another `Replicated` object, but no class that `Types.legacy` lacks.
         """
         return self._commit.is_legacy
 
@@ -157,7 +157,7 @@ class State:
         self.version, self.chain, self._aside = version, 0, Aside({})
         self._expose({})
         self._assign(attributes, {})
-        self.atomically(self.timers.table.update, timers)
+        self._store_initial(self.timers.table, timers)
         self.timers = Timers(self.timers.table)
 
     def untrack(self, attributes: dict[str, Any]) -> None:
@@ -202,10 +202,17 @@ class State:
         yield
         self.chain, self.effects, self.changes = kept
 
+    def _store_initial(self, root: dict[Any, Any], values: dict[Any, Any]) -> None:
+        self._commit.is_initial = True
+        try:
+            self.atomically(root.update, values)
+        finally:
+            self._commit.is_initial = False
+
     def _assign(self, attributes: dict[str, Any], substitutes: dict[int, tuple[Any, Any]]) -> None:
         try:
             self._commit.substitute(substitutes)
-            self.atomically(vars(self.subject).update, attributes)
+            self._store_initial(vars(self.subject), attributes)
         except InvalidTransition as error:
             name = next((name for name, each in attributes.items() if f"{type_name(each)} " in str(error)), None)
             what = f"{type_name(self.subject)}.{name}" if name else f"an attribute of {type_name(self.subject)}"
@@ -320,7 +327,8 @@ class State:
         )
 
     def _header(self) -> bytes:
-        return packed_header({"version": self.version, "chain": self.chain, "interface": self.interface})
+        interface = legacy_interface(self.interface, self.types) if self.is_legacy else self.interface
+        return packed_header({"version": self.version, "chain": self.chain, "interface": interface})
 
     def dump(self) -> bytes:
         """The bytes of a small state, without their header."""
@@ -446,7 +454,7 @@ class State:
         if timers:
             with self._uncounted():
                 self._commit.substitute(counterparts(new[1], vars(self.subject)))
-                self.atomically(self.timers.table.update, timers)
+                self._store_initial(self.timers.table, timers)
             self.timers = Timers(self.timers.table, self.timers.held)
 
     def _hide(self, stored: dict[str, Any], attributes: dict[str, Any]) -> None:

@@ -31,7 +31,7 @@ class TypedMachine(Adapter):
 
     def __init__(self, subject: Any) -> None:
         super().__init__(subject)
-        self.types: Codec = getattr(subject, DECLARED)
+        self.types: Codec = getattr(subject, DECLARED)._of_state_machine()
         self._known = self.types.known()
         for name, convert in _CONVERSIONS.items():
             method = getattr(subject, name, None)

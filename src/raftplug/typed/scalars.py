@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from importlib import import_module
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -14,6 +15,17 @@ def keeps_zone(value: datetime | time) -> bool:
     """Whether the plain form has the time zone itself; of any other zone it has the offset."""
     zone = value.tzinfo
     return zone is None or type(zone) is timezone or (type(zone) is ZoneInfo and zone.key is not None)
+
+
+def is_parsed(value: datetime | time) -> bool:
+    """Whether its zone is the fixed offset that pydantic gives to the times that it parses."""
+    kind = type(value.tzinfo)
+    return kind.__name__ == "TzInfo" and kind.__module__.startswith("pydantic_core")
+
+
+def as_parsed(value: Any) -> Any:
+    """Give a time with a fixed offset that zone again."""
+    return value.replace(tzinfo=import_module("pydantic_core").TzInfo(value.utcoffset().total_seconds()))
 
 
 def reloads_zone(value: datetime | time) -> bool:

@@ -9,6 +9,9 @@ from operator import is_
 from typing import Any, Final
 from uuid import UUID
 
+from raftplug.typed.shapes import is_frozen_attrs, is_model, shape_of
+from raftplug.typed.stored import DUMPS, standard
+
 _SORTABLE: Final = (int, str, bytes, UUID, date)
 _OPERATIONS: Final = (
     *("copy", "union", "intersection", "difference", "symmetric_difference"),
@@ -35,7 +38,20 @@ def _key(value: Any) -> tuple[str, str, list[Any]]:
         return "tuple", "", list(map(_key, value))
     if is_dataclass(value):
         return type(value).__name__, "", [_key(getattr(value, each.name, None)) for each in fields(value)]
-    return type(value).__name__, repr(value), []
+    text, parts = repr(value), _parts(value)
+    differs = parts and (" at 0x" in text or "frozenset({" in text or "::ffff:" in text)  # Between processes.
+    return type(value).__name__, "" if differs else text, list(map(_key, parts))
+
+
+def _parts(value: Any) -> list[Any]:
+    """What tells values apart whose `repr` does not, such as secrets."""
+    kind: type = type(value)
+    if kind in DUMPS or standard(kind):
+        form = DUMPS[kind](value)
+        return [*form.items()] if type(form) is dict else form if type(form) is list else [form]
+    if is_model(kind) or is_frozen_attrs(kind):
+        return [getattr(value, name, None) for name in shape_of(kind).names]
+    return [str.__str__(value)] if kind is not str and isinstance(value, str) else []
 
 
 class SortedSet(set[Any]):

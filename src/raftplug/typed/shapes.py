@@ -10,12 +10,16 @@ import sys
 from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from copy import deepcopy
+from functools import cached_property
 from types import FunctionType, MemberDescriptorType
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
 EXTRA: Final = "~extra"
 """Holds a model's extra fields; in a message also the attributes of a dataclass that are no fields."""
 PRIVATE: Final = "~private"
+VALUE: Final = "~value"
+"""Holds the text of a subclass of str, or the form of a `StoredAs` class."""
+_HASH: Final = "_attrs_cached_hash"
 _UNSET: Final = "~unset"  # The fields that were not set, and the extra ones that were.
 _PYTHON_CLASS: Final = 1 << 9  # Py_TPFLAGS_HEAPTYPE
 _CONSTANT: Final = frozenset(
@@ -35,6 +39,22 @@ def is_value_class(kind: type) -> bool:
     """Whether it is a dataclass, a pydantic model, a named tuple or an Enum."""
     is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_fields")
     return dataclasses.is_dataclass(kind) or is_model(kind) or is_named_tuple or issubclass(kind, enum.Enum)
+
+
+def is_frozen_attrs(kind: type) -> bool:
+    """Whether it is a frozen class of attrs, which is never imported."""
+    is_frozen = hasattr(kind, "__attrs_attrs__") and getattr(kind.__setattr__, "__name__", "") == "_frozen_setattrs"
+    return is_frozen and is_plain_class(kind) and not is_value_class(kind)
+
+
+def is_text(kind: type) -> bool:
+    """Whether it is a subclass of str, other than an Enum."""
+    return issubclass(kind, str) and kind is not str and not is_value_class(kind)
+
+
+def has_fields(kind: type) -> bool:
+    """Whether it is a value class, a frozen class of attrs or a subclass of str."""
+    return is_value_class(kind) or is_frozen_attrs(kind) or is_text(kind)
 
 
 def is_plain_class(kind: type) -> bool:
@@ -209,6 +229,53 @@ class _NamedTuple(Shape):
         return tuple.__new__(self.kind, [fields[name] for name in self.names])
 
 
+class _Cached(Shape):
+    """A frozen class whose instances may cache results.  A read fills a cache on one replica, so none is stored."""
+
+    def __init__(self, kind: Any) -> None:
+        members = [each for base in kind.__mro__ for each in vars(base).copy().items()]
+        self._caches = {name for name, each in members if isinstance(each, cached_property)}
+        super().__init__(kind)
+        self.is_frozen = self.is_whole = True
+
+    def read(self, instance: Any) -> dict[str, Any]:
+        fields = super().read(instance)
+        return {name: None if name == _HASH else each for name, each in fields.items() if name not in self._caches}
+
+
+class AttrsShape(_Cached):
+    """The fields of a frozen class of attrs."""
+
+    def _declare(self) -> tuple[str, ...]:
+        for each in self.kind.__attrs_attrs__:
+            if hasattr(each.default, "takes_self"):
+                if not each.default.takes_self:
+                    self.factories[each.name] = each.default.factory
+            elif type(each.default).__name__ != "_Nothing":
+                self._defaults[each.name] = each.default
+        names = tuple(each.name for each in self.kind.__attrs_attrs__)
+        generated = {name for name, slot in self._slots.items() if "__attrs_attrs__" in vars(slot.__objclass__)}
+        self._caches |= generated - {*names, _HASH}  # attrs turns a cached property into a slot.
+        return names
+
+    def write(self, instance: Any, fields: dict[str, Any]) -> None:
+        caches_hash = _HASH in getattr(getattr(self.kind.__hash__, "__code__", None), "co_names", ())
+        super().write(instance, {**fields, _HASH: None} if caches_hash else fields)
+
+
+class _Text(_Cached):
+    def _declare(self) -> tuple[str, ...]:
+        return (VALUE,)
+
+    def read(self, instance: Any) -> dict[str, Any]:
+        return {VALUE: str.__str__(instance), **super().read(instance)}
+
+    def build(self, fields: dict[str, Any]) -> Any:
+        instance = str.__new__(self.kind, str.__str__(fields[VALUE]))
+        self.write(instance, {name: each for name, each in fields.items() if name != VALUE})
+        return instance
+
+
 class _Model(Shape):
     def _declare(self) -> tuple[str, ...]:
         self.is_frozen = bool(self.kind.model_config.get("frozen"))
@@ -282,5 +349,6 @@ def is_constant(factory: Any) -> bool:
 def shape_of(kind: type) -> Shape:
     """The shape of a declared class that is no Enum."""
     if kind not in _shapes:
-        _shapes[kind] = (_Model if is_model(kind) else _NamedTuple if issubclass(kind, tuple) else Shape)(kind)
+        other = AttrsShape if is_frozen_attrs(kind) else _Text if is_text(kind) else Shape
+        _shapes[kind] = (_Model if is_model(kind) else _NamedTuple if issubclass(kind, tuple) else other)(kind)
     return _shapes[kind]

@@ -1,6 +1,9 @@
 """`Types`: the classes that a state machine declares, and the conversion of values to plain data and back.
 
 Plain data stay as they are.  Any other value is a dict with one key, its tag, such as {"~decimal": "1.50"}.
+
+Release 0.3.0 takes any further tag for a plain dict.  So the *later* classes, which it lacks, have the tag "~object",
+under names that it refuses.
 """
 
 from __future__ import annotations
@@ -14,13 +17,25 @@ from decimal import Decimal
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug._util.foreign import described, short, short_name, type_name
+from raftplug._util.foreign import SECRET, described, short, short_name, type_name
 from raftplug._util.libraries import is_library
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.machine import declare
 from raftplug.typed.scalars import READERS, SCALARS
 from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order
-from raftplug.typed.shapes import annotated, is_plain_class, is_value_class, shape_of, without
+from raftplug.typed.shapes import (
+    EXTRA,
+    VALUE,
+    AttrsShape,
+    annotated,
+    has_fields,
+    is_plain_class,
+    is_text,
+    is_value_class,
+    shape_of,
+    without,
+)
+from raftplug.typed.stored import StoredAs, standard, standard_class, standard_name
 
 ATOMS: Final = frozenset({type(None), bool, float, str, bytes})
 """With the integers of 64 bits, the plain data that hold no others."""
@@ -34,6 +49,9 @@ FACTORIES: Final[dict[str, type]] = {
 
 Known = Mapping[str, Iterable[str]]
 """By the name of a declared class, the names of its fields or members."""
+
+NEEDS_SEALS: Final = "once every member has been running raftplug 0.4 or later"
+"""The end of an error for a value that `Types.legacy` lacks."""
 
 _SEQUENCES: Final[dict[type, str]] = {tuple: "~tuple", set: "~set", frozenset: "~frozenset"}
 _MAPPINGS: Final[dict[type, str]] = {dict: "~dict", Counter: "~counter", OrderedDict: "~ordereddict"}
@@ -60,40 +78,57 @@ class Types:
     classes are ever instantiated, and their constructors and validators are not run.
 
     Args:
-        classes: dataclasses, pydantic models, named tuples, Enums, exceptions, and plain classes whose state is their
-            attributes.  Their subclasses, and the classes that their fields are annotated with, are declared as well.
+        classes: dataclasses, pydantic models, named tuples, Enums, frozen attrs classes, subclasses of str, exceptions,
+            and plain classes whose state is their attributes.  Their subclasses, and the classes that their fields are
+            annotated with, are declared as well.  A `StoredAs` declares any other immutable class.
         named: classes by the name under which they are stored; by default that is `__name__`.
 
     Raises:
         InvalidArgument: a class is of another kind, or two have the same name.
     """
 
-    def __init__(self, *classes: type, **named: type) -> None:
+    def __init__(self, *classes: type | StoredAs[Any], **named: type | StoredAs[Any]) -> None:
         self._given = classes, named
         self._classes: dict[str, Any] = {}
         self._names: dict[type, str] = {}
-        self._is_complete = False
+        self._stored: dict[str, StoredAs[Any]] = {}
+        self._stored_names: dict[type, str] = {}
+        self._candidates: list[type] = []
+        self._later: frozenset[type] = frozenset()
+        self._legacy: Types | None = None
+        self._whole: Types | None = None  # The types whose `legacy` this is.
+        self._is_complete = self._names_later = False
         self.hidden: Mapping[type, frozenset[str]] = {}
+        kind: Any
         for name, kind in [*named.items(), *((None, each) for each in classes)]:
-            if not isinstance(kind, type) or not (
-                is_value_class(kind) or is_plain_class(kind) or issubclass(kind, Exception)
-            ):
+            if isinstance(kind, type) and (is_value_class(kind) or is_plain_class(kind) or issubclass(kind, Exception)):
+                self._add(kind, name)
+            elif isinstance(kind, StoredAs) or (isinstance(kind, type) and (is_text(kind) or standard(kind))):
+                self._names_later = True
+                if isinstance(kind, StoredAs) or not standard_name(kind):
+                    self._add(kind if isinstance(kind, StoredAs) else standard(kind) or kind, name)
+            else:
                 raise InvalidArgument(
                     f"cannot declare {short(kind)}: expected a dataclass, a pydantic model, a named tuple, an Enum, "
-                    "an exception class, or a class without a built-in base"
+                    "an exception class, or a class without a built-in base; for another immutable class, use "
+                    "raftplug.StoredAs"
                 )
-            self._add(kind, name)
 
     def __set_name__(self, owner: type, name: str) -> None:
         declare(owner, self)
 
+    def _of_state_machine(self) -> Types:
+        """A `StateMachine` cannot tell who else executes an entry, unless release 0.3.0 refuses its declaration."""
+        return self if self._names_later else self.legacy()
+
     def given(self) -> list[type]:
         """The classes that were given."""
-        return [*self._given[0], *self._given[1].values()]
+        return [each for each in (*self._given[0], *self._given[1].values()) if isinstance(each, type)]
 
-    def extended(self, classes: Iterable[type]) -> Types:
-        """Return these types and `classes`; of exceptions with the same name the first."""
+    def extended(self, classes: Iterable[type], later: Iterable[type] = ()) -> Types:
+        """Return these types and `classes`; of exceptions and `later` classes with the same name the first."""
         types = Types(*self._given[0], **self._given[1])
+        types._candidates = list(later)
         for kind in classes:
             if not (issubclass(kind, Exception) and kind.__name__ in types._classes):
                 types._add(kind)
@@ -102,38 +137,68 @@ class Types:
     def hiding(self, fields: Mapping[type, frozenset[str]]) -> Types:
         """Return a copy that leaves these fields of each class out of what it encodes."""
         types = copy(self)
-        types.hidden = fields
+        types.hidden, types._legacy = fields, None
         return types
+
+    def legacy(self) -> Types:
+        """Return a copy that refuses the classes which release 0.3.0 refuses."""
+        if self._legacy is None:
+            classes = {name: kind for name, kind in self.classes().items() if kind not in self._later}
+            types = copy(self)
+            types._classes, types._names = classes, {kind: self._names[kind] for kind in classes.values()}
+            types._stored, types._stored_names, types._whole, types._legacy = {}, {}, self, types
+            self._legacy = types
+        return self._legacy
 
     def visible(self, fields: dict[str, Any], kind: type) -> dict[str, Any]:
         """The fields of an instance without the hidden ones."""
         return without(fields, self.hidden[kind]) if kind in self.hidden else fields
 
-    def _add(self, kind: type, name: str | None = None) -> None:
-        if kind in self._names and name is None:
+    def _add(self, given: type | StoredAs[Any], name: str | None = None) -> None:
+        kind = given._kind if isinstance(given, StoredAs) else given
+        if given in self._stored_names or (given in self._names and name is None):
             return
         name = name or kind.__name__
-        if self._classes.setdefault(name, kind) is not kind:
-            other = self._classes[name]
+        other = self._stored[name]._kind if name in self._stored else self._classes.get(name, kind)
+        if other is not kind:
             raise InvalidArgument(
                 f"two declared classes are named {name}, in {other.__module__} and {kind.__module__}: give one another "
                 f"name, as in raftplug.Types(Other{name}={kind.__module__}.{name})"
             )
-        self._names.setdefault(kind, name)
+        if isinstance(given, StoredAs):
+            self._stored[name] = given
+            self._stored_names.setdefault(kind, name)
+        else:
+            self._classes[name] = kind
+            self._names.setdefault(kind, name)
 
     def classes(self) -> dict[str, Any]:
         """The declared classes by name.  The first call resolves their annotations, so it follows the import."""
         if not self._is_complete:
             whole = copy(self)  # Other threads see all of the classes that are found, or none.
             whole._classes, whole._names = whole._classes.copy(), whole._names.copy()
+            whole._stored, whole._stored_names = whole._stored.copy(), whole._stored_names.copy()
             reached = list(whole._names)
             for kind in reached:
                 found = [each for each in annotated(kind) if is_value_class(each) and each.__module__ != "enum"]
                 for each in (*found, *whole._subclasses(kind)):
                     whole._add(each)
                     reached += [] if each in reached else [each]
-            vars(self).update(_classes=whole._classes, _names=whole._names, _is_complete=True)
+            whole._add_later(reached)
+            vars(self).update(vars(whole), _is_complete=True)
         return self._classes
+
+    def _add_later(self, earlier: list[type]) -> None:
+        """A class whose name is taken stays undeclared, since release 0.3.0 ran such code."""
+        reached = list(dict.fromkeys([*earlier, *self._candidates]))
+        for kind in reached:  # It grows meanwhile.
+            is_free = kind.__name__ not in self._stored and self._classes.get(kind.__name__, kind) is kind
+            if is_free and not standard_name(kind):
+                self._add(standard(kind) or kind)
+            if kind in self._names:
+                found = [*filter(is_implied, annotated(kind)), *self._subclasses(kind)]
+                reached += [each for each in dict.fromkeys(found) if each not in reached]
+        self._later = frozenset(each for each in self._names if each not in earlier or is_text(each))
 
     def _subclasses(self, base: type) -> list[type]:
         """Those in the package of `base`, since processes differ in what else they import; of each name the newest."""
@@ -148,23 +213,41 @@ class Types:
             self.classes()
         return self._names.get(kind)
 
+    def stored_name(self, kind: type) -> str | None:
+        """The name of a class that has a `StoredAs`; None for any other."""
+        if not self._is_complete:
+            self.classes()
+        return None if self._whole else self._stored_names.get(kind) or standard_name(kind)
+
+    def _stored_as(self, name: str) -> StoredAs[Any] | None:
+        self.classes()
+        if self._whole or name in self._stored:
+            return self._stored.get(name)
+        return standard(kind) if (kind := standard_class(name)) else None
+
     def known(self) -> dict[str, list[str]]:
         """The `Known` of these types."""
         return {
             name: list(kind.__members__ if issubclass(kind, enum.Enum) else shape_of(kind).names)
             for name, kind in self.classes().items()
             if not issubclass(kind, BaseException)
-        }
+        } | {name: [] for name in self._stored if name not in self._classes}
 
     def unsupported(self, value: object) -> InvalidTransition:
         """The error for a value that has no plain form."""
-        kind = type(value)
-        if is_value_class(kind) or (is_plain_class(kind) and not is_library(kind.__module__.partition(".")[0])):
+        kind: type = type(value)
+        if self._whole and (self._whole.name_of(kind) or self._whole.stored_name(kind)) and not self.name_of(kind):
+            advice = f"a Replicated class takes it {NEEDS_SEALS}"
+        elif (
+            has_fields(kind)
+            or standard(kind)
+            or (is_plain_class(kind) and not is_library(kind.__module__.partition(".")[0]))
+        ):
             advice = f"declare it, with `types = raftplug.Types({short_name(kind)})` in the machine's class"
         elif isinstance(value, Iterable):
             advice = "convert it to a built-in container, such as a list"
         else:
-            advice = "convert it to a str, or to another value that the manual lists"
+            advice = "convert it to a str, or declare its form with raftplug.StoredAs"
         return InvalidTransition(f"{type_name(value)} cannot be stored or sent: {advice}")
 
     def encode(self, value: Any, depth: int = codec.DEPTH) -> Any:
@@ -196,12 +279,44 @@ class Types:
             return {"~deque": [value.maxlen, [encode(each, depth - 2) for each in value]]}
         name = self.name_of(kind)
         if name is None or issubclass(kind, BaseException):
-            raise self.unsupported(value)
+            return self.encode_stored(value, depth)
         if issubclass(kind, enum.Enum):
             return {"~enum": [name, member_name(value)]}
         shape = shape_of(kind)
-        fields = shape.to_message(self.visible(shape.read(value), kind))
-        return {"~object": [name, {key: encode(each, depth - 2) for key, each in fields.items()}]}
+        fields = self.visible(shape.read(value), kind)
+        fields = {EXTRA: fields} if self._was_plain(kind) and fields else shape.to_message(fields)
+        try:
+            return {"~object": [name, {key: encode(each, depth - 2) for key, each in fields.items()}]}
+        except InvalidTransition:
+            if not self.stored_name(kind):
+                raise
+        return self.encode_stored(value, depth)  # It was declared as a plain class, and is none.
+
+    def _was_plain(self, kind: type) -> bool:
+        """Whether it is a frozen attrs class that release 0.3.0 takes for a plain one, without declared fields."""
+        return kind not in self._later and type(shape_of(kind)) is AttrsShape
+
+    def encode_stored(self, value: Any, depth: int = codec.DEPTH) -> Any:
+        """Like `encode`, for a class with a `stored_name`."""
+        name = self.stored_name(type(value))
+        stored = name and (self._stored.get(name) or standard(value.__class__))
+        if not stored:
+            raise self.unsupported(value)
+        return {"~object": [name, {stored._field: self.encode(stored._dumped(value), depth - 2)}]}
+
+    def check_stored(self, value: Any) -> None:
+        """Raise InvalidTransition unless a snapshot would give back this instance of a class with a `stored_name`."""
+        kind: Any = type(value)
+        if standard(kind):
+            try:
+                hash(value)
+            except TypeError:
+                raise InvalidTransition(f"a {kind.__name__} of a mutable value cannot be stored") from None
+        if kind in self._stored_names:
+            made = self.decode(plain := self.encode_stored(value))
+            is_equal = kind.__eq__ is object.__eq__ or made == value
+            if not is_equal or codec.encode(self.encode_stored(made)) != codec.encode(plain):
+                raise InvalidTransition(f"this {kind.__name__} cannot be stored: load(dump(value)) is another value")
 
     def _pairs(self, mapping: Mapping[Any, Any], depth: int) -> list[Any]:
         return [[self.encode(key, depth), self.encode(each, depth)] for key, each in mapping.items()]
@@ -271,8 +386,22 @@ class Types:
         return (_LOCAL if known is None else _REPLICATED)[tag](items)
 
     def _decode_object(self, name: str, plain: dict[str, Any], known: Known | None) -> Any:
+        if name not in self.classes() or VALUE in plain or SECRET in plain:
+            if stored := self._stored_as(name):
+                _check(name, [], known if name in self._stored else None)
+                (form,) = plain.values()
+                return stored._loaded(self.decode(form, known))
+            if (
+                self._whole
+                and name not in self._classes
+                and (name in self._whole._classes or self._whole._stored_as(name))
+            ):
+                raise Undeclared(f"the state machine has no class {short(name)}: a Replicated one has {NEEDS_SEALS}")
         _check(name, [key for key in plain if key[0] != "~"], known)
         shape = shape_of(self.declared(name))
+        if self._whole and known is not None and self._was_plain(shape.kind):
+            _check(name, [key for key in plain if key[0] != "~"], {name: ()})
+            return shape.build(shape.from_message({key: self.decode(each, known) for key, each in plain.items()}))
         fields = shape.from_message({key: self.decode(each, known) for key, each in plain.items()})
         fields.update(shape.defaults(fields))
         if known is not None and (missing := [key for key in known[name] if key in shape.names and key not in fields]):
@@ -285,6 +414,12 @@ _LOCAL: Final[dict[str, Callable[[Any], Any]]] = {
     "~counter": lambda pairs: Counter(dict(pairs)),
 }
 _REPLICATED: Final = {**_LOCAL, "~set": SortedSet, "~frozenset": SortedFrozenSet}
+
+
+def is_implied(kind: type) -> bool:
+    """Whether naming a class in code or in an annotation declares it."""
+    is_base = str(kind.__module__).partition(".")[0] in ("enum", "pydantic")
+    return not is_base and (has_fields(kind) or standard(kind) is not None)
 
 
 def _is_plain_dict(value: dict[Any, Any]) -> bool:

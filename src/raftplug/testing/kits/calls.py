@@ -8,6 +8,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from fractions import Fraction
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from random import Random
 from types import NoneType, UnionType
 from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints
@@ -15,9 +17,19 @@ from uuid import UUID
 
 from raftplug.classes.calls import TYPED
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.typed.shapes import is_value_class, shape_of
+from raftplug.errors import InvalidTransition
+from raftplug.typed.shapes import VALUE, has_fields, is_text, shape_of
+from raftplug.typed.types import Types
 
 _DEPTH: Final = 3
+_VALIDATED: Final[dict[str, Any]] = {
+    **dict.fromkeys(("AwareDatetime", "FutureDatetime", "PastDatetime"), datetime),
+    "IPvAnyAddress": IPv4Address,
+    "IPvAnyInterface": IPv4Interface,
+    "IPvAnyNetwork": IPv4Network,
+    "EmailStr": str,
+}
+"""Annotations of pydantic whose values have another class."""
 _SCALARS: Final[dict[Any, Callable[[Random], Any]]] = {
     NoneType: lambda random: None,
     bool: lambda random: random.random() < 0.5,
@@ -31,6 +43,13 @@ _SCALARS: Final[dict[Any, Callable[[Random], Any]]] = {
     datetime: lambda random: datetime(2030, 1, random.randint(1, 3), tzinfo=UTC),
     time: lambda random: time(random.randrange(24)),
     timedelta: lambda random: timedelta(seconds=random.randrange(5)),
+    Fraction: lambda random: Fraction(random.randrange(4), 3),
+    IPv4Address: lambda random: IPv4Address(f"192.0.2.{random.randrange(3)}"),
+    IPv4Interface: lambda random: IPv4Interface(f"192.0.2.{random.randrange(3)}/24"),
+    IPv4Network: lambda random: IPv4Network(f"192.0.2.0/{random.randint(29, 31)}"),
+    IPv6Address: lambda random: IPv6Address(f"2001:db8::{random.randrange(3)}"),
+    IPv6Interface: lambda random: IPv6Interface(f"2001:db8::{random.randrange(3)}/120"),
+    IPv6Network: lambda random: IPv6Network(f"2001:db8::/{random.randint(125, 127)}"),
 }
 
 
@@ -44,7 +63,9 @@ def example_call(machine: ReplicatedMachine, random: Random, *, writes: bool) ->
     for each in methods[name].parameters.values():
         if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
             has_default = each.default is not each.empty and each.default is not None
-            value = _value(hints.get(each.name, type(each.default) if has_default else Any), random, _DEPTH)
+            value = _value(
+                hints.get(each.name, type(each.default) if has_default else Any), machine.types, random, _DEPTH
+            )
             if each.kind is each.KEYWORD_ONLY:
                 kwargs[each.name] = machine.types.encode(value)
             else:
@@ -58,26 +79,49 @@ def _hints(owner: Any) -> dict[str, Any]:
     return {}
 
 
-def _value(hint: Any, random: Random, depth: int) -> Any:
+def _instances(stored: Any, parts: tuple[Any, ...], types: Types, random: Random) -> list[Any]:
+    """The examples of a `StoredAs`, or else what its `load` makes of a random value."""
+    if stored._examples:
+        return list(stored._examples)
+    loaded = [each for name, each in _hints(stored._load).items() if name != "return"]
+    hints = [*loaded[:1], *parts[:1], bytes if stored._kind.__name__ == "SecretBytes" else str, int]
+    forms = [_value(each, types, random, _DEPTH - 1) for each in hints]
+    for form in (*forms, f"https://example.com/{forms[-1]}", str(forms[-1])):
+        with suppress(InvalidTransition):
+            types.check_stored(made := stored._loaded(form))
+            return [made]
+    return []
+
+
+def _value(hint: Any, types: Types, random: Random, depth: int) -> Any:
     kind, parts = get_origin(hint) or hint, get_args(hint)
     if kind in (Union, UnionType):
-        return _value(random.choice(parts), random, depth)
+        return _value(random.choice(parts), types, random, depth)
     if kind is Literal:
         return random.choice(parts)
     if not isinstance(kind, type) or depth <= 0:
         return _SCALARS[random.choice((str, int))](random)
+    if kind.__module__.startswith("pydantic."):
+        kind = _VALIDATED.get(kind.__name__, kind)
     if kind in _SCALARS:
         return _SCALARS[kind](random)
     if issubclass(kind, enum.Enum):
         return random.choice(list(kind))
-    if is_value_class(kind):
+    if (name := types.stored_name(kind)) and (found := _instances(types._stored_as(name), parts, types, random)):
+        return random.choice(found)
+    if is_text(kind):
+        text = _SCALARS[str](random)
+        with suppress(Exception):  # Its constructor may validate the text.
+            return kind(text)
+        return shape_of(kind).build({VALUE: text})
+    if has_fields(kind):
         shape, hints = shape_of(kind), _hints(kind)
-        return shape.build({name: _value(hints.get(name, Any), random, depth - 1) for name in shape.names})
+        return shape.build({name: _value(hints.get(name, Any), types, random, depth - 1) for name in shape.names})
     if kind is tuple and parts and parts[-1] is not ...:
-        return tuple(_value(each, random, depth - 1) for each in parts)
-    items = [_value(parts[0] if parts else Any, random, depth - 1) for _ in range(random.randrange(3))]
+        return tuple(_value(each, types, random, depth - 1) for each in parts)
+    items = [_value(parts[0] if parts else Any, types, random, depth - 1) for _ in range(random.randrange(3))]
     if hasattr(kind, "keys"):
-        return {key: _value(parts[-1] if parts else Any, random, depth - 1) for key in items}
+        return {key: _value(parts[-1] if parts else Any, types, random, depth - 1) for key in items}
     if kind in (tuple, set, frozenset):
         return kind(items)
-    return items if hasattr(kind, "__iter__") else _value(Any, random, 0)
+    return items if hasattr(kind, "__iter__") else _value(Any, types, random, 0)
