@@ -380,6 +380,27 @@ def replicated(smoke: bool) -> Section:
     return Section(f"{table(head, rows)}\n\n{textwrap.fill(text, 120)}")
 
 
+def objects(smoke: bool) -> Section:
+    count = 2_000 if smoke else 1_000_000
+    found = script("objects.py", objects=count, rounds=1 if smoke else 7)
+    labels = {
+        "memory": f"resident MB, {count:,} objects against {count // 10:,}",
+        "killed": "start after a kill, s, likewise",
+        "stopped": "start after a stop, s, likewise",
+        "cached": "CPU of a call among 1,000 objects, µs, against a dict",
+        "cold": f"the same among {count // 10:,}, mostly not cached",
+        "watched": "CPU of a lone write, µs, with 500 watchers of other keys against none",
+    }
+    pairs = {label: (found[name], found[f"{name}_base"]) for name, label in labels.items()}
+    rows = [[label, cell(one, 2), cell(base, 2), cell(ratios(one, base), 2)] for label, (one, base) in pairs.items()]
+    text = (
+        f"All reach a new node in {cell(found['join_s'], 2)} s, with {cell(found['join_elections'])} elections. "
+        f"On three nodes, {count // 10:,} timers that fall due together take {cell(found['timers_s'], 2)} s, with "
+        f"{cell(found['timers_elections'])} elections."
+    )
+    return Section(f"{table(['', 'measured', 'against', 'ratio'], rows)}\n\n{textwrap.fill(text, 120)}")
+
+
 def growth(smoke: bool) -> Section:
     found = script("growth.py", longest=1000 if smoke else 10**5, groups=1 if smoke else 100, runs=1 if smoke else 3)
     return Section("![CPU time per entry](growth.svg)", "", [Record(**each) for each in found["records"]])
@@ -400,6 +421,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "edit": edit,
     "redundancy": redundancy,
     "replicated": replicated,
+    "objects": objects,
     "locks": locking,
     "queue": work_queue,
     "sqlite": sql,
