@@ -5,7 +5,7 @@ from concurrent import futures
 
 import pytest
 
-from raftplug import codec
+from raftplug import codec, replicated
 from raftplug.constants import SEAL, STALE
 from raftplug.core import Future
 from raftplug.errors import Overloaded, QueryFailed, QuotaExceeded, Unavailable
@@ -131,6 +131,24 @@ def test_the_leaders_limits_bind_every_replica_and_outlast_the_log(core):
     status = world.driver(follower).status()
     assert status["sizes"]["quota"] == 1_000 and status["sizes"]["snapshot"]
     assert [each["code"] for each in status["problem_details"]] == ["quota_reached", "no_leader"]
+
+
+class Unmeasured:
+    def __init__(self):
+        self.text = ""
+
+    @replicated
+    def put(self, text):
+        self.text = text
+
+
+def test_a_machine_without_sizes_has_a_problem_while_its_snapshot_exceeds_the_quota(core):
+    world, leader, _ = started(core, machine=Unmeasured, settings=Settings(max_state_bytes=2_000, snapshot_entries=2))
+    for text, codes in [("x" * 5_000, ["quota_reached"]), ("", [])]:
+        for _ in range(6):
+            world.result(world.propose(leader, ["put", text]))
+        world.run(200)
+        assert [each["code"] for each in world.driver(leader).status()["problem_details"]] == codes
 
 
 @pytest.mark.parametrize("arguments", [("wait", codec.encode(bytes(600))), ("read", id, STALE, 600)])

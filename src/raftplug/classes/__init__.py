@@ -10,6 +10,7 @@ current.py     the call that is under way in a thread, and its undo log
 containers.py  tracked dicts, lists, deques and sets
 records.py     tracked dataclasses, pydantic models and other declared classes
 commit.py      the end of a call: tracks new values, and computes the checksum
+sizes.py       the bytes that a state counts for against the quota
 names.py       the names of factories and frozen constants in a snapshot
 additions.py   gives stored objects the fields that their classes have gained
 sharing.py     keeps objects shared in plain snapshots, and between old and new attributes
@@ -26,6 +27,7 @@ edits.py       refuses an edit of a class that would lose stored data
 state.py       attributes and timers of one object: atomic calls, snapshots, versions
 definition.py  what is known of a class: methods, types, version
 machine.py     the adapter that a replica drives
+local.py       drives an object without a replica, as in a unit test
 base.py        `Replicated`
 collector.py   keeps garbage collections short beside a large state
 bare.py        classes without the base class

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any, ClassVar, TypeVar
 
 from raftplug.adapters import HOOK
-from raftplug.classes import definition, safety
+from raftplug.classes import definition, local, safety
 from raftplug.classes.calls import MARK
 from raftplug.classes.commit import MACHINE_TAG
 from raftplug.classes.current import Tracked, here, may_change
@@ -79,7 +79,7 @@ def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[...,
                 f"{owner}.{name} is replicated, and a node runs this object: call it through raftplug.proxy, or from "
                 "another replicated method"
             )
-        return machine.call(name, args, kwargs)
+        return local.call(machine, name, args, kwargs)
 
     vars(call).update({"_raftplug_method": method, MARK: True})
     return call

@@ -35,8 +35,9 @@ from raftplug.typed.types import ATOMS, NEEDS_SEALS, STANDS_FOR, Types, member_n
 
 MASK: Final = (1 << 32) - 1
 MACHINE_TAG: Final = 1
-_OBJECT_BYTES: Final = 16  # What a snapshot adds to the content of an object.
 _AS_THEY_ARE: Final = frozenset({*ATOMS, *SCALARS} - {datetime, time})
+
+Admit = Callable[[list[Entry], dict[int, tuple[Any, Any]]], None]
 
 
 def roll_back(log: list[Entry]) -> None:
@@ -107,7 +108,7 @@ class Commit:
         self.types, self.is_legacy = types, False
         self.is_initial = False
         self._subject, self._accepts = subject, accepts
-        self._origin = self._written = 0
+        self._origin = 0
         self._twins: dict[int, int] = {}  # By tag, the number of new objects in this entry.
         self._referred = 0  # The origins of the objects in the value that was packed last.
         self._class_sums: dict[type, int] = {}
@@ -130,17 +131,16 @@ class Commit:
         """At the end of the present call, store the second of each pair in place of the first; the key is its id."""
         self._copies.update(pairs)
 
-    def finish(self, log: list[Entry], admit: Callable[[list[Entry], int], None] | None = None) -> int:
+    def finish(self, log: list[Entry], admit: Admit | None = None) -> int:
         """Track the new values in a call's changes, and return the checksum.
 
         Args:
             log: the changes.
-            admit: sees the finished state, the log, and about how many bytes were written; it raises to refuse them.
+            admit: sees the finished state, the log, and the copies as for `substitute`; it raises to refuse them.
 
         Raises:
             InvalidTransition: a value cannot be stored; the caller rolls back.
         """
-        self._written = 0
         try:
             if self.types.hidden or self.hidden_attributes:  # An object that both kinds of places hold is not hidden.
                 self._take([entry for entry in log if not self._is_hidden(entry)], True)
@@ -150,7 +150,7 @@ class Commit:
             if self._copies and (len(log) > 1 or isinstance(log[0][0], Spliced)):
                 self._redo_splices(log)
             if admit is not None:
-                admit(log, self._written)
+                admit(log, self._copies)
             checksum = sum(self._sums) & MASK
             self.detail = sum(self._details.values()) if self._details else 0
             while self._finalized:
@@ -182,7 +182,8 @@ class Commit:
             tag, origin, sequence = target._tag_ if counts else None, 0, None
             if tag is not None and tag > MASK:
                 tag, origin = tag & MASK, tag >> 32
-            if isinstance(target, Keyed):
+            kind = type(target)  # `isinstance` would call the `__class__` property of a record.
+            if issubclass(kind, Keyed):
                 if type(place) not in _AS_THEY_ARE:
                     self.check_key(place)
                 value = target._get(place, GONE)
@@ -200,7 +201,7 @@ class Commit:
                 if old is GONE:
                     inserted += 1
                     change.append(inserted)  # The order of the keys is a part of the state.
-            elif isinstance(target, Spliced):
+            elif issubclass(kind, Spliced):
                 (start, items), sequence = place, -id(target)
                 change = [start, len(old), *self._track_items(items, tag, start)]
             else:
@@ -212,7 +213,6 @@ class Commit:
                     target._fill_(tracked)
                 change = [place, tracked[place]] if place in tracked else [place]
             data = pack(change)
-            self._written += len(data)
             if tag is not None:
                 if self.known is not None:
                     self._check_known(change)
@@ -229,7 +229,7 @@ class Commit:
 
     def _redo_splices(self, log: list[Entry]) -> None:
         """Put tracked copies into the sequences.  Later splices have moved the items, so all are repeated."""
-        splices = [entry for entry in log if isinstance(entry[0], Spliced)]
+        splices = [entry for entry in log if issubclass(type(entry[0]), Spliced)]
         for target, place, old in reversed(splices):
             target._undo_(place, old)
         for target, (start, items), old in splices:
@@ -385,7 +385,6 @@ class Commit:
                     content = form = self._track_fields(content if type(content) is dict else {**content}, tag)
             made._fill_(content)
             data = self._pack(form)
-            self._written += len(data) + _OBJECT_BYTES
             if tag is not None:
                 if self.known is not None:
                     self._check_known(form)

@@ -15,7 +15,7 @@ from raftplug.typed.shapes import is_value_class, shape_of
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types
 
 _SMALL: Final = 64
-_KEYED_SLOTS: Final = ("_tag_", "_order")
+_KEYED_SLOTS: Final = ("_tag_", "_refs_", "_order")
 
 
 class Container(Tracked):
@@ -37,7 +37,7 @@ class Container(Tracked):
     def empty(cls, tag: int | None, option: Any = None) -> Any:
         """A new tracked container; `option` is its `default_factory` or `maxlen`."""
         made = cls.plain.__new__(cls)
-        made._tag_ = tag
+        made._tag_, made._refs_ = tag, 0
         return made
 
 
@@ -58,7 +58,7 @@ class Keyed(Container):
     @classmethod
     def empty(cls, tag: int | None, option: Any = None) -> Any:
         made = cls.plain.__new__(cls)
-        made._tag_, made._order = tag, None
+        made._tag_, made._refs_, made._order = tag, 0, None
         return made
 
     def _store(self, key: Any, value: Any) -> None:
@@ -379,7 +379,7 @@ class Spliced(Container):
 
 
 class TrackedList(Spliced, list[Any]):  # type: ignore[misc]
-    __slots__ = ("_tag_",)
+    __slots__ = ("_refs_", "_tag_")
     plain = list
 
     def replace(self, start: int, count: int, items: list[Any]) -> list[Any]:
@@ -420,7 +420,7 @@ class TrackedList(Spliced, list[Any]):  # type: ignore[misc]
 
 
 class TrackedDeque(Spliced, deque[Any]):  # type: ignore[misc]
-    __slots__ = ("_tag_",)
+    __slots__ = ("_refs_", "_tag_")
     plain = deque
 
     @classmethod

@@ -25,10 +25,12 @@ class Tracked:
         _tag_: a checksum of the path by which it entered the state; None while it belongs to an attribute of a version
             that is not in effect yet, whose changes replicas do not compare.  The bits above the lowest 32 tell objects
             apart that entered by the same path.
+        _refs_: its reference count, which `Size` keeps.
     """
 
     __slots__ = ()
     _tag_: int | None
+    _refs_: int
 
     def _content_(self) -> Any:
         """A shallow copy: a dict of the items or fields, or a list."""

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
-import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -20,15 +18,16 @@ from raftplug import codec
 from raftplug._util.foreign import described, log_raised, type_name
 from raftplug._util.libraries import is_library
 from raftplug.adapters import Adapter, MigrationFailed
-from raftplug.apply_context import ApplyContext, Tick
+from raftplug.apply_context import ApplyContext
 from raftplug.arguments import finite
 from raftplug.classes import bare, calls
 from raftplug.classes.calls import CALL, TYPED, call_in
-from raftplug.classes.current import here
+from raftplug.classes.current import Entry, here
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.ledger.ledger import OTHER, Ledger
 from raftplug.classes.ledger.receipts import digest_of
 from raftplug.classes.sharing import counterparts, replaced
+from raftplug.classes.sizes import UNLIMITED
 from raftplug.classes.state import BARE, State
 from raftplug.classes.store import Frames, Store
 from raftplug.constants import LARGEST_RESULT
@@ -55,7 +54,8 @@ class ReplicatedMachine(Adapter):
     without the base class, and a state that such members made keeps their rules until then.
 
     Attributes:
-        is_attached: whether a replica drives it; else `call` executes calls, at a time that only `advance` changes.
+        is_attached: whether a replica drives it; else the module `local` does.
+        local: the last entry of that module.
         marks_origins: whether `take_changes` tells new objects from others that entered the state by the same path.
             All replicas must set it from the same index on, and none may run release 0.3.0 then.
     """
@@ -78,10 +78,12 @@ class ReplicatedMachine(Adapter):
         """Make the initial state."""
         self.is_attached = self.marks_origins = False
         self.state = State(self.subject, initialize)
+        self.state.admit = self._admit
+        self._quota = 0  # That of the present call; 0 if no limit applies, as to raftplug's own changes.
         self.version = self.state.definition.version + 1
         self.store = Store()
         self.ledger = Ledger(self.store, self._count)
-        self._local: ApplyContext | None = None
+        self.local: ApplyContext | None = None
         self._added: set[str] = set()  # The attributes that a state of version BARE lacks.
 
     @property
@@ -93,6 +95,11 @@ class ReplicatedMachine(Adapter):
 
     def attach(self) -> None:
         self.is_attached = True
+        self._measure()
+
+    def detach(self, at: ApplyContext) -> None:
+        """Go on without a replica, from the time of this entry."""
+        self.is_attached, self.local = False, at
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
         if type(transition) is dict and len(transition) == 1 and (self.marks_origins or self.ledger.backlog.limit):
@@ -110,7 +117,7 @@ class ReplicatedMachine(Adapter):
 
     def _once(self, key: str, ttl: float, call: Any, at: ApplyContext) -> Any:
         def first() -> Any:
-            if 0 < at.max_state_bytes <= self._used():
+            if self._is_full(at.max_state_bytes):
                 raise QuotaExceeded("no room for an idempotency key: delete data, or raise max_state_bytes")
             return self._apply(call, at)
 
@@ -124,18 +131,40 @@ class ReplicatedMachine(Adapter):
 
     def _used(self) -> int:
         """The bytes that count against the quota."""
-        return self.ledger.receipts.size
+        size = self.state.size
+        return self.ledger.receipts.size + (size.total if size else 0)
+
+    def _measure(self) -> None:
+        if self.state.version != BARE and here.key is None:
+            self.state.measured()
+
+    def _is_full(self, quota: int) -> bool:
+        size = self.state.measured()
+        if 0 < quota <= self._used():
+            size.settle()
+        return 0 < quota <= self._used()
+
+    def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
+        """At the end of a call: count its changes, or refuse them."""
+        size, quota = self.state.size, self._quota
+        if size and not size.admit(log, copies, quota - self.ledger.receipts.size if quota else UNLIMITED):
+            raise QuotaExceeded(
+                f"the state would exceed its quota of {quota:,} bytes: delete data, or raise max_state_bytes"
+            )
 
     def _emitting(self, at: ApplyContext, atomically: Callable[..., Any], *call: Any) -> Any:
         """Make a call, and publish its messages if it succeeds."""
         backlog, self.state.emit = self.ledger.backlog, self._emit
+        self._quota = self.marks_origins and (at.max_state_bytes or UNLIMITED)  # Release 0.3.0 keeps no quota.
+        if self.state.size is None:
+            self.state.measured()
         try:
             result = atomically(*call)
             if backlog.emitted:
                 backlog.publish(at)
             return result
         finally:
-            self.state.emit = None
+            self.state.emit, self._quota = None, 0
             backlog.emitted.clear()
 
     def _emit(self, message: Any) -> str:
@@ -258,27 +287,27 @@ class ReplicatedMachine(Adapter):
             first = state.timers.first()
             if first is None or first[0] > at.time_us:
                 return count
-            _, name, args, kwargs = state.timers.table[first[1]]
-            self._unrefused(state.timers.cancel, first[1])
+            _, name, args, kwargs = timer = state.timers.table[first[1]]
+            size, spent = state.measured(), [first[1], timer]
+            size.hold(spent)  # The call may use the timer's room, as to set it again.
+            state.atomically(state.timers.cancel, first[1])
+            size.spent = spent
             try:
                 self._emitting(at, state.atomically, lambda: _bound(self.subject, name)(*args, **dict(kwargs)))  # noqa: B023
             except Exception as raised:
                 if stops(raised) or not self.is_attached:
                     raise
                 if type(raised) is QuotaExceeded and (self.marks_origins or self.ledger.backlog.limit):
-                    self._unrefused(state.timers.set, first[1], (at.time_us + _POSTPONED_US, name, args, kwargs))
+                    state.atomically(state.timers.set, first[1], (at.time_us + _POSTPONED_US, name, args, kwargs))
                     continue
                 log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
                 if self.marks_origins:  # Release 0.3.0 could not load the snapshot.
                     self.ledger.timer_failed(here.key or "", name, raised, at)
+            finally:
+                size.release(size.spent)
+                size.spent = []
             at.touch(self._topic)
         return most
-
-    def _unrefused(self, work: Callable[..., Any], *arguments: Any) -> None:
-        """Make a change of raftplug's own, to which no limit applies."""
-        admit, self.state.admit = self.state.admit, None
-        self.state.atomically(work, *arguments)
-        self.state.admit = admit
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the state to the group's version, through all steps or none.
@@ -306,6 +335,8 @@ class ReplicatedMachine(Adapter):
                 f"the migration of {type_name(self)} {step} failed, and changed nothing: {described(raised)} "
                 f"(at {_place(raised, type(self.subject).__module__)})"
             ) from raised
+        finally:
+            self._measure()
         at.touch(self._topic)
 
     def effects_for(self, is_sealed: bool) -> Callable[[], int]:
@@ -340,9 +371,11 @@ class ReplicatedMachine(Adapter):
         with self.store.loading(frames):
             self.state.load(frames.rest())
         self.ledger = Ledger(self.store, self._count, head.get("ledger"))
+        self._measure()
 
     def state_sizes(self) -> Any:
-        return self.subject.state_sizes()
+        counted = {"state": self._used(), "history": self.ledger.backlog.size} if self.state.size else {}
+        return {**counted, **getattr(self.subject, "state_sizes", dict)()}
 
     def state_problems(self) -> Iterator[Problem]:
         return self.ledger.problems()
@@ -391,33 +424,6 @@ class ReplicatedMachine(Adapter):
             return bare.call(self.subject, request, methods)
         finally:
             here.state = outer
-
-    # An object that no replica drives, as in a unit test.
-
-    def detach(self, at: ApplyContext) -> None:
-        """Go on without a replica, from the time of this entry."""
-        self.is_attached, self._local = False, at
-
-    def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Execute a call as a replica would; an exception arrives as it was raised."""
-        encode = self.types.encode
-        request = {TYPED: [name, encode(list(args)), {key: encode(each) for key, each in kwargs.items()}]}
-        return self.types.decode(self.apply_at(request, self._next_entry(0)))
-
-    def advance(self, microseconds: int) -> None:
-        """Let logged time pass, and call each timer at its time."""
-        end = self._next_entry(0).time_us + microseconds
-        while (due := self.due()) is not None and due <= end:
-            self.tick(self._next_entry(due))
-        self._next_entry(end)
-
-    def _next_entry(self, time_us: int) -> ApplyContext:
-        at = self._local = self._local or ApplyContext()
-        passed = max(0, time_us - at.time_us)
-        wall_us = at.wall_us or time.time_ns() // 1000
-        at.set_tick(Tick(at.time_us + passed, wall_us + passed, os.urandom(8), self.version))
-        at.index += 1
-        return at
 
 
 def _place(raised: Exception, module: str) -> str:

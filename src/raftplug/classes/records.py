@@ -67,7 +67,7 @@ def _attributes_of(record: Record) -> Any:
 
 @cache
 def _tracked_class(kind: Any) -> type:
-    members: dict[str, Any] = {"__slots__": ("_tag_",) if kind.__dictoffset__ else ("_tag_", "_rest_")}
+    members: dict[str, Any] = {"__slots__": ("_tag_", "_refs_", *(() if kind.__dictoffset__ else ("_rest_",)))}
     if kind.__dictoffset__ and not is_model(kind):
         members["__dict__"] = property(_attributes_of)
     return _subclass(type(kind), (Record, kind), members)
@@ -95,6 +95,7 @@ def new_record(kind: type, tag: int | None) -> Record:
     """A tracked instance without fields."""
     record: Record = object.__new__(_tracked_class(kind))
     object.__setattr__(record, "_tag_", tag)
+    object.__setattr__(record, "_refs_", 0)
     if not kind.__dictoffset__:
         object.__setattr__(record, "_rest_", None)
     return record

@@ -16,7 +16,7 @@ from raftplug.classes import collector, edits
 from raftplug.classes.additions import Additions, early_fields
 from raftplug.classes.aside import Aside
 from raftplug.classes.carried import reached
-from raftplug.classes.commit import MASK, Commit, roll_back
+from raftplug.classes.commit import MASK, Admit, Commit, roll_back
 from raftplug.classes.constants import Constants
 from raftplug.classes.containers import TrackedDict
 from raftplug.classes.current import Entry, here
@@ -24,6 +24,7 @@ from raftplug.classes.definition import definition_of
 from raftplug.classes.names import Factories, frozen_constants
 from raftplug.classes.records import Record
 from raftplug.classes.sharing import counterparts
+from raftplug.classes.sizes import Size
 from raftplug.classes.snapshots import Capture, Loader, legacy_interface, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
 from raftplug.errors import InvalidArgument, InvalidTransition
@@ -62,7 +63,8 @@ class State:
         log: the undo log of the present call; None outside a call.
         at: time and randomness of the present call; None in `__init__`.
         captures: weak references to the snapshots that are being written.
-        admit: for `Commit.finish`.
+        size: None until `measured`, and after any change that is not a call.
+        admit: for `Commit.finish` while there is a size, which it must update.
         emit: takes a message of the present call, and returns its id; None where there can be none.
     """
 
@@ -75,7 +77,8 @@ class State:
         self.types = self.definition.types
         self.at: ApplyContext | None = None
         self.random: Any = None
-        self.admit: Callable[[list[Entry], int], None] | None = None
+        self.size: Size | None = None
+        self.admit: Admit | None = None
         self.emit: Callable[[Any], str] | None = None
         self.log: list[Entry] | None = None
         self.captures: list[weakref.ref[Capture]] = []
@@ -128,7 +131,7 @@ class State:
     @contextmanager
     def replacing(self) -> Iterator[None]:
         """Return to the present state if the block raises.  The block must replace its objects before changing any."""
-        parts, chain = self.parts(), self.chain
+        parts, chain, self.size = self.parts(), self.chain, None
         rest = self.effects, self.changes, self._factories, self._noted, self._commit.count
         try:
             yield
@@ -149,7 +152,13 @@ class State:
         commit.attributes, self.timers, rules = parts
         self.version, self.interface, self.types, self._aside, commit.hidden_attributes, commit.types = rules
         object.__setattr__(self.subject, "__dict__", commit.attributes)
-        self.chain, self.changes = chain, 0
+        self.chain, self.changes, self.size = chain, 0, None
+
+    def measured(self) -> Size:
+        """Return `size`, after measuring the state if there is none; outside a call."""
+        if self.size is None:
+            self.size = Size([vars(self.subject), self.timers.table], self.definition.types)
+        return self.size
 
     def begin(self, attributes: dict[str, Any], version: int, timers: dict[Any, Any]) -> None:
         """Replace the state by a tracked copy of these attributes and timers."""
@@ -163,11 +172,11 @@ class State:
     def untrack(self, attributes: dict[str, Any]) -> None:
         """Replace the state by these attributes, as they are, at version BARE."""
         object.__setattr__(self.subject, "__dict__", attributes)
-        self.version, self.timers = BARE, Timers({})
+        self.version, self.timers, self.size = BARE, Timers({}), None
 
     def _install(self, attributes: TrackedDict, timers: TrackedDict) -> None:
         object.__setattr__(self.subject, "__dict__", attributes)
-        self._commit.attributes, self.timers = attributes, Timers(timers)
+        self._commit.attributes, self.timers, self.size = attributes, Timers(timers), None
         self.enter(0)
 
     def _expose(self, stored: dict[str, Any]) -> None:
@@ -197,7 +206,7 @@ class State:
     @contextmanager
     def _uncounted(self) -> Iterator[None]:
         """The checksums omit the changes of this block: replicas make them at different indexes."""
-        kept = self.chain, self.effects, self.changes
+        kept, self.size = (self.chain, self.effects, self.changes), None
         self.enter(0)
         yield
         self.chain, self.effects, self.changes = kept
@@ -231,7 +240,7 @@ class State:
         outer, here.state, self.log = here.state, self, log
         try:
             result = self._watching_constants(work, arguments) if self._constants.values else work(*arguments)
-            checksum = self._commit.finish(log, self.admit) if log else 0
+            checksum = self._commit.finish(log, self.admit if self.size else None) if log else 0
         except BaseException:
             roll_back(log)
             raise

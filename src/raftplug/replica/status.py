@@ -165,6 +165,13 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     state, quota = sizes.get("state", 0), sizes["quota"]
     if quota and quota - state <= min(driver.settings.max_transition_bytes, quota // 10):
         yield Problem("quota_reached", f"the state uses {state:,} bytes of its quota of {quota:,}")
+    quota = quota or driver.settings.max_state_bytes  # None is logged for a machine that cannot see it.
+    if "state" not in sizes and 0 < quota < sizes["snapshot"] - sizes["sessions"]:
+        yield Problem(
+            "quota_reached",
+            f"the last snapshot has {sizes['snapshot']:,} bytes, more than the quota of {quota:,}; the state machine "
+            "reports no size, and may grow without limit",
+        )
     with suppress(Exception):  # As in `_sizes`.
         own = islice(driver.applier.machine.state_problems(), _MOST_OF_MACHINE)
         yield from [each for each in own if isinstance(each, Problem)]

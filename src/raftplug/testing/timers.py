@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from raftplug._util.foreign import short
 from raftplug.adapters import driven
-from raftplug.classes import calls, local_keys
+from raftplug.classes import calls, local, local_keys
 from raftplug.classes.base import Replicated
 from raftplug.errors import InvalidArgument
 
@@ -31,7 +31,7 @@ def advance(subject: Replicated, delay: float | timedelta) -> None:
     """
     machine = _unattached(subject)
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
-    machine.advance(round(seconds * 1e6))
+    local.advance(machine, round(seconds * 1e6))
 
 
 def emitted(subject: Replicated) -> list[Any]:

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raftplug.classes.sizes import Size
+
 # A snapshot or a checkpoint begins by writing the changed objects, which must not take an election timeout.
 _MOST_CHANGED: Final = 2_000
 _MOST_CHANGED_BYTES: Final = 1 << 20
@@ -20,10 +22,8 @@ class Loaded:
         parts: see `State.parts`.
         chain: the checksum of its changes.
         due: none of its timers is earlier.
-        size: the bytes that it counts for: those of its key and body when it was measured, and `written`; 0 if it does
-            not exist yet.
-        written: the bytes of its changes since then.
-        body: its body, if that is known.
+        size: the bytes that it counts for, with its key; 0 if it does not exist yet.
+        measured: `State.size`, from its first call on.
     """
 
     parts: tuple[Any, ...]
@@ -31,8 +31,7 @@ class Loaded:
     chain: int
     due: int | None
     size: int
-    written: int
-    body: bytes | None = None
+    measured: Size | None = None
 
 
 class Cache:

@@ -23,6 +23,7 @@ from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.sizes import UNLIMITED
 from raftplug.classes.store import Frames, Row, Store, Table, opening
 from raftplug.errors import InvalidArgument, LocalFailure, QuotaExceeded, TooLarge
 from raftplug.failures import stops
@@ -33,9 +34,8 @@ from raftplug.state_machine import Snapshot
 
 LARGEST_OBJECT: Final = 1 << 20
 _OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
-_PREFIX: Final = Struct("<QI")  # Of a row's body: `chain` and `written`.
+_PREFIX: Final = Struct("<Q")  # Of a row's body: `chain`.
 _ROW_BYTES: Final = 32
-_UNMEASURED_BYTES: Final = 128  # An object is measured after changes of so many bytes, and of a quarter of its size.
 _TIMERS_AT_ONCE: Final = 250
 _SWEPT_AT_ONCE: Final = 50
 _BYTES_AT_ONCE: Final = 256 << 10
@@ -105,7 +105,7 @@ class KeyedMachine(ReplicatedMachine):
 
     def _initial(self) -> list[Any]:
         self.state.resume(*self._fresh)
-        return [self._editions.current(), _PREFIX.pack(self.state.chain, 0) + self._editions.dump()]
+        return [self._editions.current(), _PREFIX.pack(self.state.chain) + self._editions.dump()]
 
     def close(self) -> None:
         self.store.close()
@@ -190,7 +190,7 @@ class KeyedMachine(ReplicatedMachine):
     def _load(self, key: str, row: Row | None, time_us: int) -> Loaded:
         state, group = self.state, self._group
         due, edition, size, body = row or (None, group.initial[0], 0, group.initial[1])
-        chain, written = _PREFIX.unpack_from(body)
+        (chain,) = _PREFIX.unpack_from(body)
         known = self._editions.load(edition, chain, body[_PREFIX.size :])
         if row is None:
             state.timers.delay(time_us)
@@ -201,7 +201,7 @@ class KeyedMachine(ReplicatedMachine):
             self._failure = str(error)
         if state.version < state.definition.version:
             state.keep_early()
-        return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size, written)
+        return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size)
 
     def _migrate(self, key: str, index: int, epoch: int, time_us: int, wall_us: int, seed: bytes, version: int) -> None:
         """Upgrade the carrier's object as of the entry at which the group did, whenever it is loaded."""
@@ -216,32 +216,29 @@ class KeyedMachine(ReplicatedMachine):
         state = self.state
         try:
             loaded = self._loaded = self._enter(key, at.time_us)
-            size, due, state.admit = loaded.size, loaded.due, self._admit
-            self._room = (at.max_state_bytes or _PRIME) - self._used() + size
+            size, due, state.size = loaded.size, loaded.due, loaded.measured
+            measured = loaded.measured = state.measured()
             self._is_changed = False
             result = work(self, argument, at)
             if self._is_changed:
+                loaded.size = _ROW_BYTES + len(key) + measured.settle()
                 self._keep(key, loaded, size, due)
             return result
         finally:
-            here.key = state.admit = None
+            here.key = state.size = None
 
-    def _admit(self, log: list[Entry], written: int) -> None:
-        """At the end of a call: account for its changes, or refuse them."""
-        loaded = self._loaded
-        size, written, body = loaded.size + written, loaded.written + written, None
-        is_near_limit = size + written > LARGEST_OBJECT or size > self._room
-        if is_near_limit or not loaded.size or (written > _UNMEASURED_BYTES and 4 * written > loaded.size):
-            body = self._editions.dump()
-            size, written = _ROW_BYTES + len(self._topic) + len(body), 0
-            if size > loaded.size and size > LARGEST_OBJECT:
-                raise TooLarge(
-                    f"the object would have {size:,} bytes, and the limit is {LARGEST_OBJECT:,}: spread its data over "
-                    "several keys; nothing was changed"
-                )
-            if size > loaded.size and size > self._room:
+    def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
+        had = self._loaded.size
+        room = min(self._quota - self._used() + had, LARGEST_OBJECT) if self._quota else UNLIMITED
+        size, left = self.state.measured(), room - _ROW_BYTES - len(here.key or "")
+        if not size.admit(log, copies, left) or (not had and size.settle() > left):
+            if room < LARGEST_OBJECT:
                 raise QuotaExceeded("the objects would exceed their quota: delete some, or raise max_state_bytes")
-        loaded.size, loaded.written, loaded.body, self._is_changed = size, written, body, True
+            raise TooLarge(
+                f"the object would exceed the limit of {LARGEST_OBJECT:,} bytes: spread its data over several keys; "
+                "nothing was changed"
+            )
+        self._is_changed = True
 
     def _keep(self, key: str, loaded: Loaded, size: int, due: int | None) -> None:
         """The carrier's object has changed; it had this size and this deadline."""
@@ -263,14 +260,12 @@ class KeyedMachine(ReplicatedMachine):
                 self._cache.add(key, loaded)
 
     def _write(self, key: str, loaded: Loaded) -> None:
-        body, loaded.body = loaded.body, None
-        if body is None:
-            self.state.resume(loaded.parts, loaded.chain)
-            try:
-                body = self._editions.dump()
-            except Exception as raised:
-                raise LocalFailure(f"the object {short(key)} cannot be stored: {described(raised)}") from raised
-        self._table.put(key, loaded.due, loaded.edition, loaded.size, _PREFIX.pack(loaded.chain, loaded.written) + body)
+        self.state.resume(loaded.parts, loaded.chain)
+        try:
+            body = self._editions.dump()
+        except Exception as raised:
+            raise LocalFailure(f"the object {short(key)} cannot be stored: {described(raised)}") from raised
+        self._table.put(key, loaded.due, loaded.edition, loaded.size, _PREFIX.pack(loaded.chain) + body)
 
     # Timers and upgrades
 
@@ -293,9 +288,7 @@ class KeyedMachine(ReplicatedMachine):
 
     def _wake(self, allowed: tuple[int, Any], at: ApplyContext) -> int:
         self._loaded.due, self._is_changed = None, True
-        count = self._run_timers(at, *allowed)
-        self._loaded.body = None
-        return count
+        return self._run_timers(at, *allowed)
 
     def _sweep(self, at: ApplyContext) -> None:
         """Store the next few objects at the group's version."""
@@ -316,9 +309,7 @@ class KeyedMachine(ReplicatedMachine):
             group.upgrades, group.migrates, group.sweep_due, group.failure = [], False, None, None
 
     def _convert(self, _: None, at: ApplyContext) -> None:
-        loaded, self._is_changed = self._loaded, self._failure is None
-        loaded.body = self._editions.dump()
-        loaded.size, loaded.written = _ROW_BYTES + len(self._topic) + len(loaded.body), 0
+        self._is_changed = self._failure is None
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the group's version, unless the migration fails for one of the first objects."""
@@ -340,7 +331,7 @@ class KeyedMachine(ReplicatedMachine):
                 here.key = ""
                 self._load("", None, 0)
                 self._migrate("", at.index, at.epoch, 0, *upgrade[3:])
-                group.initial = [self._editions.current(), _PREFIX.pack(state.chain, 0) + self._editions.dump()]
+                group.initial = [self._editions.current(), _PREFIX.pack(state.chain) + self._editions.dump()]
         finally:
             here.key = None
         group.version, group.migrates = at.version - 1, group.migrates or state.definition.migrates

@@ -1,0 +1,212 @@
+"""The size of a Replicated object is a function of its state, and only calls that grow it are refused."""
+
+import tempfile
+from collections import deque
+from dataclasses import dataclass
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pydantic
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import raftplug
+from raftplug import logged
+from raftplug.classes import sizes
+from raftplug.errors import QuotaExceeded
+from support.carts import Cart, Cart2, Driven
+
+
+@dataclass(eq=False)
+class Link:
+    a: Any = None
+    b: Any = None
+
+
+class Model(pydantic.BaseModel):
+    a: Any = None
+    b: Any = None
+
+
+@dataclass(frozen=True)
+class Frozen:
+    part: Any
+
+
+class Graph(raftplug.Replicated):
+    def __init__(self):
+        self.slots, self.keys, self.runs = {0: [], 1: {}, 2: Link()}, set(), 0
+
+    @raftplug.replicated
+    def edit(self, steps) -> Link | Model | Frozen | None:
+        for op, one, other, number in steps:
+            target, value = self.slots.get(one), self.slots.get(other)
+            if op == "new":
+                mutable = [[value], {"a": value}, deque([value], 2), Link(value), Model(a=value)]
+                self.slots[one] = [*mutable, (value, 1), Frozen(value), "é" * 90, 1 << 200, Fraction(3**200, 7)][number]
+            elif op == "drop":
+                self.slots.pop(one, None)
+            elif op == "key":
+                self.keys ^= {[1, 1.0, Fraction(1), Decimal("1.00"), (1, "x")][number % 5]}
+            elif op == "later":
+                logged.call_later(1 + number % 2, self.put, one, value)
+            elif op == "fail":
+                self.runs //= number
+            elif isinstance(target, list | deque):
+                target.append(value) if op == "link" else self.put(other, target.pop() if target else None)
+            elif isinstance(target, dict):
+                target.update(a=value) if op == "link" else self.put(other, target.pop("a", None))
+            elif isinstance(target, Link | Model):
+                setattr(target, "ab"[number % 2], value if op == "link" else None)
+
+    @raftplug.replicated
+    def put(self, key, value):
+        self.slots[key] = value
+
+    @raftplug.replicated
+    def ring(self, key, count):
+        first = last = self.slots[key] = Link()
+        for _ in range(count):
+            last.a = last = Link(first, last)
+
+    @raftplug.replicated
+    def turn(self, key):
+        self.slots[key] = self.slots[key].a
+
+    @raftplug.replicated
+    def repeat(self):
+        self.runs += 1
+        logged.call_later(1, self.repeat)
+
+
+def shown(driven):
+    return driven.machine.state_sizes()["state"]
+
+
+def reloaded(driven):
+    other = Driven(type(driven.machine.subject))
+    other.restart(pieces=driven.snapshot())
+    other.at.index, other.at.time_us = driven.at.index, driven.at.time_us
+    return other
+
+
+SLOTS = st.integers(0, 2)
+OPS = st.sampled_from(["new", "new", "link", "link", "link", "take", "drop", "key", "later", "fail"])
+STEPS = st.lists(st.tuples(OPS, SLOTS, SLOTS, st.integers(0, 9)).map(list), min_size=1, max_size=5)
+CALLS = st.lists(st.tuples(STEPS, st.sampled_from([None, None, None, None, -99, 0, 60])), min_size=8, max_size=30)
+
+
+@given(CALLS, st.booleans())
+def test_size_and_refusals_follow_a_fresh_measurement(calls, is_search_slow):
+    one = Driven(Graph)
+    with mock.patch.multiple(
+        sizes, _MOST_STEPS=1, _FEWEST_STEPS=1, _STEPS_PER_CALL=1, _STEPS_PER_OBJECT=0 if is_search_slow else 4
+    ):
+        for steps, room in calls:
+            free, digest = reloaded(one), one.machine.digest()
+            before = shown(free)
+            assert shown(one) >= before
+            quota = one.at.max_state_bytes = 0 if room is None else before + room
+            expected, outcome = (each.outcome("call", "", "edit", steps) for each in (free, one))
+            if quota and shown(reloaded(free)) > max(before, quota):
+                assert (outcome[0], shown(reloaded(one))) == ("QuotaExceeded", before)
+                assert one.machine.digest() == digest
+            else:
+                assert outcome == expected
+            one.sleep(0.7)
+        assert one.machine.state.size.settle() == shown(reloaded(one))
+
+
+@given(CALLS)
+def test_size_of_keyed_objects_does_not_depend_on_the_cache(calls):
+    with tempfile.TemporaryDirectory() as directory:
+        both = [Driven(Graph, Path(directory, str(most)), cache_objects=most) for most in (1, 9)]
+        for number, (steps, room) in enumerate(calls):
+            seen = []
+            for each in both:
+                each.at.max_state_bytes = 0 if room is None else max(1, shown(each) + room)
+                seen.append((each.outcome("call", "ab"[number % 2], "edit", steps), each.sleep(0.7), shown(each)))
+            assert seen[0] == seen[1]
+        for each in both:
+            each.machine.close()
+
+
+@pytest.fixture(params=["single", "keyed"])
+def graph(request, tmp_path):
+    driven = Driven(Graph, tmp_path if request.param == "keyed" else None)
+    yield driven
+    driven.machine.store.close()
+
+
+def test_state_over_its_quota_can_be_overwritten_and_shrink(graph):
+    graph.call("a", "put", 0, "x" * 9_000)
+    graph.at.max_state_bytes = 5_000
+    with pytest.raises(QuotaExceeded):
+        graph.call("b", "put", 9, "y" * 2_000)
+    graph.call("a", "put", 0, "z" * 9_000)
+    graph.call("a", "put", 0, None)
+    graph.call("b", "put", 9, "y" * 2_000)
+    assert 2_000 < shown(graph) < 3_000
+
+
+def test_dropped_cycles_stop_counting_far_below_the_quota(graph):
+    graph.call("a", "ring", 0, 900)
+    size = shown(graph)
+    for _ in range(20):
+        graph.call("a", "ring", 0, 900)
+        assert shown(graph) <= 3 * size
+
+
+def test_values_of_other_libraries_count_as_stored(graph):
+    graph.call("a", "put", 0, graph.machine.types.encode(Fraction(1 << 8_000, 3)))
+    assert shown(graph) > 1_000
+
+
+def test_call_walks_a_bounded_part_of_a_large_state():
+    one = Driven(Graph)
+    one.call("", "ring", 0, 10_000)
+    one.call("", "turn", 0)
+    one.at.max_state_bytes = shown(one)
+    with mock.patch.object(sizes, "_values", wraps=sizes._values) as walked:
+        for _ in range(100):
+            one.call("", "turn", 0)
+    assert walked.call_count < 3_000
+
+
+def test_periodic_timer_runs_over_the_quota():
+    one = Driven(Graph)
+    one.call("", "repeat")
+    one.at.max_state_bytes = 1
+    one.sleep(5)
+    assert one.machine.subject.runs == 6
+
+
+def test_group_without_seals_is_measured_but_refuses_nothing():
+    one = Driven(Graph)
+    one.machine.effects_for(False)
+    one.at.max_state_bytes = 1_000
+    one.call("", "put", 0, "x" * 9_000)
+    assert shown(one) == shown(reloaded(one)) > 9_000
+
+
+def test_migration_passes_over_the_quota_and_is_measured():
+    one = Driven(Cart)
+    one.call("", "add", "tea")
+    one.at.max_state_bytes = 1
+    one.restart(Cart2)
+    one.call("", "add", "tea")
+    before = shown(one)
+    one.upgrade()
+    assert shown(one) == shown(reloaded(one)) > before
+
+
+def test_own_sizes_of_a_class_are_shown():
+    class Own(Graph):
+        def state_sizes(self):
+            return {"state": 5, "index": 6}
+
+    assert Driven(Own).machine.state_sizes() == {"state": 5, "index": 6, "history": 0}
