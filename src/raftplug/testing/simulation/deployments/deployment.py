@@ -46,7 +46,8 @@ class Deployment:
         """Run to the end, or to the first violation."""
         stage, report, cause = self._stage, self._stage.report, None
         try:
-            self._play()
+            with stage.resources:
+                self._play()
         except Violation as violation:
             report.violation, cause = f"{violation} ({self.setup.name}, time {stage.now})", violation.__cause__
             stage.note("VIOLATION", report.violation)

@@ -29,6 +29,11 @@ class Kind(Enum):
     PLAIN = auto()
     NO_SNAPSHOTS = auto()
     STABLE = auto()
+    KEYED = auto()
+
+    @property
+    def is_class(self) -> bool:
+        return self in (Kind.REPLICATED, Kind.KEYED)
 
 
 def _head(rows: Rows) -> list[int]:
@@ -58,6 +63,8 @@ class _Class(Replicated):
 
     @replicated
     def write(self, token: int, call: str, shows: str) -> Any:
+        if call == "message":
+            logged.emit(token)
         if call == "timer":
             logged.call_later(0.2, self._ring, token)
         return _execute(self.rows, self.BEHAVIOR, token, call, shows)
@@ -143,7 +150,7 @@ def class_of(kind: Kind, features: tuple[str, ...], edition: str, is_harmless: b
     behavior = EDITS.index(edition) if edition in EDITS and not is_harmless else 0
     members = {"__module__": __name__, "code_version": edition, "BEHAVIOR": behavior}
     bases: list[type] = [_FEATURES[name] for name in features]
-    if kind is Kind.REPLICATED:
+    if kind.is_class:
         bases.append({UPGRADE: _Upgraded, FAILING_UPGRADE: _FailingUpgrade}.get(edition, _Class))
     else:
         bases.append(_Plain if kind is Kind.NO_SNAPSHOTS else _Snapshots)

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftplug import codec
 from raftplug._util.threads import Done, Job, run_here
+from raftplug.classes.keyed.machine import keyed
 from raftplug.constants import LEADER, NEVER
 from raftplug.errors import InvalidArgument, MachineFailed, RaftplugError
 from raftplug.ids import names_digest
@@ -63,6 +65,7 @@ class Host:
         self._jobs: list[Callable[[], None]] = []
         self._restart_at = NEVER
         self._noted: dict[str, object] = {"leads": False, "problems": []}
+        self._process = stage.resources.enter_context(ExitStack())
         self.new_disk(joins=False)
         self._monitor()
 
@@ -108,6 +111,8 @@ class Host:
         stage, setup = self._stage, self._stage.setup
         self._rows, self._joins = SimulatedRows(self.id), joins
         self._rows.outcome_file = self.file = _File()
+        if setup.kind is Kind.KEYED:
+            self._directory = stage.resources.enter_context(TemporaryDirectory(prefix="raftplug-"))
         members = stage.core.Configuration(setup.voters, learners=setup.learners, witnesses=setup.witnesses)
         storage = self._open(self._rows, cluster=names_digest(GROUP, setup.voters), bootstrap=True)
         storage.create_all([GROUP], codec.encode(members.plain()))
@@ -158,7 +163,7 @@ class Host:
             self.loop = NodeLoop(
                 storage=self._open(self._rows),
                 cluster=link,
-                machines={GROUP: make() if setup.kind is Kind.REPLICATED else make(noise)},
+                machines={GROUP: self._of_class(make) if setup.kind.is_class else make(noise)},
                 settings=stage.plan.settings,
                 executors=executors,
                 clock=lambda: stage.now,
@@ -170,9 +175,17 @@ class Host:
         except Exception as error:
             self._fail(error)
             return
+        if self.driver.applied > self.driver.raft.snapshot_index:
+            stage.note(self.id, "has a checkpoint at", self.driver.applied)
         if self._joins:
             self.loop.joining.automate()
         self.wake()
+
+    def _of_class(self, kind: Any) -> Any:
+        if self._stage.setup.kind is Kind.REPLICATED:
+            return kind()
+        options = {"cache_objects": self._stage.random.choice((1, 10))}
+        return self._process.enter_context(closing(keyed(kind)(self._directory, options)))
 
     def transfer(self) -> None:
         """Hand over leadership, if that is possible."""
@@ -220,6 +233,7 @@ class Host:
     def kill(self) -> None:
         """End the process at once."""
         self.loop, self._jobs, self._restart_at = None, [], NEVER
+        self._process.close()
         self._stage.network.links.pop(self.id, None)
         self._noted["leads"] = False
 

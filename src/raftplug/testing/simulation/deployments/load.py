@@ -9,7 +9,7 @@ from typing import Any
 
 from raftplug import codec, core
 from raftplug.adapters import driven
-from raftplug.classes.calls import WAIT
+from raftplug.classes.calls import ONCE, WAIT
 from raftplug.client.assembly import make_loop
 from raftplug.constants import LEASE, LINEARIZABLE
 from raftplug.core import Future
@@ -62,7 +62,11 @@ class Load:
         callers: list[Host | Client] = [*self.clients, *up, *filter(Host.leads, up)]
         lease = LEASE if self._stage.plan.settings.lease_ms else LINEARIZABLE
         caller, how = choice(callers), choice(("write", "write", "write", "write", "wait", LINEARIZABLE, lease))
-        if how == "write":
+        if how == "write" and self._stage.setup.kind is Kind.KEYED and choice((True, False, False)):
+            # Other objects displace the checked one from the cache.  Only the seals compare their outcomes.
+            token, call = choice([*enumerate(self._stage.setup.calls)])
+            self.send(caller, how, {ONCE: [str(token), 2, ["write", token, call, "head"]]}, choice("az"))
+        elif how == "write":
             self.write(caller, choice(self._stage.setup.calls))
         else:
             self.read(caller, how)
@@ -79,14 +83,16 @@ class Load:
     def read(self, caller: Host | Client, how: str = LINEARIZABLE) -> Future:
         """Read the head of the chain with a consistency, or "wait" for a later one."""
         query: Any = ["head", self.history.count + 2 if how == "wait" else 0]
-        if how == "wait" and self._stage.setup.kind is Kind.REPLICATED:
+        if how == "wait" and self._stage.setup.kind.is_class:
             query = {WAIT: [query, None]}
         future = self.send(caller, how, query)
         future.add_done_callback(partial(self._end, f"{caller.id} {how}", len(self.history.answers), None))
         return future
 
-    def send(self, caller: Host | Client, how: str, request: Any) -> Future:
+    def send(self, caller: Host | Client, how: str, request: Any, key: str = "book") -> Future:
         """Make a call without recording its answer."""
+        if self._stage.setup.kind is Kind.KEYED:
+            request = {"key": key, "call": request}
         future, encoded, deadline = Future(), codec.encode(request), self._stage.now + TIMEOUT_MS * MS
         assert caller.loop is not None
         if isinstance(caller, Client):

@@ -84,7 +84,7 @@ def draw(seed: int, name: str | None) -> Setup:
     """Choose the parameters.  Naming the scenario that the seed would choose gives the same ones."""
     name = name or max(SCENARIOS, key=lambda each: Random(f"{seed} {each}").random())
     scenario, choice = SCENARIOS[name], Random(f"{seed} deployment").choice
-    kind = choice((*Kind, Kind.REPLICATED, Kind.REPLICATED, Kind.PLAIN, Kind.PLAIN))
+    kind = choice((*Kind, Kind.REPLICATED, Kind.PLAIN, Kind.PLAIN))
     replicas = choice((1, 2, 3, 3, 3, 5))
     witnesses = ["w1"] if replicas == 2 else []
     editions = EDITS[: choice((2, 3)) if scenario.code in (Code.HARMLESS, Code.EDITED) else 1]
@@ -106,7 +106,7 @@ def draw(seed: int, name: str | None) -> Setup:
         scenario = scenario._replace(promise=Promise.NOTHING)
     elif replicas < scenario.replicas:
         scenario = scenario._replace(promise=Promise.NAMES_CODE)
-    is_class = kind is Kind.REPLICATED
+    is_class = kind.is_class
     features = () if is_class else choice(((), ("digest",))) + choice(((), ("batches",), ("time",)))
     upgrades = choice(((), (UPGRADE,), (FAILING_UPGRADE, UPGRADE), (FAILING_UPGRADE, EDITS[0])))
     differing = choice((("amount",), ("refusal",), ("order",), ("amount", "refusal", "order")))
@@ -122,7 +122,7 @@ def draw(seed: int, name: str | None) -> Setup:
         witnesses=witnesses,
         learners=choice(([], [], [], ["l1"])),
         settings=settings,
-        calls=differing + ("timer",) * is_class + ("same",) * choice((1, 4, 20)),
+        calls=differing + ("timer",) * is_class + ("message",) * (kind is Kind.KEYED) + ("same",) * choice((1, 4, 20)),
         shows=choice((("head",), ("outcome",), ("outcome", "nothing" if has_checked_effects else "head"))),
         is_bursty=choice((False, True)),
         disk_us=choice((0, 0, 1_000, 30_000)),

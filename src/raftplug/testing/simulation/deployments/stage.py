@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
@@ -26,6 +27,7 @@ class Stage(Run):
             self.plan, faults=frozenset(of_frames), settings=settings, ids=setup.voters + setup.learners
         )
         self.report.chosen = (*setup.scenario.faults, *of_frames)
+        self.resources = ExitStack()
         self.network = Network(self)
         self.note(setup)
 
