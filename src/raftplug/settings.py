@@ -101,7 +101,7 @@ class Settings:
     snapshot_entries: int = DefaultEntries(10_000)
     """If set, the number of applied entries after which a node takes a snapshot and compacts its log; 0 disables
     compaction. If unset, a snapshot is due when the log has grown by half the size of the last one, and by at least
-    10,000 entries or 16 MiB."""
+    10,000 entries or 16 MiB; with keyed objects, by an eighth, and by at least 16 MiB."""
     keep_entries: int = 1_000
     """Number of entries retained behind a snapshot, so that a slightly lagging follower can catch up from the log. At
     most 16 MiB are retained."""

@@ -4,6 +4,7 @@ A file is only a faster way to a state that snapshots and the log also hold.  It
 which describes the rest of that state, and a start uses it only if it is asked for exactly that head.
 
 Its stream is `MAGIC` and frames, each after its length: the head, [table, rows] in msgpack, and an empty one.
+The rows are compressed, because a start verifies the whole journal, which holds the snapshot.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from functools import cached_property
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
-from zlib import crc32
+from zlib import compress, crc32, decompressobj
 
 import msgpack
 
@@ -33,6 +34,7 @@ _SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
 )
 _PRAGMAS: Final = "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=67108864;"
 _FRAME_BYTES: Final = 32 << 10
+_LARGEST_FRAME: Final = 256 << 20
 _FULL: Final = 13  # SQLite's result code.
 
 
@@ -176,9 +178,9 @@ class Store:
                         raise ValueError("a row is damaged")
                     rows.append(row)
                     if (size := size + len(row[0]) + len(row[5])) >= _FRAME_BYTES:
-                        yield _framed(msgpack.packb([number, rows]))
+                        yield _framed(compress(msgpack.packb([number, rows]), 1))
                         rows, size = [], 0
-                yield _framed(msgpack.packb([number, rows]))
+                yield _framed(compress(msgpack.packb([number, rows]), 1))
         except Exception as error:
             self.fail(error)
         finally:
@@ -213,7 +215,7 @@ class Store:
         for table in _TABLES:
             self.run(f"DELETE FROM {table}")
         while frames.head is not None and (frame := frames.next()):
-            number, rows = msgpack.unpackb(frame)
+            number, rows = msgpack.unpackb(decompressobj().decompress(frame, _LARGEST_FRAME))
             for first in range(0, len(rows), 32):  # Each statement waits for the GIL once.
                 some = rows[first : first + 32]
                 places = ",".join(["(?,?,?,?,?,?)"] * len(some))

@@ -150,7 +150,7 @@ class Compaction:
             return last + every if every > 0 else NEVER
         needed, latest = max(self._size() // _SHARE, min(self._size(), _WHOLE_BYTES)), NEVER
         if self._checkpoints.are_kept:
-            needed = max(self._size() // _SHARE_ON_DISK, min(self._size(), _LEAST_BYTES))
+            needed = max(self._size() // _SHARE_ON_DISK, _LEAST_BYTES)
         if applied < last + every:
             needed, latest = max(needed, _LEAST_BYTES), last + every
         missing = needed - self._bytes_after(last, applied)
