@@ -134,7 +134,7 @@ def play_carts(nodes, release, shop, edited, upgraded):
         front.serve()
         front.kill("web", "worker", front.leader())
 
-    nodes.options = ("--group", "carts=carts")
+    nodes.options = ("--group", "carts=carts", "--machine-option", "carts:cache_objects=2")  # Most calls load a cart.
     nodes.roll(release, shop)
     with Storefront(nodes, shop, stride=25) as front:
         front.open()
