@@ -2,6 +2,7 @@
 
 import asyncio
 import traceback
+from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import datetime, time
 from fractions import Fraction
@@ -21,6 +22,7 @@ from raftplug import StoredAs, Types, errors, logged
 from raftplug.adapters import attached
 from raftplug.testing import ThreeNodes, emitted
 from raftplug.testing.kits.calls import example_call
+from raftplug.testing.kits.sources import watched
 from raftplug.typed.types import Undeclared
 from support.carts import Driven
 
@@ -287,6 +289,12 @@ def test_example_calls_have_the_annotated_classes():
     assert answers["share"] == 0
 
 
+def test_the_kit_finds_no_hazard_in_sorting_the_values():
+    with watched(found := []):
+        TYPES.encode({*VALUES})
+    assert not found
+
+
 def test_a_new_group_takes_the_values_and_proxies_read_properties():
     async def read(shelf):
         waited = await raftplug.wait(raftplug.getter(shelf, Shelf.share))
@@ -306,3 +314,44 @@ def test_a_new_group_takes_the_values_and_proxies_read_properties():
             raftplug.wait(shelf.share)
         with pytest.raises(errors.InvalidArgument):
             raftplug.getter(shelf, Shelf.keep)
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_a_later_version_adds_a_field_and_a_stored_class(is_keyed, tmp_path):
+    def version(number, *stored, **fields):
+        pair = attrs.make_class("Pair", {"x": attrs.field(), **fields}, frozen=True)
+        return pair, type("Shelf", (Shelf,), {"version": number, "types": Types(pair, *stored)})
+
+    old_pair, old = version(1)
+    new_pair, new = version(2, StoredAs(PurePosixPath, str, PurePosixPath), y=attrs.field(default=Fraction(1)))
+    driven, path = Driven(old, tmp_path if is_keyed else None), TYPES.encode(PurePosixPath("a"))
+    driven.call("k", "keep", driven.machine.types.encode(old_pair(1)))
+    driven.restart(new)
+    assert driven.outcome("call", "k", "keep", path)[0] == "UpgradePending"
+    driven.upgrade()
+    assert driven.read("k", "places") == [new_pair(1)] * 4
+    assert driven.call("k", "keep", path) == path
+    driven.machine.store.close()
+
+
+def test_a_proxy_repeats_a_call_that_came_before_the_first_seal():
+    driven = Driven(Shelf)
+    driven.machine.effects_for(False)
+
+    class Client:
+        read_async = None
+
+        def propose_async(self, request, timeout):
+            outcome, future = driven.outcome("apply", request), Future()
+            if type(outcome) is tuple:
+                future.set_exception(errors.TransitionFailed(*outcome))
+            else:
+                future.set_result(outcome)
+            return future
+
+        def wait_async(self, request, timeout):
+            driven.machine.effects_for(True)
+            (future := Future()).set_result(driven.machine.query(request))
+            return future
+
+    assert raftplug.proxy(Shelf, Client()).keep(Fraction(1, 3)) == Fraction(1, 3)

@@ -46,7 +46,7 @@ def watched(found: list[str]) -> Iterator[None]:
             source = "random.Random without a seed"
         else:
             return
-        if source is not None and (source != "id" or _package(frame) not in sys.stdlib_module_names):
+        if source is not None and not (source == "id" and _detects_cycles(frame)):
             caller: FrameType | None = frame
             while caller is not None and _package(caller) in sys.stdlib_module_names - _HARMLESS:
                 caller = caller.f_back
@@ -62,6 +62,10 @@ def watched(found: list[str]) -> Iterator[None]:
         sys.setprofile(before)
         if collects:
             gc.enable()
+
+
+def _detects_cycles(frame: FrameType) -> bool:
+    return _package(frame) in sys.stdlib_module_names or frame.f_code.co_filename.startswith("<attrs generated")
 
 
 def _package(frame: FrameType) -> str:
