@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final
 from raftplug.classes.current import GONE, Tracked, changing, may_change
 from raftplug.classes.records import new_record
 from raftplug.typed.sets import HOLDS_SETS, SortedSet, in_order, sorted_key
-from raftplug.typed.shapes import is_value_class, shape_of
+from raftplug.typed.shapes import has_fields, shape_of
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types
 
 _SMALL: Final = 64
@@ -512,7 +512,7 @@ def tracked_copy(value: Any, tag: int | None = None, types: Types | None = None)
             made, content = TRACKED[kind].empty(tag, option_of(value)), value
         elif kind is tuple or kind is frozenset:
             return tuple(map(copy, value)) if kind is tuple else sorted_key(value)
-        elif issubclass(kind, Enum | Tracked) or not (is_value_class(kind) or (types and types.name_of(kind))):
+        elif issubclass(kind, Enum | Tracked) or not (has_fields(kind) or (types and types.name_of(kind))):
             return value
         elif (shape := shape_of(kind)).is_frozen:
             content = shape.read(value)
