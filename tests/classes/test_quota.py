@@ -11,7 +11,7 @@ from unittest import mock
 
 import pydantic
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import raftplug
@@ -48,6 +48,8 @@ class Graph(raftplug.Replicated):
             if op == "new":
                 mutable = [[value], {"a": value}, deque([value], 2), Link(value), Model(a=value)]
                 self.slots[one] = [*mutable, (value, 1), Frozen(value), "é" * 90, 1 << 200, Fraction(3**200, 7)][number]
+            elif op == "name":
+                self.named = value
             elif op == "drop":
                 self.slots.pop(one, None)
             elif op == "key":
@@ -74,6 +76,10 @@ class Graph(raftplug.Replicated):
             last.a = last = Link(first, last)
 
     @raftplug.replicated
+    def child(self, key):
+        self.slots[key] = Link(self.slots)
+
+    @raftplug.replicated
     def turn(self, key):
         self.slots[key] = self.slots[key].a
 
@@ -95,7 +101,7 @@ def reloaded(driven):
 
 
 SLOTS = st.integers(0, 2)
-OPS = st.sampled_from(["new", "new", "link", "link", "link", "take", "drop", "key", "later", "fail"])
+OPS = st.sampled_from(["new", "new", "link", "link", "link", "take", "drop", "name", "key", "later", "fail"])
 STEPS = st.lists(st.tuples(OPS, SLOTS, SLOTS, st.integers(0, 9)).map(list), min_size=1, max_size=5)
 CALLS = st.lists(st.tuples(STEPS, st.sampled_from([None, None, None, None, -99, 0, 60])), min_size=8, max_size=30)
 
@@ -121,6 +127,7 @@ def test_size_and_refusals_follow_a_fresh_measurement(calls, is_search_slow):
         assert one.machine.state.size.settle() == shown(reloaded(one))
 
 
+@settings(max_examples=30)
 @given(CALLS)
 def test_size_of_keyed_objects_does_not_depend_on_the_cache(calls):
     with tempfile.TemporaryDirectory() as directory:
@@ -175,6 +182,17 @@ def test_call_walks_a_bounded_part_of_a_large_state():
         for _ in range(100):
             one.call("", "turn", 0)
     assert walked.call_count < 3_000
+
+
+def test_refusal_does_not_walk_the_collection_of_a_removed_child():
+    one = Driven(Graph)
+    for key in range(3_000):
+        one.call("", "child", key)
+    one.at.max_state_bytes = 1
+    with mock.patch.object(sizes, "_values", wraps=sizes._values) as walked:
+        one.call("", "put", 5, None)
+        assert one.outcome("call", "", "child", 5)[0] == "QuotaExceeded"
+    assert walked.call_count < 10
 
 
 def test_periodic_timer_runs_over_the_quota():

@@ -152,14 +152,14 @@ class ReplicatedMachine(Adapter):
                 f"the state would exceed its quota of {quota:,} bytes: delete data, or raise max_state_bytes"
             )
 
-    def _emitting(self, at: ApplyContext, atomically: Callable[..., Any], *call: Any) -> Any:
+    def _emitting(self, at: ApplyContext, atomically: Callable[..., Any], work: Callable[[], Any]) -> Any:
         """Make a call, and publish its messages if it succeeds."""
         backlog, self.state.emit = self.ledger.backlog, self._emit
         self._quota = self.marks_origins and (at.max_state_bytes or UNLIMITED)  # Release 0.3.0 keeps no quota.
         if self.state.size is None:
             self.state.measured()
         try:
-            result = atomically(*call)
+            result = atomically(work)
             if backlog.emitted:
                 backlog.publish(at)
             return result
@@ -186,7 +186,7 @@ class ReplicatedMachine(Adapter):
         try:
             name, args, kwargs = self._call_in(transition, "writes")
             atomically = state.before_upgrade if state.version < state.definition.version else state.atomically
-            result = self._emitting(at, atomically, self._execute, name, args, kwargs)
+            result = self._emitting(at, atomically, lambda: self._execute(name, args, kwargs))
         except Exception as raised:
             attach_fields(raised, self._entry_types())
             raise

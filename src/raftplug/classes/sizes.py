@@ -54,7 +54,7 @@ class Size:
     """Measures a state, and follows its calls.  An earlier `Size` of the same objects becomes invalid.
 
     Args:
-        roots: the tracked dicts that hold the state.
+        roots: the tracked dicts that hold the state, first the attributes.
         types: the declared classes.
 
     Attributes:
@@ -62,10 +62,21 @@ class Size:
         spent: values that were given to `hold`, and that the next admitted call releases as if it had removed them.
     """
 
-    __slots__ = ("_credit", "_one", "_search", "_suspects", "_touched", "_types", "_zero", "spent", "total")
+    __slots__ = (
+        "_attributes",
+        "_credit",
+        "_one",
+        "_search",
+        "_suspects",
+        "_touched",
+        "_types",
+        "_zero",
+        "spent",
+        "total",
+    )
 
     def __init__(self, roots: list[Any], types: Types) -> None:
-        self._types = types
+        self._types, self._attributes = types, roots[0]
         self._zero = next(_zeros)  # The counts in `_refs_` start here, so those of an earlier Size need no reset.
         self._one = self._zero + 1
         self._suspects: dict[int, Any] = {}  # By id, the objects that have lost a reference, but not their last.
@@ -253,9 +264,10 @@ class Size:
         touched = self._touched = set()
         found: dict[int, tuple[Any, list[Any]]] = {}  # By id: an object, and those to which it refers.
         inner: dict[int, int] = {}
+        live = {*map(id, self._attributes.values())}  # A reference back to a large collection ends the search.
         while pending:
             each = pending.pop()
-            if id(each) in found or each._refs_ <= self._zero:
+            if id(each) in found or id(each) in live or each._refs_ <= self._zero:
                 continue
             values, (_, children) = _values(each), found.setdefault(id(each), (each, []))
             for start in range(0, len(values) + 1, _VALUES_PER_STEP):

@@ -239,7 +239,10 @@ class State:
         log: list[Entry] = []
         outer, here.state, self.log = here.state, self, log
         try:
-            result = self._watching_constants(work, arguments) if self._constants.values else work(*arguments)
+            if self._constants.values:
+                result = self._watching_constants(work, arguments)
+            else:
+                result = work(*arguments) if arguments else work()  # The interpreter inlines the second.
             checksum = self._commit.finish(log, self.admit if self.size else None) if log else 0
         except BaseException:
             roll_back(log)
