@@ -21,7 +21,20 @@ from raftplug.classes.current import here
 from raftplug.classes.definition import signature_in
 from raftplug.errors import InvalidArgument, ReadOnlyState
 
-__all__ = ["call_later", "cancel", "emit", "key", "monotonic", "now", "random", "serial", "time", "uuid4", "version"]
+__all__ = [
+    "call_later",
+    "cancel",
+    "delete",
+    "emit",
+    "key",
+    "monotonic",
+    "now",
+    "random",
+    "serial",
+    "time",
+    "uuid4",
+    "version",
+]
 
 P = ParamSpec("P")
 
@@ -117,6 +130,17 @@ def key() -> str:
     if here.state is not None and here.state.at is None:
         raise InvalidArgument("logged.key has no value in __init__, which all keys share: call it in the methods")
     return here.key or local_keys.current()
+
+
+def delete() -> None:
+    """Delete this keyed object with its timers, at the end of this call or timer, if that succeeds.
+
+    In a unit test, an object with a key keeps its attributes.
+    """
+    state = _state("delete")
+    if state.emit is None or not key():
+        raise InvalidArgument("logged.delete works only in the replicated methods and timers of a keyed object")
+    state.is_deleted = here.key is not None
 
 
 def emit(message: object) -> str:

@@ -3,6 +3,7 @@
 import enum
 import sqlite3
 import tempfile
+from collections import defaultdict
 from contextlib import closing
 from pathlib import Path
 
@@ -22,7 +23,7 @@ CALLS = st.one_of(
     st.tuples(st.just("add"), st.sampled_from(["tea", "milk" * 20]), st.integers(-2, 3)),
     st.tuples(st.just("annotate"), st.just("bad"), st.sampled_from([0, 1, 30, 200])),
     st.tuples(st.just("checkout_in"), st.integers(0, 5)),
-    st.just(("checkout",)),
+    st.sampled_from([("checkout",), ("close", 0), ("close", 1)]),
 )
 STEPS = st.one_of(
     *[st.builds(lambda key, call: ("call", key, *call), KEYS, CALLS) for _ in range(5)],
@@ -158,6 +159,34 @@ def test_timers_that_fall_due_together_run_once_each_with_different_ids(carts):
     assert carts.machine.due() is None
 
 
+def test_an_object_deletes_itself_only_in_a_call_that_succeeds(carts):
+    for key in "ab":
+        carts.call(key, "close", 5)
+        carts.call(key, "checkout_in", 5)
+    carts.call("a", "add", "tea")
+    carts.sleep(5)
+    assert (list(carts.machine.keys()), carts.machine.ledger.backlog.messages) == (["b"], 1)
+    assert {each[0] for each in carts.machine.query({calls.FAILED_TIMERS: None})} == {"b"}
+
+
+def test_a_value_that_no_row_can_hold_fails_its_call(tmp_path):
+    def counts(start):
+        return defaultdict(lambda: start)
+
+    class Counts(raftplug.Replicated):
+        def __init__(self):
+            self.counts = counts(0)
+
+        @raftplug.replicated
+        def reset(self, start):
+            self.counts = counts(start)
+
+    driven = Driven(Counts, tmp_path)
+    driven.call("a", "reset", 0)
+    assert driven.outcome("call", "a", "reset", 1)[0] == "InvalidTransition"
+    driven.restart()
+
+
 def test_the_timers_of_init_count_from_the_creation(tmp_path):
     class Expiring(Cart):
         def __init__(self):
@@ -252,18 +281,20 @@ def test_a_migration_that_fails_for_the_first_objects_can_be_rolled_back(carts):
     assert carts.call("a", "add", "tea") == 1
 
 
-def test_an_object_whose_migration_fails_goes_on_at_its_version(carts):
+def test_an_object_whose_migration_fails_waits_for_a_correction(carts):
     for key in range(60):
         carts.call(str(key), "add", "tea")
-    carts.call("z", "annotate", "bad")
+    for call in [("annotate", "bad"), ("add", "milk", 2), ("checkout_in", 0)]:
+        carts.call("z", *call)
     carts.restart(Cart2)
     carts.upgrade()
     carts.sleep(1)
     assert [(each.code, "'z'" in each) for each in carts.machine.state_problems()] == [("migration_failed", True)]
-    assert [carts.call("z", "add", "milk") for _ in "12"] == [1, 2]
-    carts.call("z", "annotate", "good")
-    assert carts.read("z", "whole")["total"] == 2
+    assert carts.outcome("call", "z", "add", "milk")[0] == carts.outcome("read", "z", "whole")[0] == "MigrationFailed"
+    carts.restart(type("Cart", (Cart2,), {"migrate": lambda self, old: None}))
+    assert carts.read("z", "count", "milk") == 2
     carts.sleep(70)
+    assert carts.read("z", "count", "milk") == 0
     assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
 
 

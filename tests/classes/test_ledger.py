@@ -1,11 +1,15 @@
 """Idempotency keys, emitted messages and failed timers, of one instance and of keyed objects."""
 
+from dataclasses import make_dataclass
+
 import pytest
 
 import raftplug
-from raftplug import errors
+from raftplug import errors, logged
 from raftplug.classes import calls
 from raftplug.gauges import read_gauges
+from raftplug.rehearsal.replica import groups_in
+from raftplug.rehearsal.steps import rehearse
 from raftplug.testing import VirtualCluster, emitted
 from support.carts import Cart, Driven, Empty, Line
 
@@ -99,6 +103,25 @@ def test_a_message_is_delivered_until_it_is_acknowledged(group, key):
 
     assert cluster.run(work()) == (3, True, False)
     assert (outbox.receive(40), outbox.backlog()) == (None, (0, 0, 0, None))
+
+
+def sender(name="Letter"):
+    mail = make_dataclass(name, [])
+    send = raftplug.replicated(lambda self: logged.emit(mail()))
+    return type("Sender", (raftplug.Replicated,), {"send": send, "types": raftplug.Types(mail)})
+
+
+def test_a_message_whose_class_is_gone_fails_the_rehearsal_and_can_be_given_up(tmp_path, monkeypatch):
+    monkeypatch.setattr("support.carts.Cart", sender())
+    with VirtualCluster(sender("Mail")) as cluster:
+        id = (proxy := raftplug.proxy(sender("Letter"), cluster.client)).send()
+        cluster.client.backup(tmp_path / "backup")
+        message = (outbox := raftplug.outbox(proxy)).receive(1)
+        with pytest.raises(errors.InvalidTransition, match="Mail"):
+            _ = message.body
+        assert outbox.ack(message)
+    with groups_in(tmp_path / "backup") as (backup,):
+        assert id in rehearse(backup, "support.carts:Cart", {}, min).error
 
 
 def test_a_full_outbox_refuses_calls_and_postpones_timers(driven):

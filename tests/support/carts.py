@@ -56,6 +56,14 @@ class Cart(raftplug.Replicated):
         logged.cancel(self.timer)
         self.timer = logged.call_later(seconds, self.checkout)
 
+    @raftplug.replicated
+    def close(self, seconds: int = 0) -> None:
+        if seconds:
+            logged.call_later(seconds, self.close)
+        else:
+            logged.delete()
+            self.checkout()
+
     def count(self, name: str) -> int:
         return self.lines[name].count if name in self.lines else 0
 

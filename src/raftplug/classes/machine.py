@@ -163,6 +163,9 @@ class ReplicatedMachine(Adapter):
             if backlog.emitted:
                 backlog.publish(at)
             return result
+        except BaseException:
+            self.state.is_deleted = False
+            raise
         finally:
             self.state.emit, self._quota = None, 0
             backlog.emitted.clear()
@@ -285,7 +288,7 @@ class ReplicatedMachine(Adapter):
         state.enter(at.index * self.marks_origins)
         for count in range(most):
             first = state.timers.first()
-            if first is None or first[0] > at.time_us:
+            if first is None or first[0] > at.time_us or state.is_deleted:
                 return count
             _, name, args, kwargs = timer = state.timers.table[first[1]]
             size, spent = state.measured(), [first[1], timer]

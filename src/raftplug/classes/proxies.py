@@ -308,7 +308,7 @@ def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0) -> T:
     Args:
         target: a proxy of a `Replicated` class or of a keyed object, blocking or for asyncio.
         key: up to 1,000 characters, such as an HTTP request's `Idempotency-Key`; None makes ordinary calls.
-        ttl: the seconds of logged time after the first call for which its outcome is kept.
+        ttl: the seconds of logged time after the first call for which its outcome is kept; up to 10^9.
     """
     if not isinstance(target, Proxy):
         raise InvalidArgument(f"expected a proxy, as in idempotent(carts[name], key).checkout(), not {short(target)}")

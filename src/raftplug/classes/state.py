@@ -66,6 +66,7 @@ class State:
         size: None until `measured`, and after any change that is not a call.
         admit: for `Commit.finish` while there is a size, which it must update.
         emit: takes a message of the present call, and returns its id; None where there can be none.
+        is_deleted: whether a call has asked for the deletion of its keyed object.
     """
 
     interface: dict[str, Any]
@@ -79,6 +80,7 @@ class State:
         self.random: Any = None
         self.size: Size | None = None
         self.admit: Admit | None = None
+        self.is_deleted = False
         self.emit: Callable[[Any], str] | None = None
         self.log: list[Entry] | None = None
         self.captures: list[weakref.ref[Capture]] = []

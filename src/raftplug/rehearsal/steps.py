@@ -13,8 +13,9 @@ from typing import IO, Any, Final
 from raftplug.adapters import subject_of
 from raftplug.classes import calls
 from raftplug.classes.keyed.inspected import InspectedMachine
+from raftplug.classes.machine import ReplicatedMachine
 from raftplug.client.backup import Backup, Progress
-from raftplug.errors import MachineFailed
+from raftplug.errors import InvalidTransition, MachineFailed
 from raftplug.rehearsal.replica import LocalReplica, Machine, explained, recorded
 from raftplug.storage.snapshot_format import Reader
 from raftplug.wire.description import MachineName
@@ -81,6 +82,12 @@ def _convert(
         if (ran := recorded(backup)) is not None and not name.matches(ran, {}):
             report.warning = f"the backup is of {ran}: a node runs {name} on it only with `renamed`"
         replica.load(reader)
+        if isinstance(replica.machine, ReplicatedMachine):
+            for id, body in replica.machine.ledger.backlog.bodies():
+                try:
+                    replica.machine.types.decode(body)
+                except InvalidTransition as error:
+                    raise InvalidTransition(f"message {id} in the outbox: {error}") from None
         if report.from_version != report.to_version or not isinstance(replica.machine, InspectedMachine):
             report.step = Step.MIGRATE
         if isinstance(replica.machine, InspectedMachine):

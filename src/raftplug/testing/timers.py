@@ -38,7 +38,7 @@ def emitted(subject: Replicated) -> list[Any]:
     """Remove and return the messages that an object in a unit test has given to `logged.emit`, the oldest first."""
     machine = _unattached(subject)
     backlog = machine.ledger.backlog
-    return [machine.types.decode(each[-1]) for each in backlog.peek(backlog.messages) if backlog.acknowledge(each[0])]
+    return [machine.types.decode(body) for id, body in backlog.bodies() if backlog.acknowledge(id)]
 
 
 def _unattached(subject: Replicated) -> Any:

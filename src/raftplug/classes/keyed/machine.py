@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import astuple, dataclass, field
+from enum import Enum
 from hashlib import blake2b
 from pathlib import Path
 from struct import Struct
@@ -18,6 +20,7 @@ from raftplug.apply_context import ApplyContext, Tick
 from raftplug.arguments import whole
 from raftplug.classes import calls
 from raftplug.classes.base import Replicated
+from raftplug.classes.containers import TRACKED
 from raftplug.classes.current import Entry, here
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
@@ -31,6 +34,7 @@ from raftplug.fingerprint import code_of
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
 from raftplug.state_machine import Snapshot
+from raftplug.typed.shapes import is_value_class, shape_of
 
 LARGEST_OBJECT: Final = 1 << 20
 _OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
@@ -78,8 +82,6 @@ class _Group:
 
 class KeyedMachine(ReplicatedMachine):
     """Puts the object of each request into the carrier, and executes the request as for a single instance."""
-
-    _failure: str | None  # Why the carrier's object could not be migrated.  Such an object is not cached.
 
     def open(self, directory: Path, options: Mapping[str, int]) -> None:
         """Begin without objects, after `start`."""
@@ -173,16 +175,22 @@ class KeyedMachine(ReplicatedMachine):
     # One object
 
     def _enter(self, key: str, time_us: int) -> Loaded:
-        """Put an object into the carrier; if it does not exist, one that was made at this time."""
-        here.key, self._topic, self._failure = key, "/" + key, None
+        """Put an object into the carrier; if it does not exist, one that was made at this time.
+
+        Raises:
+            MigrationFailed: it is stored at an earlier version, and stays so.
+        """
+        here.key, self._topic = key, "/" + key
         loaded = self._cache.get(key)
         if loaded is None:
             row = self._table.get(key)
             try:
                 loaded = self._load(key, row, time_us)
+            except MigrationFailed:
+                raise
             except Exception as raised:  # As a result, it would depend on this replica's cache.
                 raise LocalFailure(f"the object {short(key)} cannot be loaded: {described(raised)}") from raised
-            if row is not None and self._failure is None:
+            if row is not None:
                 self._cache.add(key, loaded)
         self.state.resume(loaded.parts, loaded.chain)
         return loaded
@@ -194,11 +202,8 @@ class KeyedMachine(ReplicatedMachine):
         known = self._editions.load(edition, chain, body[_PREFIX.size :])
         if row is None:
             state.timers.delay(time_us)
-        try:
-            for upgrade in () if known else group.upgrades:
-                self._migrate(key, *upgrade)
-        except MigrationFailed as error:
-            self._failure = str(error)
+        for upgrade in () if known else group.upgrades:
+            self._migrate(key, *upgrade)
         if state.version < state.definition.version:
             state.keep_early()
         return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size)
@@ -218,16 +223,20 @@ class KeyedMachine(ReplicatedMachine):
             loaded = self._loaded = self._enter(key, at.time_us)
             size, due, state.size = loaded.size, loaded.due, loaded.measured
             measured = loaded.measured = state.measured()
-            self._is_changed = False
+            self._is_changed = state.is_deleted = False
             result = work(self, argument, at)
             if self._is_changed:
                 loaded.size = _ROW_BYTES + len(key) + measured.settle()
                 self._keep(key, loaded, size, due)
+            if state.is_deleted:
+                self._delete(key, at)
             return result
         finally:
             here.key = state.size = None
 
     def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
+        if copies and any(_may_not_dump(value) for value, _ in copies.values()):
+            self._editions.dump()  # Later, its failure could no longer be the call's.
         had = self._loaded.size
         room = min(self._quota - self._used() + had, LARGEST_OBJECT) if self._quota else UNLIMITED
         size, left = self.state.measured(), room - _ROW_BYTES - len(here.key or "")
@@ -250,14 +259,13 @@ class KeyedMachine(ReplicatedMachine):
         if state.timers.table and (first := state.timers.first()) is not None:
             loaded.due = min(first[0], loaded.due or first[0])
             group.due = min(first[0], group.due or first[0])
-        if size and self._failure is None:
+        if size:
             self._cache.change(key, loaded, loaded.size - size)
             if loaded.due != due:
                 self._cache.save(key)
         else:
             self._write(key, loaded)
-            if self._failure is None:
-                self._cache.add(key, loaded)
+            self._cache.add(key, loaded)
 
     def _write(self, key: str, loaded: Loaded) -> None:
         self.state.resume(loaded.parts, loaded.chain)
@@ -279,8 +287,12 @@ class KeyedMachine(ReplicatedMachine):
         if group.due is not None and group.due <= at.time_us:
             timers, size, random = _TIMERS_AT_ONCE, _BYTES_AT_ONCE, at.random()
             for key in self._table.due(at.time_us, timers):
-                timers -= self._changing(key, at, KeyedMachine._wake, (timers, random))
-                if timers <= 0 or (size := size - self._loaded.size) <= 0:
+                try:
+                    timers -= self._changing(key, at, KeyedMachine._wake, (timers, random))
+                    size -= self._loaded.size
+                except MigrationFailed:
+                    size -= self._set_aside(key)
+                if timers <= 0 or size <= 0:
                     break
             group.due = self._table.first_due()
         if group.sweep_due is not None and group.sweep_due <= at.time_us:
@@ -290,16 +302,27 @@ class KeyedMachine(ReplicatedMachine):
         self._loaded.due, self._is_changed = None, True
         return self._run_timers(at, *allowed)
 
+    def _set_aside(self, key: str) -> int:
+        """Let the timers of an object wait until a sweep migrates it.  Return its size."""
+        row = self._table.get(key)
+        assert row is not None
+        if row.due is not None:
+            self._table.put(key, *row._replace(due=None))
+        return row.size
+
     def _sweep(self, at: ApplyContext) -> None:
         """Store the next few objects at the group's version."""
         group, size = self._group, _BYTES_AT_ONCE
         group.sweep_due = at.time_us + _SWEEP_PAUSE_US
         keys = self._table.keys("", group.swept, _SWEPT_AT_ONCE)
         for group.swept in keys:
-            self._changing(group.swept, at, KeyedMachine._convert, None)
-            if self._failure is not None:
-                group.failures, group.failure = group.failures + 1, f"object {short(group.swept)}: {self._failure}"
-            if (size := size - self._loaded.size) <= 0:
+            try:
+                self._changing(group.swept, at, KeyedMachine._convert, None)
+                size -= self._loaded.size
+            except MigrationFailed as error:
+                group.failures, group.failure = group.failures + 1, f"object {short(group.swept)}: {error}"
+                size -= self._set_aside(group.swept)
+            if size <= 0:
                 return
         if len(keys) == _SWEPT_AT_ONCE:
             return
@@ -309,7 +332,7 @@ class KeyedMachine(ReplicatedMachine):
             group.upgrades, group.migrates, group.sweep_due, group.failure = [], False, None, None
 
     def _convert(self, _: None, at: ApplyContext) -> None:
-        self._is_changed = self._failure is None
+        self._is_changed = True
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the group's version, unless the migration fails for one of the first objects."""
@@ -429,6 +452,14 @@ class KeyedMachine(ReplicatedMachine):
             "objects_migrating", bool(self._group.upgrades), help="1 while objects may have an earlier version."
         )
         yield from self.ledger.gauges()
+
+
+def _may_not_dump(value: Any) -> bool:
+    """Whether a value is of a kind that calls accept, and that snapshots check more strictly."""
+    kind = type(value)
+    if kind in TRACKED:
+        return kind is defaultdict and not isinstance(value.default_factory, type)
+    return is_value_class(kind) and not isinstance(value, Enum) and not shape_of(kind).is_whole
 
 
 class _Factory:

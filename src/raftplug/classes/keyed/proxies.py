@@ -72,6 +72,12 @@ class Objects(_Steps, Generic[T]):
     def __contains__(self, key: str) -> bool:
         return self.exists(key)
 
+    def __len__(self) -> int:
+        return self.count()
+
+    def __bool__(self) -> bool:
+        return True
+
     def __delitem__(self, key: str) -> None:
         self.delete(key)
 

@@ -6,7 +6,7 @@ a lease with its id exists.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from raftplug import codec
@@ -48,7 +48,7 @@ class Backlog:
 
     def emit(self, owner: str, message: Any, at: ApplyContext) -> str:
         """Within a call of an object: add plain data to `emitted`, and return its id."""
-        data, limit = codec.encode([owner, at.wall_us, message], codec.DEPTH - 2), at.history_bytes or _DEFAULT_LIMIT
+        data, limit = codec.encode([owner, at.wall_us, codec.encode(message)]), at.history_bytes or _DEFAULT_LIMIT
         if len(data) > LARGEST_MESSAGE:
             raise TooLarge(f"the message has {len(data):,} bytes, and the limit is {LARGEST_MESSAGE:,}")
         size = len(data) + _ROW_BYTES + (self._emitted_size if self.emitted else 0)
@@ -110,9 +110,15 @@ class Backlog:
             self._move(str(id), at.time_us, 0)
             at.touch(TOPIC)
 
-    def peek(self, limit: int) -> list[list[Any]]:
-        """[id, deliveries, object's key, wall clock in µs, message] of the oldest ones."""
-        return [self._shown(id) for id in (self._table.keys("", "", limit) if self.messages else ())]
+    def bodies(self) -> Iterator[tuple[str, Any]]:
+        """The id and the plain data of each message, the oldest first."""
+        page: list[list[Any]] = [[""]]
+        while page := self.peek(1, page[-1][0]):
+            yield page[0][0], codec.decode(page[0][-1])
+
+    def peek(self, limit: int, after: str = "") -> list[list[Any]]:
+        """[id, deliveries, object's key, wall clock in µs, encoded message] of the oldest ones."""
+        return [self._shown(id) for id in (self._table.keys("", after, limit) if self.messages else ())]
 
     def _shown(self, id: str) -> list[Any]:
         row = self._table.get(id)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any, Final, NamedTuple, Self, overload
 
+from raftplug import codec
 from raftplug._util.foreign import short
 from raftplug.arguments import finite, seconds
 from raftplug.classes import calls
@@ -27,14 +30,18 @@ class Message:
         attempt: the number of deliveries so far, including this one.
         key: the key of the object that emitted it; empty for a single instance.
         emitted: the time of that call, in UTC.
-        body: the value that was given to `logged.emit`.
     """
 
     id: str
     attempt: int
     key: str
     emitted: datetime
-    body: Any
+    _decode: Callable[[], Any] = field(repr=False, compare=False)
+
+    @cached_property
+    def body(self) -> Any:
+        """The value that was given to `logged.emit`.  It raises if this code lacks a class of it."""
+        return self._decode()
 
 
 class Backlog(NamedTuple):
@@ -73,13 +80,16 @@ class _Steps:
     def __init__(self, group: Calls, lease: float) -> None:
         self._group, self._lease = group, finite(lease, "lease")
 
+    def _message(self, id: str, attempt: int, key: str, wall_us: int, body: bytes) -> Message:
+        return Message(id, attempt, key, _time(wall_us), lambda: self._group.client.types.decode(codec.decode(body)))
+
     def _receive(self, timeout: float | None = None) -> Steps[Message | None]:
         """Wait for a message and lease it; return None after `timeout` seconds.  None waits through outages, too."""
         group, left = self._group, self._group.countdown(seconds(timeout))
         while (yield from group.read({calls.READY: None}) if left() == 0 else group.wait({calls.READY: None}, left())):
             with suppress(*(OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()):
                 if found := (yield from group.propose({calls.RECEIVE: self._lease})):
-                    return _message(*found)
+                    return self._message(*found)
         return None
 
     def _ack(self, message: Message | str) -> Steps[bool]:
@@ -95,7 +105,7 @@ class _Steps:
     def _backlog(self) -> Steps[Backlog]:
         """Return the number and the size of the unacknowledged messages, and the oldest one."""
         messages, leased, size, oldest = yield from self._group.read({calls.BACKLOG: None})
-        return Backlog(messages, leased, size, _message(*oldest[0]) if oldest else None)
+        return Backlog(messages, leased, size, self._message(*oldest[0]) if oldest else None)
 
     def _failed_timers(self) -> Steps[list[FailedTimer]]:
         """Return the last 100 timers that raised an exception, the oldest first."""
@@ -160,10 +170,6 @@ def _checked(message: object) -> Message:
     if not isinstance(message, Message):
         raise InvalidArgument(f"expected a message that was received, not {short(message)}")
     return message
-
-
-def _message(id: str, attempt: int, key: str, wall_us: int, body: Any) -> Message:
-    return Message(id, attempt, key, _time(wall_us), body)
 
 
 def _time(wall_us: int) -> datetime:
