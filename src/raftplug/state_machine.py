@@ -395,6 +395,8 @@ class Abilities:
     """upgraded, restored or both, of a machine with apply_at."""
     tracks: bool = False
     """take_effects, of the adapter of a `Replicated` class: a 32-bit checksum of its changes since the last call."""
+    is_keyed: bool = False
+    """checkpoint and last_checkpoint, of the adapter of keyed objects."""
 
     def shown_version(self, version: int) -> int:
         """A group's version as people count it: a `Replicated` class announces its own plus one."""
@@ -439,6 +441,7 @@ def abilities(machine: object) -> Abilities:
         on_disk=keeps_index(machine),
         hears_of=tuple(each for each in ("upgraded", "restored") if has_time and _has(machine, each)),
         tracks=issubclass(type(machine), Adapter) and hasattr(type(machine), "take_effects"),
+        is_keyed=issubclass(type(machine), Adapter) and hasattr(type(machine), "last_checkpoint"),
     )
 
 

@@ -4,7 +4,7 @@ import enum
 import sqlite3
 import tempfile
 from collections import defaultdict
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -122,6 +122,15 @@ def test_a_call_beyond_a_limit_changes_nothing(carts, quota, error):
         with pytest.raises(error):
             carts.call(key, "annotate", "x", quota or 1 << 20)
     assert (repr(carts.read("a", "whole")), carts.snapshot()[1:], carts.machine.digest()) == before
+
+
+def test_a_new_group_keeps_its_quota_while_a_member_has_never_run(tmp_path):
+    with ExitStack() as stack:
+        options = {"url": "memory://absent", "peers": ["a", "b", "c"], "bootstrap": True}
+        options |= {"state_machine": raftplug.keyed(Cart), "settings": raftplug.Settings(max_state_bytes=5_000)}
+        nodes = [stack.enter_context(raftplug.Node(id, data_dir=tmp_path / id, **options)) for id in "ab"]
+        with pytest.raises(errors.QuotaExceeded):
+            raftplug.objects(Cart, nodes[0], 60)["a"].annotate("x", 5_000)
 
 
 def test_objects_over_their_quota_can_shrink(carts):

@@ -125,8 +125,10 @@ def test_a_message_whose_class_is_gone_fails_the_rehearsal_and_can_be_given_up(t
 
 
 def test_a_full_outbox_refuses_calls_and_postpones_timers(driven):
-    driven.at.history_bytes = 500
-    ids = [driven.call("a", "add", "tea") and driven.outcome("call", "a", "checkout") for _ in range(3)]
+    ids = []
+    for driven.at.history_bytes in (5_000, 5_000, 500):
+        driven.call("a", "add", "tea")
+        ids.append(driven.outcome("call", "a", "checkout"))
     assert ids[2][0] == "QuotaExceeded"
     driven.call("a", "checkout_in", 1)
     driven.sleep(25)

@@ -47,6 +47,8 @@ _SCALARS: Final = (type(None), bool, int, float, str, bytes)
 
 def checked_key(key: object, what: str = "an object's key") -> str:
     """The key as an exact str, or InvalidArgument."""
+    if type(key) is str and key.isascii() and 0 < len(key) <= LONGEST_KEY:
+        return key
     if isinstance(key, str) and 0 < len(key) <= LONGEST_KEY and key.encode(errors="replace").decode() == key:
         return str.__str__(key)
     raise InvalidArgument(f"{what} must be a str of 1 to {LONGEST_KEY:,} Unicode characters, not {short(key)}")

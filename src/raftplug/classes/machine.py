@@ -118,7 +118,7 @@ class ReplicatedMachine(Adapter):
     def _once(self, key: str, ttl: float, call: Any, at: ApplyContext) -> Any:
         def first() -> Any:
             if self._is_full(at.max_state_bytes):
-                raise QuotaExceeded("no room for an idempotency key: delete data, or raise max_state_bytes")
+                raise QuotaExceeded("the quota is reached: delete data without an idempotency key, or raise it")
             return self._apply(call, at)
 
         name, args, kwargs = call_in(call, self.state.definition.writes, _FORMS)

@@ -9,9 +9,9 @@ The rows are compressed, because a start verifies the whole journal, which holds
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
@@ -32,7 +32,11 @@ _SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
     f"CREATE INDEX {each}_due ON {each}(due, key) WHERE due IS NOT NULL;"
     for each in _TABLES
 )
-_PRAGMAS: Final = "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA journal_size_limit=67108864;"
+_PRAGMAS: Final = (  # A changed row costs a whole page, twice, so pages are small.
+    "PRAGMA page_size=1024; PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA cache_size=-8000;"
+    "PRAGMA wal_autocheckpoint=8000; PRAGMA journal_size_limit=67108864;"
+)
+ROWS_AT_ONCE: Final = 32
 _FRAME_BYTES: Final = 32 << 10
 _LARGEST_FRAME: Final = 256 << 20
 _FULL: Final = 13  # SQLite's result code.
@@ -216,10 +220,13 @@ class Store:
             self.run(f"DELETE FROM {table}")
         while frames.head is not None and (frame := frames.next()):
             number, rows = msgpack.unpackb(decompressobj().decompress(frame, _LARGEST_FRAME))
-            for first in range(0, len(rows), 32):  # Each statement waits for the GIL once.
-                some = rows[first : first + 32]
-                places = ",".join(["(?,?,?,?,?,?)"] * len(some))
-                self.run(f"INSERT INTO {_TABLES[number]} VALUES {places}", *chain.from_iterable(some))
+            self.upsert(_TABLES[number], rows)
+
+    def upsert(self, table: str, rows: list[Any]) -> None:
+        """Store whole rows, many in one statement: each statement waits for the GIL."""
+        for first in range(0, len(rows), ROWS_AT_ONCE):
+            some = rows[first : first + ROWS_AT_ONCE]
+            self.run(_upsert(table, len(some)), *chain.from_iterable(some))
 
     def close(self) -> None:
         """Forget the changes since the last commit."""
@@ -233,10 +240,7 @@ class Table:
     def __init__(self, store: Store, name: str) -> None:
         self._run, self._fail, self._name = store.run, store.fail, name
         self._select = f"SELECT due, tag, size, body, crc FROM {name} WHERE key = ?"
-        self._upsert = (
-            f"INSERT INTO {name} VALUES (?,?,?,?,?,?) ON CONFLICT(key) DO UPDATE "
-            "SET (due, tag, size, crc, body) = (excluded.due, excluded.tag, excluded.size, excluded.crc, excluded.body)"
-        )
+        self._upsert = store.upsert
 
     def get(self, key: str) -> Row | None:
         name = key.encode()
@@ -247,8 +251,13 @@ class Table:
         return None
 
     def put(self, key: str, due: int | None, tag: int, size: int, body: bytes) -> None:
-        name = key.encode()
-        self._run(self._upsert, name, due, tag, size, crc32(body, crc32(name)), body)
+        self.put_all([(key, due, tag, size, body)])
+
+    def put_all(self, rows: Iterable[tuple[str, int | None, int, int, bytes]]) -> None:
+        whole = [
+            (name := key.encode(), due, tag, size, crc32(body, crc32(name)), body) for key, due, tag, size, body in rows
+        ]
+        self._upsert(self._name, whole)
 
     def delete(self, key: str) -> None:
         self._run(f"DELETE FROM {self._name} WHERE key = ?", key.encode())
@@ -276,6 +285,14 @@ class Table:
         return {
             tag: self._run(f"SELECT key FROM {self._name} WHERE tag = ? LIMIT 1", tag)[0][0].decode() for tag in tags
         }
+
+
+@cache
+def _upsert(table: str, count: int) -> str:
+    return (
+        f"INSERT OR FAIL INTO {table} VALUES {','.join(['(?,?,?,?,?,?)'] * count)} ON CONFLICT(key) DO UPDATE "
+        "SET (due, tag, size, crc, body) = (excluded.due, excluded.tag, excluded.size, excluded.crc, excluded.body)"
+    )
 
 
 def opening(head: bytes) -> bytes:

@@ -38,7 +38,7 @@ class Checkpoints:
     """
 
     def __init__(self, context: Context, applier: Applier, code: Code, agreement: Callable[[], Any]) -> None:
-        self.are_kept = applier.abilities.tracks and hasattr(type(applier.machine), "last_checkpoint")
+        self.are_kept = applier.abilities.is_keyed
         self.index, self.due = 0, NEVER
         self._context, self._raft, self._applier = context, context.raft, applier
         self._code, self._agreement = code, agreement

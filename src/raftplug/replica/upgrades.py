@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftplug.constants import CONFIGURATION, LEADER, TICK
-from raftplug.protocol import FENCES, HAS_LIMITS, StateLimits, new_epoch
+from raftplug.protocol import FENCES, HAS_LIMITS, HAS_SEALS, StateLimits, new_epoch
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
 
@@ -47,6 +47,8 @@ class Upgrades:
         """Whether the group has that protocol version, or all of its members support it."""
         if self._applier.sessions.protocol.version >= version:
             return True
+        if self._applier.abilities.is_keyed and version <= HAS_SEALS:  # No earlier release can run such a machine.
+            return not self.is_missing(version)
         return all(self._protocol_of(member) >= version for member in self._raft.configuration.members())
 
     def is_missing(self, version: int) -> bool:

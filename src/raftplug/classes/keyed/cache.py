@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from raftplug.classes.sizes import Size
+from raftplug.classes.store import ROWS_AT_ONCE
 
 # A snapshot or a checkpoint begins by writing the changed objects, which must not take an election timeout.
 _MOST_CHANGED: Final = 2_000
-_MOST_CHANGED_BYTES: Final = 1 << 20
+_MOST_CHANGED_BYTES: Final = 4 << 20
 
 
 @dataclass(slots=True)
@@ -39,10 +41,10 @@ class Cache:
 
     Args:
         most, most_bytes: its bounds.  The last object stays in any case.
-        write: stores an object in the table.
+        write: stores objects in the table.
     """
 
-    def __init__(self, most: int, most_bytes: int, write: Callable[[str, Loaded], None]) -> None:
+    def __init__(self, most: int, most_bytes: int, write: Callable[[dict[str, Loaded]], None]) -> None:
         self._most, self._most_bytes, self._write = most, most_bytes, write
         self._objects: OrderedDict[str, Loaded] = OrderedDict()
         self._changed: OrderedDict[str, Loaded] = OrderedDict()
@@ -65,24 +67,26 @@ class Cache:
         self._bytes += growth
         self._changed_bytes += growth if key in self._changed else loaded.size
         self._changed[key] = loaded
-        while len(self._changed) > (_MOST_CHANGED if self._changed_bytes <= _MOST_CHANGED_BYTES else 1):
+        if len(self._changed) > _MOST_CHANGED:
+            self.save(*islice(self._changed, ROWS_AT_ONCE))
+        while self._changed_bytes > _MOST_CHANGED_BYTES and len(self._changed) > 1:
             self.save(next(iter(self._changed)))
         if self._bytes > self._most_bytes:
             self._trim()
 
-    def save(self, key: str) -> None:
-        """Write an object if it has changed."""
-        if (loaded := self._changed.get(key)) is not None:
-            self._write(key, loaded)
+    def save(self, *keys: str) -> None:
+        """Write those of these objects that have changed."""
+        self._write(changed := {key: self._changed[key] for key in keys if key in self._changed})
+        for key in changed:
             self._changed_bytes -= self._changed.pop(key).size
 
     def save_all(self) -> None:
-        for key in sorted(self._changed):
-            self.save(key)
+        self.save(*sorted(self._changed))
 
     def remove(self, key: str) -> None:
         """Write an object if it has changed, and forget it."""
-        self.save(key)
+        if key in self._changed:
+            self.save(key)
         if key in self._objects:
             self._bytes -= self._objects.pop(key).size
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import astuple, dataclass, field
 from enum import Enum
 from hashlib import blake2b
+from itertools import starmap
 from pathlib import Path
 from struct import Struct
 from typing import Any, Final
@@ -118,11 +119,12 @@ class KeyedMachine(ReplicatedMachine):
     # Requests
 
     def _route(self, transition: Any, at: ApplyContext) -> Any:
-        match transition:
-            case {"key": key, "call": call}:
-                return self._changing(calls.checked_key(key), at, ReplicatedMachine._route, call)
-            case {calls.DELETE: key}:
-                return self._delete(calls.checked_key(key), at)
+        if type(transition) is dict:  # `match` would add a tenth to a call.
+            if "key" in transition and "call" in transition:
+                key = calls.checked_key(transition["key"])
+                return self._changing(key, at, ReplicatedMachine._route, transition["call"])
+            if calls.DELETE in transition:
+                return self._delete(calls.checked_key(transition[calls.DELETE]), at)
         raise self._unaddressed(transition)
 
     def _read(self, request: Any) -> Any:
@@ -264,16 +266,19 @@ class KeyedMachine(ReplicatedMachine):
             if loaded.due != due:
                 self._cache.save(key)
         else:
-            self._write(key, loaded)
+            self._write({key: loaded})
             self._cache.add(key, loaded)
 
-    def _write(self, key: str, loaded: Loaded) -> None:
+    def _write(self, objects: dict[str, Loaded]) -> None:
+        self._table.put_all(starmap(self._row, objects.items()))
+
+    def _row(self, key: str, loaded: Loaded) -> tuple[str, int | None, int, int, bytes]:
         self.state.resume(loaded.parts, loaded.chain)
         try:
             body = self._editions.dump()
         except Exception as raised:
             raise LocalFailure(f"the object {short(key)} cannot be stored: {described(raised)}") from raised
-        self._table.put(key, loaded.due, loaded.edition, loaded.size, _PREFIX.pack(loaded.chain) + body)
+        return key, loaded.due, loaded.edition, loaded.size, _PREFIX.pack(loaded.chain) + body
 
     # Timers and upgrades
 

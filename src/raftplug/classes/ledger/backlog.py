@@ -53,6 +53,7 @@ class Backlog:
             raise TooLarge(f"the message has {len(data):,} bytes, and the limit is {LARGEST_MESSAGE:,}")
         size = len(data) + _ROW_BYTES + (self._emitted_size if self.emitted else 0)
         if self.size + size > limit:
+            self.limit = self.limit and limit
             raise QuotaExceeded(
                 f"the outbox is full, with {self.messages:,} messages in {self.size:,} bytes: run a worker that "
                 "acknowledges them, or raise history_bytes"
