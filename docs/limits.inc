@@ -128,7 +128,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | temporary file of a statement | 4 GiB | "database is full" |
 | waiting transactions | 10,000 | "database is locked" |
 | reads that a transaction repeats before its first write | 1,000 | `TransactionEnded`, if another has committed since |
-| snapshots that transactions keep while others commit | about 1,000, and 256 MiB of changes since; 1 GiB of copies over a restart | [the oldest are lost](../sqlite.md#isolation-levels) |
+| snapshots that transactions keep while others commit | about 1,000, and at least 256 MiB of changes since; 1 GiB of copies over a restart | [the oldest are lost](../sqlite.md#snapshots) |
 
 ## rqlite's HTTP API
 

@@ -115,15 +115,16 @@ def test_a_misspelt_pragma_is_named_as_such(open_one):
 
 
 @pytest.mark.parametrize("level", ["", "SNAPSHOT"])
-def test_a_reader_that_loses_its_snapshot_goes_on_and_cannot_write(three, open_one, level):
+def test_a_reader_that_loses_its_snapshot_fails_until_it_rolls_back(three, open_one, level):
     reader = open_one(isolation_level=level)
     reader.execute(ALL)
     three.client.propose({"op": "rollback", "ticket": reader._session._ticket})
     open_one(autocommit=True).execute("insert into t values(2)")
-    with pytest.warns(RuntimeWarning, match="lost its snapshot"):
-        assert reader.execute(ALL).fetchall() == [(1,), (2,)]
-    with pytest.raises(TransactionEnded):
-        reader.execute("delete from t")
+    for sql in (ALL, ALL, "delete from t"):
+        with pytest.raises(TransactionEnded, match="snapshot was lost"):
+            reader.execute(sql)
+    reader.rollback()
+    assert reader.execute(ALL).fetchall() == [(1,), (2,)]
 
 
 def test_a_reader_at_the_default_level_never_fails(open_one, monkeypatch):

@@ -252,7 +252,7 @@ def test_a_view_sees_one_state_whatever_happens_to_the_file(db):
     assert db("select 1", ticket=first)["error"] == "Ended"
 
 
-@pytest.mark.parametrize("end", ["rollback", "lease", "MAX_CONNECTIONS", "MAX_LOG_BYTES"])
+@pytest.mark.parametrize("end", ["rollback", "lease", "MAX_CONNECTIONS"])
 def test_a_view_is_not_kept_for_ever(db, monkeypatch, end):
     ticket = db.begin(view=True)
     db.at.time_us = LEASE_US - 1

@@ -16,6 +16,7 @@ from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.checkpoints import Checkpoints
 from raftplug.replica.compaction import Compaction
+from raftplug.replica.concurrent_reads import ConcurrentReads
 from raftplug.replica.directory_ids import DirectoryIds
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Context, Environment, NodeView
@@ -122,7 +123,11 @@ def make_driver(
         core.Ticks(context, applier, leadership, versions, upgrades) if applier.abilities.has_time else None
     )
     proposals = driver.proposals = core.Proposals(context, states, lambda: driver.execution.is_behind(), ticks)
-    reads = driver.reads = core.Reads(context, requester, replay)
+    concurrent = None
+    if hasattr(type(applier.machine), "query_while_busy"):
+        concurrent = ConcurrentReads(context, applier.machine, lambda: (driver.execution.applied, job.since))
+        job.pace.is_pinned = True
+    reads = driver.reads = core.Reads(context, requester, replay, concurrent)
     waits = driver.waits = Waits(context, reads, lambda: applier.applied)
     installer = driver.installer = Installer(context, stored, snapshots, directory_ids)
     checkpoints = Checkpoints(context, applier, code, lambda: verifier.checkpoint())

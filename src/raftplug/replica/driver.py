@@ -394,6 +394,8 @@ class Driver:
         since = self.job.since
         if since is not None and self.raft.commit <= self.execution.applied and self.reads.looking:
             since = None  # A slow query that delays no entry.
+        if since is not None and self.reads.concurrent is not None:
+            since = max(since, self.reads.concurrent.advanced_at())
         stuck = self.stuck.turn(now, since, self.divergences.known)
         if stuck is not None:
             running = self.applier.running() if stuck != "disk" else None

@@ -134,6 +134,8 @@ class MachineJob:
             text = "group %s: a state machine call took %d ms, but it stays in the event loop: %s"
             _logger.error(text, self._group, took_ms, error)
             return
+        if self.pace.is_pinned:
+            return
         text = "group %s: a state machine call took %d ms; moving it to its own thread"
         _logger.warning(text, self._group, took_ms)
         self._on_event("raftplug_slow_apply", index=self._applier.applied, took_ms=took_ms)

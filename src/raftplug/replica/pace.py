@@ -62,10 +62,12 @@ class Pace:
     Attributes:
         on_thread: whether the machine belongs in a thread of its own.
         took_ms: the time of the entry, read or capture that sent it there.
+        is_pinned: whether it belongs there however fast it is.
     """
 
     on_thread: bool = cython.declare(cython.bint, visibility="readonly")
     took_ms: int = cython.declare(cython.longlong, visibility="readonly")
+    is_pinned: bool = cython.declare(cython.bint, visibility="public")
     row: int = cython.declare(cython.longlong, visibility="readonly")
     _clock: Callable[[], int]
     _patience_us: cython.longlong
@@ -83,7 +85,7 @@ class Pace:
     _retry_at: cython.longlong
 
     def __init__(self, clock: Callable[[], int], patience_us: int, used: Used | None = None) -> None:
-        self.on_thread = False
+        self.on_thread = self.is_pinned = False
         self.took_ms = 0
         self._clock = clock
         self._patience_us = patience_us
@@ -130,6 +132,11 @@ class Pace:
     @cython.ccall
     def judge(self) -> cython.bint:
         """After a job: whether the machine belongs somewhere else from now on; `on_thread` says where."""
+        if self.is_pinned:
+            if self.on_thread or self._clock() < self._retry_at:
+                return False
+            self.on_thread = True
+            return True
         slowest, self._slowest_us = self._slowest_us, 0
         if slowest <= SLOW_US and not self._waited_us and not self.on_thread:
             return False  # The usual case.

@@ -35,6 +35,7 @@ if not cython.compiled:
     from raftplug.core import Future, Raft, Requester
     from raftplug.core import Future as AnyFuture
     from raftplug.replica.applier import Query
+    from raftplug.replica.concurrent_reads import ConcurrentReads
     from raftplug.replica.environment import Context
     from raftplug.replica.replay import Replay
     from raftplug.replica.results import Results
@@ -65,15 +66,18 @@ class Read:
 
     Attributes:
         index: the entry that must be applied first; 0 while it is unknown, and for a stale read.
+        is_plain: whether `look` only calls the machine's `query`.
     """
 
     look: Query | None = cython.declare(object, visibility="readonly")
     deadline: int = cython.declare(cython.longlong, visibility="public")
     index: int = cython.declare(cython.longlong, visibility="readonly")
+    is_plain: bool = cython.declare(cython.bint, visibility="readonly")
     _finish: Any
 
-    def __init__(self, look: Query | None, finish: Finish, deadline: int) -> None:
+    def __init__(self, look: Query | None, finish: Finish, deadline: int, is_plain: bool = False) -> None:
         self.look = look
+        self.is_plain = is_plain
         self.deadline = deadline
         self.index = 0
         self._finish = finish
@@ -100,6 +104,7 @@ class Reads:
         context: see `Context`.
         requester: asks the leader.
         replay: brings a restarted replica to a state that it may show.
+        concurrent: answers queries during a long job, if the state machine can.
 
     Attributes:
         confirming: the rules have them, for a quorum to confirm.
@@ -116,6 +121,7 @@ class Reads:
     looking: list[Read] = cython.declare(list, visibility="readonly")
     deferred: dict[Read, futures.Future[Any]] = cython.declare(dict, visibility="readonly")
     expires_at: int = cython.declare(cython.longlong, visibility="readonly")
+    concurrent: Any = cython.declare(object, visibility="readonly")
     _raft: Raft
     _standing: Standing
     _results: Results
@@ -131,8 +137,11 @@ class Reads:
     _report_at: cython.longlong
     _looked_at: cython.longlong
 
-    def __init__(self, context: Context, requester: Requester, replay: Replay) -> None:
+    def __init__(
+        self, context: Context, requester: Requester, replay: Replay, concurrent: ConcurrentReads | None
+    ) -> None:
         self._replay = replay
+        self.concurrent = concurrent
         self.confirming = {}
         self.waiting = deque()
         self.ready = deque()
@@ -174,7 +183,7 @@ class Reads:
             else:
                 future.set_result(value)
 
-        return Read(query, finish, deadline)
+        return Read(query, finish, deadline, size > 0)
 
     def answer_query(self, caller: RemoteCaller, query: bytes, consistency: Name) -> None:
         """Answer a query of another process, as plain data.
@@ -197,9 +206,8 @@ class Reads:
             else:
                 caller.reply(REFUSED_NOT_LEADER, self._raft.leader)
 
-        read = Read(
-            lambda machine: self._results.ask(machine, query), finish, now + _REMOTE_TIMEOUTS * self._election_us
-        )
+        deadline = now + _REMOTE_TIMEOUTS * self._election_us
+        read = Read(lambda machine: self._results.ask(machine, query), finish, deadline, True)
         self._admit(read, consistency, len(query))
         if read.is_open():
             self._remote[key] = read, caller, now
@@ -253,6 +261,7 @@ class Reads:
             )
         if consistency == STALE:
             self.ready.append(read)
+            self._arm_offer()
             if not self._standing.may_answer:
                 self._replay.resume()
                 if self._replay.needs_leader():
@@ -279,6 +288,7 @@ class Reads:
     @cython.cfunc
     def _wait(self, read: Read) -> None:
         self.waiting.append(read)
+        self._arm_offer()
         self.expires_at = min(self.expires_at, read.deadline)
 
     # -- confirmed or failed -----------------------------------------------------------------------------------------
@@ -333,14 +343,35 @@ class Reads:
         for read, (value, raised) in zip(looking, found, strict=False):
             if refusal is not None:
                 read.answer(refusal())
-            elif type(value) is not self._results.Deferred:
-                _answer_read(read, value, raised, self._results)
-            elif read.is_open():
-                self.deferred[read] = value.future
-                self._arm_report()
-                value.future.add_done_callback(partial(self._finish_deferred, read, value.finish))
             else:
-                value.future.cancel()
+                self._take_found(read, value, raised)
+
+    @cython.cfunc
+    def _take_found(self, read: Read, value: Any, raised: Any) -> None:
+        if type(value) is not self._results.Deferred:
+            _answer_read(read, value, raised, self._results)
+        elif read.is_open() and read not in self.deferred:
+            self.deferred[read] = value.future
+            self._arm_report()
+            value.future.add_done_callback(partial(self._finish_deferred, read, value.finish))
+        else:
+            value.future.cancel()
+
+    # -- during a long job -------------------------------------------------------------------------------------------
+
+    @cython.cfunc
+    def _arm_offer(self) -> None:
+        if self.concurrent is not None:
+            self.expires_at = min(self.expires_at, self.concurrent.due())
+
+    def _offer(self) -> None:
+        """Have a busy state machine answer the queries that need not wait for its job."""
+        queued = [read for read in (*self.looking, *self.ready, *self.waiting) if read not in self.deferred]
+        for read, value in self.concurrent.answers(queued):
+            self._take_found(read, value, None)
+        self._drop_answered()
+        if queued:
+            self.expires_at = min(self.expires_at, self.concurrent.next_due())
 
     # -- slow queries ------------------------------------------------------------------------------------------------
 
@@ -392,7 +423,7 @@ class Reads:
     def _drop_answered(self) -> None:
         self.confirming = dict.fromkeys(filter(Read.is_open, self.confirming))
         for queue in (self.waiting, self.ready):  # In place: `Execution` holds them.
-            kept = list(filter(Read.is_open, queue))
+            kept = [read for read in queue if read.is_open() and read not in self.deferred]
             queue.clear()
             queue.extend(kept)
         for read in [read for read in self.deferred if not read.is_open()]:
@@ -412,6 +443,8 @@ class Reads:
             self._report_progress(now)
         reads = (*self.confirming, *self.waiting, *self.ready, *self.looking, *self.deferred)
         self.expires_at = min([self._report_at] + [read.deadline for read in reads if read.deadline > now])
+        if self.concurrent is not None:
+            self._offer()
 
     def close(self, failed: Sequence[Read], refusal: Refusal) -> None:
         """Answer all; `failed` are those that the rules had.

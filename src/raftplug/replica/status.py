@@ -245,7 +245,7 @@ def status(driver: _Driver) -> dict[str, Any]:
     """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
     raft = driver.raft
     notes = driver.versions.notes() + driver.agreement.notes()
-    if driver.on_thread:
+    if driver.on_thread and not driver.job.pace.is_pinned:
         notes.append(f"a state machine call took {driver.job.pace.took_ms} ms; it runs in its own thread")
     contact, has_failed = None, driver.failure.problem is not None
     leader = None if has_failed and raft.role != LEADER else raft.leader

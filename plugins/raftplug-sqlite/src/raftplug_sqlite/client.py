@@ -95,22 +95,29 @@ class _Calls(Pages):
         """Ask for a ticket.  None if the group is too old for the transition."""
         future = self._propose(transition)
         try:
-            return checked((yield future))
+            return checked((yield from self._await_ticket(future, transition)))
         except TransitionFailed as error:
             if is_too_new(error):
                 return None
             raise
         except BaseException:  # Such as a cancellation.
-            future.when_done(lambda done: done.exception(0) or self._abandon(done.result(0).get("ticket", 0)))
+            self._forgo(future)
             raise
+
+    def _await_ticket(self, future: Any, transition: Result) -> Steps[Any]:
+        return (yield future)
+
+    def _forgo(self, future: Any) -> None:
+        """Give a ticket back when it arrives."""
+        future.when_done(lambda done: done.exception(0) or self._abandon(done.result(0).get("ticket", 0)))
 
     def _turn(self, seconds: float = math.inf, **fields: Any) -> Steps[int]:
         """Take a ticket, and wait until it is the first: at most `seconds`, and `timeout`."""
         deadline, begin = time.monotonic() + min(seconds, self.timeout), {"op": "begin", **fields}
         answer = (yield from self._take({**begin, "owner": _owner()})) or (yield from self._take(begin))
-        return (yield from self._await_turn(answer or {}, deadline))
+        return (yield from self._await_turn(answer or {}, deadline, seconds == math.inf))
 
-    def _await_turn(self, answer: Result, deadline: float) -> Steps[int]:
+    def _await_turn(self, answer: Result, deadline: float, is_writer: bool = True) -> Steps[int]:
         ticket: int = answer["ticket"]
         ready = answer["ready"]
         where: Any = {} if isinstance(self._target, Client) else {"group": self._group}
@@ -121,7 +128,9 @@ class _Calls(Pages):
                 with suppress(Unavailable):
                     ready = yield self._target.wait_async({"op": "turn", "ticket": ticket}, timeout=left, **where)
                 if not ready:
-                    yield self._propose({"op": "renew", "tickets": [ticket]})
+                    renewal = self._propose({"op": "renew", "tickets": [ticket]})
+                    if is_writer:  # A reader does not wait for the log.
+                        yield renewal
         except BaseException:
             self._abandon(ticket)
             raise

@@ -6,13 +6,14 @@ import shutil
 import tempfile
 import uuid
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import apsw
 
+T = TypeVar("T")
 PIECE_BYTES = 60_000
 MAX_TEMPORARY_BYTES = 4 << 30
 ROOM_BYTES = 1 << 20
@@ -86,6 +87,23 @@ def remove(path: Path) -> None:
         Path(f"{path}{suffix}").unlink(missing_ok=True)
 
 
+def opened(path: Callable[[], Path], open: Callable[[Path], T], close: Callable[[T], object]) -> T:
+    """Open the database while another thread may replace it: a file that is half removed lacks its last commits."""
+    while True:
+        tried = path()
+        try:
+            found = open(tried)
+        except apsw.Error:
+            if tried == path():
+                raise
+        else:
+            if tried == path():
+                return found
+            close(found)
+        if not tried.exists():
+            remove(tried)  # SQLite may have made its other files again.
+
+
 def has_room(directory: Path, needed: int = ROOM_BYTES) -> bool:
     """Whether so many bytes are free, and no quota or limit of file sizes keeps the largest file from growing."""
     if shutil.disk_usage(directory).free < needed:
@@ -125,14 +143,21 @@ class Copy:
         self._source.set_busy_timeout(10_000)
         self._source.execute("BEGIN; PRAGMA schema_version").fetchall()
 
+    def close(self) -> None:
+        self._source.close()
+
+    def write(self, path: Path) -> Iterator[bytes]:
+        """Copy into a new file, in steps."""
+        with closing(self), closing(apsw.Connection(str(path))) as target:
+            target.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF").fetchall()
+            with target.backup("main", self._source, "main") as backup:
+                while not backup.step(256):
+                    yield b""
+
     def steps(self) -> Iterator[bytes]:
         path = new_path(self._directory)
         try:
-            with closing(self._source), closing(apsw.Connection(str(path))) as target:
-                target.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF").fetchall()
-                with target.backup("main", self._source, "main") as backup:
-                    while not backup.step(256):
-                        yield b""
+            yield from self.write(path)
             with path.open("r+b") as file:
                 file.seek(18)
                 file.write(b"\1\1")  # The header's mark of a database without WAL.

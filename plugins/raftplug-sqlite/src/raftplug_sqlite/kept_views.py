@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,8 @@ def save(directory: Path, snapshots: dict[Snapshot, list[int]]) -> None:
     with suppress(apsw.Error, OSError):
         for snapshot, tickets in snapshots.items():
             with snapshot.engine() as engine:
+                if not engine.db.in_transaction:  # A query's error has ended it.
+                    continue
                 size = engine.control("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
                 if (left := left - size) < 0 or not has_room(directory, size + ROOM_BYTES):
                     break
@@ -45,6 +48,6 @@ def load(directory: Path, pool: Pool) -> Iterator[tuple[Snapshot, list[int]]]:
     """What `save` wrote.  The files are deleted, and their space is freed with the snapshots."""
     with suppress(apsw.Error, OSError, TypeError, ValueError):
         for number, tickets in enumerate(json.loads((directory / _INDEX).read_bytes())):
-            yield Snapshot(pool, directory / f"view-{number}.db", 1), list(map(int, tickets))
+            yield Snapshot(pool, partial(Path, directory, f"view-{number}.db"), 1), list(map(int, tickets))
     for file in directory.glob("view-*"):
         file.unlink()

@@ -21,13 +21,14 @@ from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
-from raftplug_sqlite import kept_views, operations
+from raftplug.state_machine import Backlog
+from raftplug_sqlite import kept_views, operations, wal
 from raftplug_sqlite.engine import REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
 from raftplug_sqlite.loaded import fault_of, written
 from raftplug_sqlite.readers import Readers
 from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, ended, failure
-from raftplug_sqlite.turns import LEASE_US, MAX_TICKETS, Ticket, Turns
+from raftplug_sqlite.turns import FIRST_LOCAL, LEASE_US, MAX_TICKETS, Ticket, Turns
 from raftplug_sqlite.writer import Call, Writer
 
 _BLOCKS_S = 2.0
@@ -68,6 +69,8 @@ class Machine:
         self._staged: Spool | None = None
         self._lost: Spool | None = None  # The journal of a transaction that a failed query has rolled back here.
         self._is_halted = False  # The disk was full: only the committed pages are whole.
+        self._engine = self._writer.engine  # At the last commit.
+        self._reached = 0  # The running batch has applied the entries before this index.
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
         (result,) = self._apply_all([(None, transition)], at)
@@ -102,7 +105,10 @@ class Machine:
                         results += self._flush(calls)
                     calls.append(self._call(fields, at, position))
                 else:
-                    results += [*self._flush(calls), self._apply(op, fields, at, position)]
+                    results += self._flush(calls)
+                    self._reached = at.index if position is None else at.indexes[position]
+                    results.append(self._apply(op, fields, at, position))
+                    self._after_change()
             return results + self._flush(calls)
         except (apsw.Error, LocalFailure, OSError) as error:
             self._require_space(error)
@@ -110,10 +116,26 @@ class Machine:
                 raise LocalFailure(f"SQLite failed in {self._directory}: {error}") from error
             raise
         finally:
+            self._reached = 0
             self._readers.pool.follow(self._writer.path)
 
     def _before_change(self, path: Path) -> None:
         self._readers.views.before_change(path)
+
+    def _after_change(self) -> None:
+        views, writer = self._readers.views, self._writer
+        if not views.is_changing:
+            return
+        views.is_changing = False
+        if self._engine is not writer.engine:  # It has changed the schema or the statistics.
+            self._engine = writer.engine
+            self._readers.pool.renew(writer.path)
+        if writer.journal is None and wal.is_stuck(writer.path):
+            views.retire()
+            if path := wal.copied(writer.path, writer.size):
+                self._switch(path, writer.digest)
+            else:
+                views.clear()
 
     def _require_space(self, error: BaseException, has_changed: bool = True) -> None:
         """Raises OutOfSpace if a full disk caused the error.  `has_changed`: whether the writer was at work."""
@@ -154,6 +176,7 @@ class Machine:
             return []
         results = self._writer.together(calls) or [self._writer.alone(call) for call in calls]
         calls.clear()
+        self._after_change()
         return results
 
     def _apply(self, op: str, fields: Result, at: ApplyContext, position: int | None) -> Any:
@@ -280,6 +303,8 @@ class Machine:
             return self._readers.fetch(fields["cursor"], fields["offset"])
         if op == "export":
             return self._readers.export(lambda: self._writer.path)
+        if op == "view":
+            return {"ticket": 0}  # The log is quick now, and gives one that all replicas keep.
         if op == "transactions":
             return [self._turns.described(id) for id in self._turns.tickets]
         ticket = fields["ticket"]
@@ -300,6 +325,30 @@ class Machine:
         if is_intact:
             self._lost = None
         return result
+
+    def query_while_busy(self, request: Any, backlog: Backlog) -> Any:
+        """Answer from the committed state while a statement runs.  Called in the event loop."""
+        fields, op, readers = operations.QUERIES.parse(request), request["op"], self._readers
+        if op in ("fetch", "discard"):
+            return self.query(request)
+        if self._is_halted or op not in ("query", "view", "export"):
+            return NotImplemented
+        if ticket := fields.get("ticket"):
+            is_ready = ticket >= FIRST_LOCAL or readers.views.has(ticket)
+        elif (op == "view" or "last" in request) and not backlog.may_be_acknowledged:
+            is_ready = True  # For a connection, as in SQLite, a statement that still runs has not committed.
+        else:
+            is_ready = backlog.transitions is not None and not any(
+                self._turns.may_commit(each) for index, each in backlog.transitions if index >= self._reached
+            )
+        if not is_ready:
+            return NotImplemented
+        if op == "query":
+            return readers.query(lambda: self._writer.path, fields, int)
+        return (readers.open_view if op == "view" else readers.export)(lambda: self._writer.path)
+
+    def progress_while_busy(self) -> int:
+        return self._writer.engine.steps
 
     def state_problems(self) -> list[Problem]:
         holder, waiting = self._turns.described(self._turns.holder), len(self._turns.tickets) - 1
@@ -353,6 +402,7 @@ class Machine:
         self._switch(path, digest)
         for id, *ticket in tickets:
             self._turns.add(id, Ticket(*ticket), since)
+        self._after_change()
         self._writer.replay(journal)
 
     def close(self) -> None:

@@ -79,6 +79,7 @@ QUERIES = Ops(
         },
         "turn": {"ticket": whole},
         "export": {},
+        "view": {},
         "fetch": {"cursor": of_type(str), "offset": whole},
         "discard": {"cursor": of_type(str)},
         "current": {"ticket": whole},

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+from weakref import WeakSet
 
 import apsw
 
 from raftplug_sqlite.engine import Engine
+from raftplug_sqlite.files import opened
 
 _MOST_IDLE: Final = 12
 
@@ -21,10 +24,15 @@ class Pool:
         self._mutex = threading.RLock()  # A finalizer returns connections.
         self._idle: list[Engine] = []
         self._path: Path | None = None
+        self._fresh: WeakSet[Engine] = WeakSet()  # Those that have the present statistics.
 
-    def take(self, path: Path) -> Engine:
+    def take(self, path: Callable[[], Path]) -> Engine:
         """A connection with an open transaction, which sees what is committed now."""
+        return opened(path, self._take, self.put)
+
+    def _take(self, path: Path) -> Engine:
         with self._mutex:
+            fresh = self._fresh
             idle = self._idle.pop() if self._idle and path == self._path else None
         engine = idle or Engine(path, writes=False)
         try:
@@ -33,13 +41,15 @@ class Pool:
         except BaseException:
             engine.close()
             raise
+        fresh.add(engine)
         return engine
 
     def put(self, engine: Engine) -> None:
         with suppress(apsw.Error):
             engine.rollback()
             with self._mutex:
-                if engine.path == self._path and not engine.altered and len(self._idle) < _MOST_IDLE:
+                is_usable = engine.path == self._path and engine in self._fresh and not engine.altered
+                if is_usable and len(self._idle) < _MOST_IDLE:
                     self._idle.append(engine)
                     return
         engine.close()
@@ -47,7 +57,11 @@ class Pool:
     def follow(self, path: Path | None) -> None:
         """Keep only connections to this file, so that the space of an earlier one is freed."""
         if path != self._path:
-            with self._mutex:
-                self._path, idle, self._idle = path, self._idle, []
-            for engine in idle:
-                engine.close()
+            self.renew(path)
+
+    def renew(self, path: Path | None) -> None:
+        """Use only new connections: SQLite does not notice the statistics of another connection's ANALYZE."""
+        with self._mutex:
+            self._path, self._fresh, idle, self._idle = path, WeakSet(), self._idle, []
+        for engine in idle:
+            engine.close()

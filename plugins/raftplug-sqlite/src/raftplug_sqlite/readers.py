@@ -16,7 +16,7 @@ import apsw
 import msgpack
 
 from raftplug_sqlite.engine import MAX_RESULT_BYTES, Engine
-from raftplug_sqlite.files import Copy, Spool
+from raftplug_sqlite.files import Copy, Spool, opened
 from raftplug_sqlite.permissions import Mode
 from raftplug_sqlite.pool import Pool
 from raftplug_sqlite.results import Result, ended, failure
@@ -27,6 +27,7 @@ MAX_ANSWER_BYTES = 1 << 30
 MAX_KEPT_BYTES = 4 << 30
 MAX_CURSORS = 64
 IDLE_SECONDS = 600
+_STABLE_PLANS = apsw.SQLITE_DBCONFIG_ENABLE_QPSG
 
 
 class Readers:
@@ -61,7 +62,7 @@ class Readers:
         ticket = fields["ticket"]
 
         def work(given_up: Callable[[], bool]) -> Result:
-            engine = self._take(path)
+            engine = self.pool.take(path)
             try:
                 # The connection's view is fixed by now, so it is the ticket's if nothing was committed until now.
                 if not ticket or ticket == holder():
@@ -78,22 +79,26 @@ class Readers:
 
         return self._submit(work)
 
-    def _take(self, path: Callable[[], Path]) -> Engine:
-        while True:
-            tried = path()
-            try:
-                return self.pool.take(tried)
-            except apsw.Error:
-                if tried == path():  # Else the file was replaced meanwhile.
-                    raise
+    def open_view(self, path: Callable[[], Path]) -> Future[Result]:
+        return self._submit(lambda _: {"ticket": self.views.open(path), "ready": True})
 
     def _read_beside(self, engine: Engine, fields: Result, given_up: Callable[[], bool]) -> Result:
         engine.resume(fields["last"])
         engine.given_up = given_up
         engine.db.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(fields["foreign_keys"]))
-        return self.read(engine, fields)
+        engine.db.config(_STABLE_PLANS, 0)
+        return self._read(engine, fields)
 
     def read(self, engine: Engine, fields: Result) -> Result:
+        """Query on the writer's connection.  The answer is not replicated, so its plan may depend on the parameters."""
+        before = engine.db.config(_STABLE_PLANS, -1)
+        engine.db.config(_STABLE_PLANS, 0 if fields["parameters"] else before)
+        try:
+            return self._read(engine, fields)
+        finally:
+            engine.db.config(_STABLE_PLANS, before)
+
+    def _read(self, engine: Engine, fields: Result) -> Result:
         """The result has the "moment" with which a repetition gets the same time and random values."""
         wall_us, seed = fields["moment"] or (time.time_ns() // 1000, os.urandom(16))
         engine.allow(fields["steps"], wall_us, partial(bytes, seed))
@@ -124,7 +129,7 @@ class Readers:
 
     def export(self, path: Callable[[], Path]) -> Future[Result]:
         def work(given_up: Callable[[], bool]) -> Result:
-            copy = Copy(path())
+            copy = opened(path, Copy, Copy.close)
             if any(given_up() for _ in copy.steps()):
                 return failure("InterruptError", "the export was cancelled")
             return {"cursor": self._keep(copy.spool, False)}

@@ -1,35 +1,40 @@
 """The transactions of a DB-API connection.
 
-One that has only read sees one snapshot, and never fails.  It begins either with the turn, which it gives up after
+One that has only read sees one snapshot, or fails.  It begins either with the turn, which it gives up after
 `PATIENCE` if another waits, or with a view.  To write without the turn, it queues and repeats its reads: when their
 answers are the same, it is as if it had begun only now.
 """
 
-import logging
 import sqlite3
 import time
-import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Any
 
-from raftplug import Client
-from raftplug.errors import QueryFailed
+from raftplug import Client, Future
+from raftplug.errors import QueryFailed, Unavailable
 from raftplug.facade import Steps
 from raftplug_sqlite.client import _Calls
 from raftplug_sqlite.errors import TransactionEnded, checked, exception_of
 from raftplug_sqlite.results import Result, failure
+from raftplug_sqlite.turns import FIRST_LOCAL
 
 PATIENCE = 1.0
 MAX_READS = 1000
 _MOVES = 3
 _READER_WAITS_S = 5.0
-_LOST = (
-    "a transaction has lost its snapshot, by a restart of nodes or at a limit, and what it had read has changed: "
-    "it goes on with newer data, and cannot write"
-)
-_logger = logging.getLogger("raftplug.sqlite")
+_LOG_WAITS_S = 0.05
+_LOST = "its snapshot was lost, by a crash of nodes or at a limit, and its reads have changed; roll back and retry"
+
+
+def _either(first: Future[Any], second: Future[Any]) -> Future[None]:
+    """A future that completes with the earlier of two."""
+    either: Future[None] = Future()
+    finished = count()
+    for each in (first, second):
+        each.when_done(lambda _: next(finished) or either.set_result(None))
+    return either
 
 
 class Session(_Calls):
@@ -43,11 +48,13 @@ class Session(_Calls):
     def __init__(self, client: Client, timeout: float, steps: int, idle_timeout: float | None) -> None:
         super().__init__(client, timeout=timeout, steps=steps, idle_timeout=idle_timeout)
         self.last, self.snapshot, self.released = [0, 0], False, None
+        self._client = client
+        self._overtaken: Any = None  # The last request for a ticket that a local view has replaced.
         self._reset()
 
     def _reset(self) -> None:
         self.is_open = self.must_wait = self._is_explicit = self._is_view = self._has_fixed_keys = False
-        self._is_outdated = False  # Whether its reads have seen different states.
+        self._is_outdated = False  # Whether it has lost its snapshot, and has no equal one.
         self._conflict = self._is_lost = False  # Whether a write, or the commit, has failed and ended it.
         self._reads: list[tuple[str, Any, Any, Any]] = []
         self._reading_s = 0.0  # How long they took.
@@ -121,10 +128,33 @@ class Session(_Calls):
         patience = int((PATIENCE + 2 * self._reading_s) * 1e6)
         if not is_view:
             with suppress(sqlite3.OperationalError):
-                return (yield from self._turn(_READER_WAITS_S, patience=patience)), False
+                return (ticket := (yield from self._turn(_READER_WAITS_S, patience=patience))), ticket >= FIRST_LOCAL
+        elif self._overtaken is not None and not self._overtaken.done() and (local := (yield from self._local_view())):
+            return local["ticket"], True
         if answer := (yield from self._take({"op": "begin", "view": True})):
             return answer["ticket"], True
         return (yield from self._turn(patience=patience)), False
+
+    def _await_ticket(self, future: Any, transition: Result) -> Steps[Any]:
+        """A reader whose log entry waits behind a running statement takes a view that only one replica keeps."""
+        seconds = _LOG_WAITS_S if "view" in transition else _READER_WAITS_S
+        while ("view" in transition or "patience" in transition) and not future.done():
+            yield _either(future, self._client.sleep_async(seconds))
+            if not future.done() and (answer := (yield from self._local_view())):
+                if future.done():
+                    self._abandon(answer["ticket"])
+                    break
+                self._forgo(future)
+                self._overtaken = future
+                return answer
+            seconds *= 2
+        return (yield future)
+
+    def _local_view(self) -> Steps[Result | None]:
+        with suppress(QueryFailed, Unavailable):  # An earlier release, or an outage: the log entry decides.
+            answer: Result = yield self._read({"op": "view"}, "linearizable")
+            return answer if answer["ticket"] else None
+        return None
 
     def _enter_reading(self, ticket: int, is_view: bool) -> None:
         self._leave()
@@ -134,7 +164,7 @@ class Session(_Calls):
     def _advance(self, may_try: bool) -> Steps[bool]:
         """Having given way, queue again.  Returns False, and stays with its view, unless the reads so far hold."""
         view, holds, self._is_view = self._ticket, False, True
-        if may_try and not self._is_outdated:
+        if may_try:
             with suppress(sqlite3.OperationalError):
                 self._enter_reading(*(yield from self._reading_ticket(False)))
                 try:
@@ -145,16 +175,19 @@ class Session(_Calls):
                         self._enter_reading(view, True)
         return holds
 
-    def _move(self, with_ticket: bool) -> Steps[None]:
-        """Go on with the present state, since the transaction's snapshot is lost."""
+    def _move(self, may_try: bool) -> Steps[None]:
+        """Replace a lost snapshot by the present state.  The transaction ends unless its reads so far hold there."""
         self._release()
-        was_outdated, self._is_outdated = self._is_outdated, True
-        if with_ticket:
-            self._enter_reading(*(yield from self._reading_ticket(self._is_view)))
-            self._is_outdated = was_outdated or not (yield from self._reads_hold())
-        if self._is_outdated and not was_outdated:
-            _logger.warning(_LOST)
-            warnings.warn(_LOST, RuntimeWarning, stacklevel=1)
+        self._conflict = self._is_outdated = True
+        try:
+            if may_try:
+                self._enter_reading(*(yield from self._reading_ticket(self._is_view)))
+                self._conflict = self._is_outdated = not (yield from self._reads_hold())
+        finally:
+            if self._conflict:
+                self._release()
+        if self._conflict:
+            raise self._conflict_error()
 
     def _reads_hold(self) -> Steps[bool]:
         if len(self._reads) > MAX_READS:
@@ -175,7 +208,7 @@ class Session(_Calls):
         statements, more, results = [[sql, rows[0]]], rows[1:], None
         try:
             if self._reads and not self.must_wait:
-                if self._ticket and not (self._is_view or self._is_outdated):
+                if self._ticket and not self._is_view:
                     with suppress(TransactionEnded):  # It has given way.
                         results = yield from self._call(statements, more=more)
                 if results is None:
@@ -192,22 +225,19 @@ class Session(_Calls):
     def _take_turn(self) -> Steps[None]:
         """Queue, and make sure that the reads so far still hold.  While it waits, the transaction keeps its view."""
         self._require_own_transaction()
-        if not self._is_outdated:
-            view, ticket = self._ticket, (yield from self._turn())
-            self._leave()
-            self._enter(ticket, self._setting, True)
-            self._is_view, self._conflict, is_current = False, True, False
-            try:
-                with suppress(QueryFailed):  # The node runs release 0.2.0.
-                    is_current = yield self._read({"op": "current", "ticket": view}, "linearizable")
-                self._conflict = not (is_current or (yield from self._reads_hold()))
-            finally:
-                self._abandon(view)
-                if self._conflict:
-                    self._release()
-        if self._conflict or self._is_outdated:
-            self._conflict = True
-            self._release()
+        view, ticket = self._ticket, (yield from self._turn())
+        self._leave()
+        self._enter(ticket, self._setting, True)
+        self._is_view, self._conflict, is_current = False, True, False
+        try:
+            with suppress(QueryFailed):  # The node runs release 0.2.0.
+                is_current = yield self._read({"op": "current", "ticket": view}, "linearizable")
+            self._conflict = not (is_current or (yield from self._reads_hold()))
+        finally:
+            self._abandon(view)
+            if self._conflict:
+                self._release()
+        if self._conflict:
             raise self._conflict_error()
 
     def fetch(self, result: Result) -> Steps[Result]:
@@ -221,7 +251,9 @@ class Session(_Calls):
 
     def _conflict_error(self) -> sqlite3.Error:
         cause = "another transaction changed what this one read; roll back and retry"
-        if len(self._reads) > MAX_READS:
+        if self._is_outdated:
+            cause = _LOST
+        elif len(self._reads) > MAX_READS:
             cause = (
                 f"another transaction has committed, and over {MAX_READS} reads cannot be checked; use BEGIN IMMEDIATE"
             )

@@ -6,6 +6,8 @@ from typing import Any
 
 LEASE_US = 10_000_000
 MAX_TICKETS = 10_000
+FIRST_LOCAL = 3 << 61
+"""Tickets from here on are views that one replica has opened without a log entry."""
 
 
 @dataclass
@@ -51,6 +53,17 @@ class Turns:
 
     def is_free(self) -> bool:
         return not self.holder or self.tickets[self.holder].single
+
+    def may_commit(self, transition: Any) -> bool:
+        """Whether a transition that is not applied yet may change the committed state.  Any thread may ask."""
+        match transition:
+            case {"op": "renew" | "rollback" | "stage"} | {"op": "execute", "begin": True}:
+                return False
+            case {"op": "begin"}:
+                return bool(transition.get("single"))  # Its call may follow.
+            case {"op": "execute", "ticket": int(id)} if id:
+                return (ticket := self.tickets.get(id)) is not None and ticket.single
+        return True
 
     def due(self) -> int | None:
         """When the holder's turn ends.  A waiting ticket that has expired is removed when its turn comes."""

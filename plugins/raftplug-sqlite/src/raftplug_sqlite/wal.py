@@ -1,0 +1,39 @@
+"""Bounds the write-ahead log.
+
+SQLite restarts the log only while nobody reads it, which never happens if readers overlap.  So the writer moves to a
+copy of the database, and the old file lives on until its last reader ends.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, suppress
+from pathlib import Path
+
+import apsw
+
+from raftplug_sqlite.files import ROOM_BYTES, Copy, has_room, new_path, remove
+
+MAX_BYTES = 256 << 20
+
+
+def is_stuck(path: Path) -> bool:
+    """Whether readers keep a log that exceeds `MAX_BYTES` and the database's size.  Nobody may be writing."""
+    size = os.stat(f"{path}-wal").st_size
+    if size <= MAX_BYTES or size <= path.stat().st_size:
+        return False
+    with suppress(apsw.Error), closing(apsw.Connection(str(path))) as db:
+        return bool(db.execute("PRAGMA synchronous=OFF; PRAGMA wal_checkpoint(TRUNCATE)").get[0])
+    return True
+
+
+def copied(path: Path, size: int) -> Path | None:
+    """A copy without a log of a database with `size` bytes in use; None if it cannot be written."""
+    target = new_path(path.parent)
+    with suppress(apsw.Error, OSError):
+        if has_room(path.parent, max(size, path.stat().st_size) + ROOM_BYTES):
+            for _ in Copy(path).write(target):
+                pass
+            return target
+    remove(target)
+    return None

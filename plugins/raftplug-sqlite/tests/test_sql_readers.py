@@ -1,0 +1,144 @@
+"""Readers see one state, use SQLite's indexes, and wait for no running statement."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+from raftplug_sqlite import connect, session, wal
+from raftplug_sqlite.client import Database
+from raftplug_sqlite.engine import Engine
+from raftplug_sqlite.machine import Machine
+from test_sql_machine_guards import Replica
+
+from raftplug.errors import Unavailable
+from raftplug.testing import ThreeNodes
+from support.waiting import wait_until
+
+ALL, SLOW = "select a from t", "update t set a = 2 -- slow"
+NUMBERS = "with r(n) as (select 1 union all select n + 1 from r limit 3000)"
+
+
+@pytest.fixture
+def db(tmp_path):
+    replica = Replica(tmp_path, Machine.version)
+    with closing(replica.machine):
+        yield replica
+
+
+def test_overlapping_readers_keep_their_snapshots_with_a_bounded_log(db, monkeypatch):
+    monkeypatch.setattr(wal, "MAX_BYTES", 100_000)
+    endless, readers = db.begin(view=True), {}
+    for value in range(1, 60):
+        readers[value] = db.begin(view=True)
+        db("update t set a = a + 1")
+        if ticket := readers.get(value - 2):
+            assert db.values(ticket=ticket) == [value - 2]
+            db.apply("rollback", ticket=ticket)
+        assert sum(each.stat().st_size for each in db.directory.glob("*-wal")) <= wal.MAX_BYTES
+    assert db.query(ALL, ticket=endless)["error"] == "Ended"
+
+
+def test_without_space_for_a_copy_readers_fail_and_writes_go_on(db, monkeypatch):
+    monkeypatch.setattr(wal, "MAX_BYTES", 1)
+    monkeypatch.setattr(wal, "has_room", lambda *_: False)
+    ticket = db.begin(view=True)
+    db("update t set a = 2")
+    assert (db.query(ALL, ticket=ticket)["error"], db.values()) == ("Ended", [2])
+
+
+@pytest.mark.parametrize("place", ["alone", "view", "writer"])
+@pytest.mark.parametrize(
+    ("index", "condition", "value"),
+    [
+        ("(n) where s = 'u7'", "s = ?", "u7"),
+        ("(s collate nocase)", "s like ?", "U2999%"),
+        ("(s)", "s glob ?", "u2999*"),
+        ("(upper(s))", "upper(s) = ?", "U7"),
+        ("(date(n + 2460000, '+1 day'))", "date(n + 2460000, '+1 day') = ?", "2024-01-01"),
+    ],
+)
+def test_a_query_with_parameters_uses_the_index(db, place, index, condition, value):
+    db(f"create table u as {NUMBERS} select n, 'u' || n s from r", f"create index i on u{index}", steps=10**7)
+    ticket = 0 if place == "alone" else db.begin(view=place == "view")
+    db("insert into t values(2)", ticket=ticket if place == "writer" else 0)
+    assert len(db.query(f"select * from u where {condition}", parameters=[value], steps=1, ticket=ticket)["rows"]) == 1
+
+
+def test_queries_use_the_latest_statistics(db):
+    db(f"create table u as {NUMBERS} select n, n a, n b from r", steps=10**7)
+    db("create index by_a on u(a)", "create index by_b on u(b)", steps=10**7)
+    for varied, equal in ("ab", "ba"):
+        db(f"update u set {varied} = n, {equal} = 1", "analyze", steps=10**7)
+        assert f"by_{varied}" in db.query("explain query plan select * from u where a = 1 and b = 1")["rows"][0][3]
+
+
+@pytest.fixture(scope="module")
+def three():
+    with ThreeNodes("sqlite") as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def open_one(three):
+    with ExitStack() as stack:
+
+        def open_one(**options):
+            return stack.enter_context(closing(connect(three.client, **options)))
+
+        open_one().executescript("drop table if exists t; create table t as select 1 a")
+        for node in three.nodes.values():
+            node.read(lambda _: None, timeout=30)
+        yield open_one
+
+
+@pytest.fixture
+def running(monkeypatch):
+    """Keeps a connection's statement running on all replicas."""
+    begun, may_end, run = [], threading.Event(), Engine.run
+
+    def held(engine, sql, *rest, **named):
+        result = run(engine, sql, *rest, **named)
+        if sql == SLOW:
+            begun.append(engine)
+            while not may_end.wait(0.01):
+                engine.steps += 1
+        return result
+
+    @contextmanager
+    def running(writer):
+        with ThreadPoolExecutor(1) as pool:
+            write = pool.submit(writer.execute, SLOW)
+            try:
+                wait_until(lambda: len(begun) == 3, "the statement runs")
+                yield
+            finally:
+                may_end.set()
+        write.result()
+        writer.commit()
+
+    monkeypatch.setattr(Engine, "run", held)
+    return running
+
+
+def test_no_read_waits_for_a_statement_of_a_transaction(three, open_one, running, monkeypatch):
+    monkeypatch.setattr(session, "_READER_WAITS_S", 0.05)
+    early, late, queued, single = (open_one(isolation_level=each) for each in ("SNAPSHOT", "SNAPSHOT", "", None))
+    early.execute(ALL)
+    with running(open_one()):
+        assert [each.execute(ALL).fetchone() for each in (early, late, queued, single)] == [(1,)] * 4
+        assert [Database(node).query(ALL)["rows"] for node in three.nodes.values()] == [[[1]]] * 3
+    assert [each.execute(ALL).fetchone() for each in (early, late, queued, single)] == [(1,), (1,), (1,), (2,)]
+
+
+def test_a_statement_that_commits_is_passed_only_where_it_cannot_be_acknowledged(three, open_one, running):
+    with running(open_one(autocommit=True)):
+        leader = three.client.status()["leader"]
+        for id, node in three.nodes.items():
+            strict, connection = Database(node, timeout=0.1), Database(node, timeout=30 if id == leader else 0.1)
+            connection.last = [0, 0]
+            assert Database(node).query(ALL, consistency="stale")["rows"] == [[1]]
+            for waiting in [strict] if id == leader else [strict, connection]:
+                with pytest.raises(Unavailable):
+                    waiting.query(ALL)
+            assert id != leader or connection.query(ALL)["rows"] == [[1]]
