@@ -47,6 +47,7 @@ class _Calls(Pages):
 
     Attributes:
     last: set to [0, 0], it carries last_insert_rowid() and changes() from call to call, as a connection does.
+        Its queries then also pass a running statement that the leader has not acknowledged.
     """
 
     def __init__(

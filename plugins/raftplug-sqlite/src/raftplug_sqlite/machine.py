@@ -17,11 +17,10 @@ from zlib import crc32
 
 import apsw
 
-from raftplug import ApplyContext, Wait
+from raftplug import ApplyContext, Backlog, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
-from raftplug.state_machine import Backlog
 from raftplug_sqlite import kept_views, operations, wal
 from raftplug_sqlite.engine import REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove

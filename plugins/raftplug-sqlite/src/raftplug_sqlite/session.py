@@ -33,7 +33,7 @@ def _either(first: Future[Any], second: Future[Any]) -> Future[None]:
     either: Future[None] = Future()
     finished = count()
     for each in (first, second):
-        each.when_done(lambda _: next(finished) or either.set_result(None))
+        each.when_done(lambda _: None if next(finished) else either.set_result(None))
     return either
 
 

@@ -87,6 +87,8 @@ class Statements:
         if consistency is None:
             return answer({"results": [], "error": "stale read"}, options)
         database = AsyncDatabase(self._node, self._group, timeout=options.read_timeout)
+        if options.level not in _LEVELS:
+            database.last = [0, 0]  # Like a connection, it waits for no running statement.
         results: list[Json] = []
         rest, size = iter(statements), 0
         for sql, parameters in rest:
