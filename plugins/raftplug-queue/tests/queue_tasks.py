@@ -8,6 +8,7 @@ from pathlib import Path
 
 import raftplug_queue.celery  # noqa: F401
 from celery import Celery, chord
+from celery.exceptions import Reject
 
 TRANSPORT = "raftplug_queue.celery:Transport"
 
@@ -57,6 +58,24 @@ def make(directory, url, **settings):
         with open(Path(directory, "runs"), "a") as file:
             file.write("stall any\n")
         ctypes.CDLL(None).sleep(seconds)
+
+    @app.task(name="hog", shared=False)
+    def hog(seconds):
+        """Holds the GIL."""
+        ctypes.PyDLL(None).sleep(seconds)
+
+    @app.task(name="poll", shared=False)
+    def poll():
+        """Spends nearly all its time in requests to the queue."""
+        while not app.AsyncResult("never").ready():
+            pass
+
+    @app.task(name="twice", bind=True, shared=False)
+    def twice(self):
+        """Is delivered again after it has published the next step of its chain."""
+        if not self.request.delivery_info["redelivered"]:
+            app.signature(self.request.chain[-1]).apply_async(chain=self.request.chain[:-1])
+            raise Reject(requeue=True)
 
     return app
 

@@ -3,7 +3,9 @@
 import asyncio
 import itertools
 import logging
+import signal
 import sys
+import threading
 import time
 import types
 from uuid import uuid4
@@ -11,7 +13,7 @@ from uuid import uuid4
 import pytest
 import queue_tasks
 from celery import Celery, chord, group
-from celery.exceptions import ChordError, TimeoutError
+from celery.exceptions import ChordError, TimeLimitExceeded, TimeoutError
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import EncodeError, OperationalError
 from queue_cluster import Wire, kill
@@ -62,6 +64,92 @@ def test_accepted_work_ends_through_a_drain_and_an_empty_redis(cluster, jobs, wo
         assert app.control.ping(["one@test"], timeout=60)
     finally:
         jobs.drain(False)
+
+
+@pytest.mark.parametrize(("pool", "late"), [("prefork", False), ("gevent", True)])
+def test_time_limits_leave_out_an_outage_and_nothing_else(cluster, workers, make, tmp_path, pool, late):
+    app = make(task_acks_late=late)
+    note, hard = app.tasks["note"], {"time_limit": 3}
+    results = [
+        (note.si("a", until="go").set(**hard) | note.si("b")).delay(),
+        note.si("c", until="go", retries=1).set(soft_time_limit=2.5, **hard).delay(),
+        chord([note.si("d", until="go").set(soft_time_limit=3)], note.si("e"), app=app).delay(),
+    ]
+    workers.worker(app, "one", "-c3", "-P", pool, "--without-mingle")
+    wait_until(lambda: len(labels(tmp_path)) == 3, "the first tasks")
+    cluster.server.kill()
+    try:
+        (tmp_path / "go").touch()
+        time.sleep(5)
+    finally:
+        cluster.server.start()
+    assert [each.get(60) for each in results] == list("bce") and sorted(labels(tmp_path)) == list("abccde")
+    with pytest.raises(TimeLimitExceeded):
+        app.tasks["poll"].apply_async(time_limit=0.3).get(60)
+    assert "changed internals" not in (tmp_path / "one.log").read_text()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_cold_shutdown_returns_a_running_task(jobs, workers, make, tmp_path, pool):
+    app = make(task_acks_late=True, broker_transport_options={"ttl": 3})
+    result = app.tasks["note"].delay("a", until="never")
+    worker = workers.worker(app, "cold", "-c1", "-P", pool, "--without-mingle")
+    wait_until(lambda: labels(tmp_path), "the task")
+    wait_until(lambda: app.control.inspect(["cold@test"], timeout=60).active()["cold@test"], "the worker knows of it")
+    worker.send_signal(signal.SIGQUIT)
+    wait_until(lambda: not jobs.stats().reserved, "the shutdown")
+    assert jobs.stats().ready == 1 and not result.ready()
+
+
+def test_a_late_success_finishes_a_task_that_another_worker_holds(jobs, workers, make):
+    app = make(task_acks_late=True, broker_transport_options={"ttl": 2})
+    app.tasks["hog"].delay(4)
+    workers.worker(app, "late", "-P", "solo", "--without-mingle")
+    wait_until(lambda: jobs.stats().reserved, "the first run")
+    held = jobs.reserve(60)
+    wait_until(lambda: not jobs.stats().reserved, f"the end of job {held.id}")
+    assert not jobs.stats().ready
+
+
+def test_a_workflow_runs_once_for_each_sending_and_not_for_a_redelivery(jobs, workers, make, tmp_path):
+    app = make(task_acks_late=True)
+    note = app.tasks["note"]
+
+    def pair():
+        return group([note.si("x"), note.si("x")], app=app)
+
+    flows = {
+        "plain": lambda end: chord(pair(), end, app=app),
+        "later": lambda end: note.si("x") | note.si("x", retries=1) | pair() | end,
+        "chains": lambda end: chord([note.si("x") | note.si("x"), note.si("x", retries=1)], end, app=app),
+        "nested": lambda end: chord([chord(pair(), note.si("x"), app=app), note.si("x")], end, app=app),
+        "tail": lambda end: chord([note.si("x") | pair(), note.si("x")], end, app=app),
+        "two": lambda end: pair() | note.si("x") | pair() | end,
+        "replaced": lambda end: chord([app.tasks["spread"].si("x", 2), note.si("x")], end, app=app),
+    }
+    frozen = [flow(note.si(name)) for name, flow in flows.items()]
+    for each in frozen:
+        each.freeze()
+    (app.tasks["twice"].si() | note.si("x") | pair() | note.si("once")).delay()
+    workers.worker(app, "one", "-P", "solo", "--without-mingle")
+    for times, total in ((2, 2), (1, 3)):
+        for each in frozen * times:
+            each.delay()
+        wait_until(lambda: not ((stats := jobs.stats()).ready or stats.reserved), "all tasks")
+        assert {name: labels(tmp_path).count(name) for name in flows} == dict.fromkeys(flows, total)
+    assert labels(tmp_path).count("once") == 1
+
+
+def test_without_fail_fast_each_attempt_waits_for_the_timeout(cluster, jobs, make):
+    app = make(broker_transport_options={"fail_fast": False, "socket_timeout": 60})
+    app.send_task("note")
+    cluster.server.kill()
+    (restart := threading.Timer(2, cluster.server.start)).start()
+    try:
+        app.send_task("note", retry=False)
+    finally:
+        restart.join()
+    assert jobs.stats().ready == 2
 
 
 def test_results_of_any_size_and_kind(cluster, jobs, workers, make, tmp_path):

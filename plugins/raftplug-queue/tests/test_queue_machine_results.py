@@ -166,3 +166,34 @@ def test_ordered_tubes_are_emptied_one_after_the_other(queue):
     for tube in "babab":
         queue.put(tube=tube)
     assert queue.reserve(1, tubes=["a", "b"], count=5, fair=True, ordered=True) == [2, 4, 1, 3, 5]
+
+
+@pytest.mark.parametrize("is_held_back", [False, True])
+def test_from_version_3_a_worker_whose_lease_has_ended_settles_its_job(queue, is_held_back):
+    first = {"id": queue.put(tube="t"), "lease": 71, "ticket": 1}
+    for lease in (71, 72, 73):
+        queue("grant", lease=lease, ttl=60 * S)
+    queue("reserve_job", **first)
+    queue("revoke", lease=71)
+    queue("reserve_job", **first | {"lease": 72})
+    assert not queue("bury", **first, hold_back=True)
+    with pytest.raises(ValueError, match="unknown field 'late'"):
+        queue("delete", **first, late=True)
+    queue.at.version = 3
+    queue.machine.upgraded(queue.at)
+    living = first | {"lease": 73}
+    assert not (
+        queue("delete", **first) or queue("delete", **living, late=True) or queue("bury", **living, hold_back=True)
+    )
+    assert queue("bury", **first, hold_back=is_held_back) == is_held_back
+    assert queue("delete", **first, late=True) != is_held_back
+
+
+def test_the_key_of_a_chord_stays_with_its_first_sending(queue):
+    queue.at.version = 3
+    queue.machine.upgraded(queue.at)
+    assert queue("open", key="c", sending="first")
+    queue("resize", key="c", size=1)
+    assert queue("join", key="c", member="m", data=b"")
+    queue("finish", key="c")
+    assert queue("open", key="c", sending="first") and not queue("open", key="c", sending="second")

@@ -20,6 +20,7 @@ from kombu.exceptions import OperationalError
 
 from raftplug import Client
 from raftplug.errors import ClusterError, RaftplugError
+from raftplug.kit.internals import are_unchanged
 from raftplug_primitives.arguments import ttl_of
 from raftplug_primitives.contender import Holder
 from raftplug_primitives.election import Election
@@ -63,6 +64,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
                 "raftplug_redis is missing in Celery's configuration: set it to the URL of the Redis that the raftplug "
                 'group uses, such as app.conf.raftplug_redis = "redis://localhost:6379"'
             )
+        are_unchanged(
+            "celery.beat:Scheduler",
+            *("_heap", "_ensure_connected(self)", "populate_heap(self)", "producer", "connection"),
+            *("apply_entry(self, entry, producer)", "apply_async(self, entry, producer, advance)"),
+            otherwise="Celery beat may miss or repeat runs",
+        )
         self._ttl = ttl_of(app.conf.get("raftplug_ttl", 10))
         self._client: Client | None = None
         self._resend_at: dict[str, float] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import queue
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from hashlib import sha256
@@ -20,18 +21,40 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from raftplug import Future
 from raftplug.errors import ClusterError, InvalidArgument, RaftplugError
+from raftplug.kit.internals import are_unchanged
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
-from raftplug_queue.celery import parts, publishing
+from raftplug_queue.celery import parts, publishing, sendings, stalls, worker
 from raftplug_queue.celery.broker import Broker, broker_of
 from raftplug_queue.celery.options import Options, parse
 from raftplug_queue.celery.transport import Transport
 from raftplug_queue.machine.requests import MAX_U32, MAX_VALUE, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
+_INTERNALS: Final = (
+    (
+        "celery.backends.base:KeyValueStoreBackend",
+        "_store_result(self, task_id, result, state, traceback, request)",
+        "_get_result_meta(self, result, state, traceback, request)",
+        "_ensure_not_eager(self)",
+        "apply_chord(self, header_result_args, body)",
+        "set_chord_size(self, group_id, chord_size)",
+        "on_chord_part_return(self, request, state, result)",
+    ),
+    ("celery.result:AsyncResult", "_maybe_set_cache(self, meta)"),
+)
 _WATCHED: Final = 128  # Results for which one query waits.
 _INTERVAL_S: Final = 1.0  # Between the calls of `on_interval`, in which Celery looks at a task's parents.
+_AGAIN: Final = "raftplug_chord"  # An option of the callback of a chord that was sent before: its id and its new key.
 Meta = dict[str, Any]
+
+
+class _Here(threading.local):
+    def __init__(self) -> None:
+        self.keys: dict[str, str] = {}  # Of the chords that this thread sends again, until their size is set.
+
+
+_here = _Here()
 
 
 def _name(key: str | bytes) -> str:
@@ -48,6 +71,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._options = self._read_options()
+        for owner, *members in _INTERNALS:
+            are_unchanged(owner, *members, otherwise="results and chords may fail")
 
     def _read_options(self) -> Options:
         own, url = self.app.conf.result_backend_transport_options or {}, self.url or "raftplug://"
@@ -194,20 +219,35 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         """A header with groups is stored, since the callback gets their results as lists.  A lazy one stays lazy."""
-        members = header_result_args[1]
+        group_id, members = header_result_args
+        self._open(group_id, body)
         if type(members) in (list, tuple) and any(isinstance(each, GroupResult) for each in members):
             self.app.GroupResult(*header_result_args).save(backend=self)
 
+    def _open(self, group_id: str, body: Any) -> None:
+        """The first sending of a chord has the key that workers of any release use.  Each later one has its own."""
+        key, token = _name(self.get_key_for_chord(group_id)), sendings.token_of(group_id)
+        body.options.pop(_AGAIN, None)
+        _here.keys.pop(group_id, None)
+        if self._broker.has_version(3) and not self._write("open", key, sending=token):
+            _here.keys[group_id] = _name(f"{key} {token}")
+            body.options[_AGAIN] = [group_id, _here.keys[group_id]]
+
+    def _chord_key(self, group_id: str, request: Any) -> str:
+        id, key = (getattr(request, "chord", None) or {}).get("options", {}).get(_AGAIN, (None, ""))
+        return _name(key if id == group_id else self.get_key_for_chord(group_id))
+
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self._write("resize", self.get_key_for_chord(group_id), size=chord_size)
+        key = _here.keys.pop(group_id, None) or self._chord_key(group_id, worker.running())
+        self._write("resize", key, size=chord_size)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        self._write("resize", self.get_key_for_chord(chord_id), add=1)
+        self._write("resize", self._chord_key(chord_id, worker.running()), add=1)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if not (request.group and request.id):
             return
-        broker, key = self._broker, _name(self.get_key_for_chord(request.group))
+        broker, key = self._broker, self._chord_key(request.group, request)
         data = self.encode([request.group_index, request.id, state, self.encode_result(result, state)])
         if not self._write("join", key, data, member=_name(request.id)):
             return
@@ -236,8 +276,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # Celery ships no ty
         """The argument of the callback; None if another worker has published it."""
         broker, members, first = self._broker, [], ""
         if (header := GroupResult.restore(group_id, backend=self, app=self.app)) is not None:
-            with allow_join_result():
-                return list(header.join_native(timeout=self.app.conf.result_chord_join_timeout, propagate=True))
+            with allow_join_result(), stalls.waiting():
+                try:
+                    return list(header.join_native(timeout=self.app.conf.result_chord_join_timeout, propagate=True))
+                except exceptions.TimeoutError:
+                    if not header.ready():  # This waits out an outage, which must not fail the chord.
+                        raise
+                return list(header.join(propagate=True))
         while (page := broker.read({"op": "members", "key": key, "first": first})) is not None:
             rows, first = page
             members += [parts.read(broker, name, rest) for name, *rest in rows]

@@ -27,7 +27,7 @@ from raftplug.facade import sync
 from raftplug.kit.groups import require_machine
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
-from raftplug_queue.celery import worker
+from raftplug_queue.celery import stalls, worker
 from raftplug_queue.celery.feed import Feed
 from raftplug_queue.celery.options import Place
 from raftplug_queue.celery.outbox import Outbox
@@ -103,6 +103,13 @@ class Broker:
 
         calls.later(self.client, _VERSION_S, lambda: self.client.read_async({"op": "version"}).when_done(answered))
 
+    def has_version(self, version: int) -> bool:
+        """Whether the group runs this version by now."""
+        if self.version < version:
+            self.version = max(self.read({"op": "version"}), self.version)
+        return self.version >= version
+
+    @stalls.waiting()
     def require_results(self) -> None:
         """Wait for a version that stores results: a new group has it once all its nodes have started."""
         until = monotonic() + self.timeout
@@ -131,13 +138,14 @@ class Broker:
             problems = self.client.transport_problems()
             if monotonic() >= until:
                 self._silent_until = monotonic() + self.timeout
-            elif not is_brief or (
+            elif not (is_brief and self.place.fails_fast) or (
                 monotonic() >= self._silent_until
                 and (self.place.is_patient or all(each.code != "redis_unreachable" for each in problems))
             ):
                 continue
             return "; ".join(problems) or _SILENT.format(self.place.group)
 
+    @stalls.waiting()
     def _call(self, send: Callable[[float], Future], timeout: float | None = None, plain: bool = False) -> Any:
         """The answer to an idempotent request.  With `plain`, the group's refusal is not translated."""
         timeout = timeout or self.timeout
@@ -181,6 +189,7 @@ class Broker:
             self._thread.unanswered = request, future
             raise OutcomeUnknown(f"the queue did not confirm the task, which may still run: {error}") from None
 
+    @stalls.waiting()
     def outcome(self, future: Future, is_brief: bool = False) -> Any:
         """The result of a write of the outbox.  With `is_brief`, it fails early if the queue is known to be down."""
         if not worker.is_worker() and (cause := self._wait(future, self.timeout, is_brief)):
@@ -224,6 +233,7 @@ class Broker:
         else:
             ask()
 
+    @stalls.waiting()
     def lease(self) -> Lease:
         """The present lease."""
         while True:

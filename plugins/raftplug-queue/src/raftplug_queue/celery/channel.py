@@ -257,6 +257,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu ships no types.
         feed = self.feed
         if feed is None or not feed.arrived:
             return False
+        feed.catch_up()
         feed.check()
         job = feed.arrived.popleft()
         consumer = next(each for each in self._consuming.values() if each.tube == job.tube)

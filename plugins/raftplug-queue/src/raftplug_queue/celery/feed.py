@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from raftplug import Client, Future
 from raftplug.errors import Unavailable
 from raftplug.kit.batching import RETRY
+from raftplug.kit.keepalive import clock
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.errors import LeaseExpired
@@ -21,6 +22,7 @@ from raftplug_queue.lease import Lease
 from raftplug_queue.machine.requests import MAX_BATCH, MAX_COUNT
 
 _logger = logging.getLogger("raftplug.queue")
+_CATCH_UP_S: Final = 1.0
 _LINGER_S: Final = 0.01  # A worker that keeps up with a stream of jobs fetches them this often, in place of one by one.
 
 
@@ -81,12 +83,19 @@ class Feed:
         self._is_sending = self._is_failing = self._is_lingering = False
         self._room = 0  # What that `reserve` asked for.
         self._arrived_at = 0.0
+        self._overdue = 0.0  # The lease's deadline at the last `catch_up`.
         self._error: Exception | None = None
 
     def check(self) -> None:
         """Raise a connection error if the reservations are lost, so that Celery drops its copies of them."""
         if self._error is not None or self.lease.has_ended():
             raise Unavailable(str(self._error or "the worker's lease has expired, and its tasks were requeued"))
+
+    def catch_up(self) -> None:
+        """If the lease is overdue, send the acknowledgements first: the next task may hold the GIL as the last did."""
+        if self._overdue != self.lease.deadline < clock(self._client):
+            self._overdue = self.lease.deadline
+            self.flush(_CATCH_UP_S)
 
     def watch(self, tubes: list[str]) -> None:
         """Change the tubes to fetch from."""
@@ -207,6 +216,8 @@ class Feed:
                         "job %d has used up its attempts, and is buried; `raftplug queue kick --job %d` runs it again"
                     )
                     _logger.error(text, request["id"], request["id"])
+                elif request["op"] == "delete" and outcome is False and "late" not in request:
+                    self.post(request | {"late": True})  # Version 2 refuses it, which changes nothing.
                 elif request["op"] == "start" and outcome is not RETRY:
                     answer = self._starting.get((request["ticket"], request["id"]))
                     if answer is not None and not answer.done():

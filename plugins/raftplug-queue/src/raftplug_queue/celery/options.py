@@ -16,14 +16,14 @@ from raftplug_queue import calls
 from raftplug_queue.machine.requests import MAX_TTL_S, SECOND
 
 _logger = logging.getLogger("raftplug.queue")
-_OWN: Final = ("url", "group", "prefix", "key_file", "ttl", "timeout", "attempts", "confirm")
+_OWN: Final = ("url", "group", "prefix", "key_file", "ttl", "timeout", "attempts", "confirm", "fail_fast")
 _HONOURED: Final = {
     *("global_keyprefix", "queue_order_strategy", "socket_timeout", "master_name", "sentinel_kwargs"),
     *("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout"),  # By kombu.
     *("errback", "callback", "on_revive", "retry_errors", "confirm_publish"),
 }
 _TLS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_cert_reqs", "ssl_check_hostname", "ssl_password")
-_MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm)=")
+_MISPLACED: Final = re.compile(r"[?&](group|prefix|key_file|ttl|attempts|confirm|fail_fast)=")
 _SECRET: Final = re.compile(r"://[^:/@]*:([^/]+)@|password=([^&]+)")
 
 
@@ -37,6 +37,7 @@ class Place(NamedTuple):
     ttl_us: int
     timeout: float
     is_patient: bool
+    fails_fast: bool
 
 
 class Options(NamedTuple):
@@ -73,6 +74,8 @@ def parse(servers: list[Any], given: Mapping[str, Any], tls: Any = None) -> Opti
     if ignored:
         warn_once("transport options", ", ".join(ignored))
     timeout = given.get("timeout", given.get("socket_timeout"))
+    if not isinstance(fails_fast := given.get("fail_fast", True), bool):
+        raise InvalidArgument(f"broker transport option fail_fast must be True or False, not {fails_fast!r}")
     place = Place(
         _urls(given.get("url") or servers, given, tls),
         given.get("group", "queue"),
@@ -82,6 +85,7 @@ def parse(servers: list[Any], given: Mapping[str, Any], tls: Any = None) -> Opti
         calls.microseconds(10 if timeout is None else timeout, "broker transport option timeout", 0, MAX_TTL_S) / SECOND
         or 10,
         "timeout" in given,
+        fails_fast,
     )
     return Options(
         place,

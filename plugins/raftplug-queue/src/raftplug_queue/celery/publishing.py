@@ -21,7 +21,7 @@ from kombu.utils import json
 from raftplug import Future
 from raftplug.errors import ClusterError, InvalidArgument, RaftplugError, TooLarge
 from raftplug_queue.calls import Request
-from raftplug_queue.celery import parts, worker
+from raftplug_queue.celery import parts, sendings, worker
 from raftplug_queue.celery.broker import Broker
 from raftplug_queue.celery.options import Options
 from raftplug_queue.machine.requests import MAX_U32
@@ -108,6 +108,8 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
     is_task, is_control = "task" in headers, exchange.endswith(".pidbox")
     is_result = not (is_task or exchange) and key == getattr(worker.running(), "reply_to", None)
     is_transient = not is_task and (is_control or is_result or properties.get("delivery_mode") == _TRANSIENT)
+    if is_task and "id" in headers and worker.running():
+        properties[sendings.SENDING] = sendings.token_of(headers["id"])
     priority = min(max(int(properties.get("priority") or 0), 0), MAX_U32)
     request: Request = {"priority": priority, "attempts": options.attempts}
     if exchange or is_transient:

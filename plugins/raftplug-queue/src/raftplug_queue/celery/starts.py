@@ -7,13 +7,14 @@ the queue is told first that the task must not be delivered again.  A task with 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any
 
 from celery import bootsteps, canvas, signals
 from celery.exceptions import TaskRevokedError
 
-from raftplug_queue.celery import publishing, worker
+from raftplug.kit.internals import are_unchanged
+from raftplug_queue.celery import publishing, stalls, worker
 from raftplug_queue.celery.channel import Channel
 from raftplug_queue.celery.feed import Start
 
@@ -21,6 +22,9 @@ from raftplug_queue.celery.feed import Start
 def install() -> None:
     """Connect to Celery's signals, and let the tasks of a group share commits.  Other brokers are not affected."""
     signals.task_received.connect(_received, weak=False)
+    signals.worker_init.connect(lambda **_: _can_log_starts(), weak=False)
+    if not are_unchanged("celery.canvas:group", "apply_async(self)", otherwise="a group's tasks share no commits"):
+        return
     apply_async = canvas.group.apply_async
 
     @wraps(apply_async)
@@ -31,12 +35,29 @@ def install() -> None:
     canvas.group.apply_async = apply_together
 
 
+@cache
+def _can_log_starts() -> bool:
+    needed = {
+        "celery.worker.request:Request": (
+            "execute_using_pool(self, pool)",
+            "on_accepted(self, pid, time_accepted)",
+            "message",
+        ),
+        "celery.worker.consumer:Consumer": ("pool", "hub", "blueprint", "controller"),
+        "celery.worker:WorkController": ("semaphore",),
+        "celery.worker.state": ("task_ready(request)",),
+        "celery.concurrency.base:BasePool": ("uses_semaphore",),
+    }
+    otherwise = "a task without acks_late may run twice, and the option attempts has no effect"
+    return all(are_unchanged(owner, *members, otherwise=otherwise) for owner, members in needed.items())
+
+
 def _received(sender: Any, request: Any, **_: Any) -> None:
     channel = request.message.channel
     if not isinstance(channel, Channel):
         return
     worker.note_consumer()
-    if start := channel.start_of(request.message, once=not request.task.acks_late):
+    if _can_log_starts() and (start := channel.start_of(request.message, once=not request.task.acks_late)):
         if sender.pool.uses_semaphore and sender.hub:  # Another process runs it, and a slot is free at the hand-over.
             request.execute_using_pool = partial(_hand_over, sender, request, start, request.execute_using_pool)
         else:
@@ -61,7 +82,8 @@ def _hand_over(consumer: Any, request: Any, start: Start, execute: Callable[[Any
 
 def _accept(request: Any, start: Start, accepted: Callable[..., None], *arguments: Any) -> None:
     """In the thread that is about to run the task."""
-    start.send(at_once=True).result()
+    with stalls.waiting():
+        start.send(at_once=True).result()
     if not start.may_run():
         raise _lost(request)
     accepted(*arguments)

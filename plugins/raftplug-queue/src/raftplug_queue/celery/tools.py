@@ -9,13 +9,17 @@ from typing import Any
 
 from kombu import Connection
 
+from raftplug.kit.internals import are_unchanged
+
 
 def introduce() -> None:
     """Tell those of the two that this process has loaded."""
     # A new worker asks the others for revoked tasks only if Celery lists the transport.
-    if mingle := getattr(sys.modules.get("celery.worker.consumer"), "Mingle", None):
+    if mingle := _loaded(
+        "celery.worker.consumer", "Mingle", "compatible_transports", "a new worker may run revoked tasks"
+    ):
         mingle.compatible_transports = {*mingle.compatible_transports, "raftplug"}
-    factory = getattr(sys.modules.get("flower.utils.broker"), "Broker", None)
+    factory = _loaded("flower.utils.broker", "Broker", "__new__(cls, _)", "Flower shows no queue lengths")
     if factory and not hasattr(factory, "raftplug"):
         usual = factory.__new__
 
@@ -24,6 +28,11 @@ def introduce() -> None:
             return _Lengths(url, options) if is_ours else usual(kind, url, *arguments, **options)
 
         factory.__new__, factory.raftplug = staticmethod(new), True
+
+
+def _loaded(module: str, name: str, member: str, otherwise: str) -> Any:
+    is_usable = module in sys.modules and are_unchanged(f"{module}:{name}", member, otherwise=otherwise)
+    return getattr(sys.modules[module], name) if is_usable else None
 
 
 class _Lengths:

@@ -45,7 +45,15 @@ class Chords:
         return (Chord(), 0) if value is None else (Chord._make(value.note), value.until)
 
     def _put(self, key: str, chord: Chord, until: int) -> None:
-        self._values.put(member_key(key, ""), Value(note=tuple(chord), until=until))
+        value = self._values.get(member_key(key, "")) or Value()
+        self._values.put(member_key(key, ""), value._replace(note=tuple(chord), until=until))
+
+    def open(self, at: ApplyContext, key: str, sending: bytes, ttl: int) -> bool:
+        """Give an unused key to a sending.  Returns whether the key belongs to this one."""
+        if (value := self._values.get(member_key(key, ""))) is None:
+            value = Value(note=tuple(Chord()), until=_until(at, ttl)).extended(sending)
+            self._values.put(member_key(key, ""), value)
+        return value.parts == (sending,)
 
     def resize(self, at: ApplyContext, key: str, size: int, add: int, ttl: int) -> None:
         """Set the number of members, or add some to it."""

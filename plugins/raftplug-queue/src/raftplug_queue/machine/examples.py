@@ -63,6 +63,9 @@ def transition(queue: QueueState, random: Random) -> dict[str, Any]:
             "resize": {"key": key, "size": 2, "ttl": delay},
             "finish": {"key": key},
         }
+    if queue.agreed > 2:
+        requests["delete"] = pick((held, {**held, "lease": 9, "late": True}))
+        requests["open"] = {"key": pick("kl"), "sending": pick("st"), "ttl": delay}
     op = pick([*requests, *["put", "reserve", "reserve", "grant"] * 3])
     return {"op": op, **requests[op]}
 

@@ -36,7 +36,7 @@ class WorkQueue(QueueState, StateMachine):
     """The state machine `queue`: tubes of jobs, which workers reserve under leases."""
 
     stable_transitions = True
-    version = 2
+    version = 3
 
     def __init__(self) -> None:
         self._clear()
@@ -260,6 +260,10 @@ class WorkQueue(QueueState, StateMachine):
         self._require_bytes(at, values.cost(member_key(key, member), data), room)
         return self.chords.join(at, key, member, data, staged or "", ttl)
 
+    def _on_open(self, at: ApplyContext, key: str, sending: str, ttl: int, room: str) -> bool:
+        self._require_bytes(at, values.cost(key, sending.encode()), room)
+        return self.chords.open(at, key, sending.encode(), ttl)
+
     def _on_resize(self, at: ApplyContext, key: str, size: int, add: int, ttl: int, room: str) -> None:
         self._require_bytes(at, values.cost(key), room)
         self.chords.resize(at, key, size, add, ttl)
@@ -352,8 +356,11 @@ class WorkQueue(QueueState, StateMachine):
             self.store.link(job)
         return job is not None
 
-    def _on_delete(self, at: ApplyContext, id: int, lease: int, ticket: int) -> bool:
+    def _on_delete(self, at: ApplyContext, id: int, lease: int, ticket: int, late: bool = False) -> bool:
+        """With `late`, a worker whose lease has ended finishes the job also if another one holds it by now."""
         job = self.store.get(id)
+        if late and job and job.state == RESERVED and lease not in self.holders.leases:
+            lease, ticket = job.lease, job.ticket
         if job is None or (job.state == RESERVED and (job.lease != lease or job.ticket != ticket)):
             return False
         if lease and job.flags & HELD_BACK:
@@ -375,7 +382,8 @@ class WorkQueue(QueueState, StateMachine):
     def _on_bury(
         self, at: ApplyContext, id: int, lease: int, ticket: int, priority: int | None, hold_back: bool = False
     ) -> bool:
-        if job := self._held(id, lease, ticket, priority):
+        is_late = hold_back and self.agreed > 2 and lease not in self.holders.leases  # Its late `delete` will follow.
+        if job := self.store.get(id) if is_late else self._held(id, lease, ticket, priority):
             self._leave(job)
             job.flags |= HELD_BACK * hold_back
             self._enter(job, BURIED)

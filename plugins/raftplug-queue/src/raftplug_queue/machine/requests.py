@@ -4,6 +4,7 @@ A client chooses a random id for its *lease*, and numbers each `reserve` with a 
 the waiter, and then the reservation, so a client can cancel a request whose outcome it never learned.
 
 Version 1 is that of release 0.2.0.  Version 2 adds operations and fields, and frees names at the limits.
+Version 3 adds `open`, and lets a worker whose lease has ended finish its job.
 """
 
 from __future__ import annotations
@@ -130,6 +131,10 @@ _ADDED: Final[dict[str, dict[str, Check]]] = {
     "finish": {"key": _name},
 }
 _TABLES: Final = {1: _BATCHED, 2: {op: {**_BATCHED.get(op, {}), **_ADDED.get(op, {})} for op in _BATCHED | _ADDED}}
+_TABLES[3] = _TABLES[2] | {
+    "delete": {**_BATCHED["delete"], "late": _FLAG},
+    "open": {"key": _name, "sending": _name, "ttl": _TTL, "room": _ROOM},
+}
 BATCHED: Final = {version: Ops(table) for version, table in _TABLES.items()}
 TRANSITIONS: Final = {
     version: Ops({**table, "batch": {"requests": _list(anything, MAX_BATCH)}}) for version, table in _TABLES.items()
