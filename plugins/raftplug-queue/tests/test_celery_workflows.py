@@ -75,17 +75,19 @@ def test_time_limits_leave_out_an_outage_and_nothing_else(cluster, workers, make
         note.si("c", until="go", retries=1).set(soft_time_limit=2.5, **hard).delay(),
         chord([note.si("d", until="go").set(soft_time_limit=3)], note.si("e"), app=app).delay(),
     ]
-    workers.worker(app, "one", "-c3", "-P", pool, "--without-mingle")
-    wait_until(lambda: len(labels(tmp_path)) == 3, "the first tasks")
+    endless = note.si("f", until="never").set(time_limit=4).delay()
+    workers.worker(app, "one", "-c4", "-P", pool, "--without-mingle")
+    wait_until(lambda: len(labels(tmp_path)) == 4, "the first tasks")
     cluster.server.kill()
     try:
         (tmp_path / "go").touch()
         time.sleep(5)
     finally:
         cluster.server.start()
-    assert [each.get(60) for each in results] == list("bce") and sorted(labels(tmp_path)) == list("abccde")
-    with pytest.raises(TimeLimitExceeded):
-        app.tasks["poll"].apply_async(time_limit=0.3).get(60)
+    assert [each.get(60) for each in results] == list("bce") and sorted(labels(tmp_path)) == list("abccdef")
+    for result in (endless, app.tasks["poll"].apply_async(time_limit=0.3)):
+        with pytest.raises(TimeLimitExceeded):
+            result.get(60)
     assert "changed internals" not in (tmp_path / "one.log").read_text()
 
 

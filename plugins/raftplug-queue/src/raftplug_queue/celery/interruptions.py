@@ -20,6 +20,7 @@ from celery.utils.log import current_process_index
 from kombu.utils.compat import detect_environment
 
 from raftplug.kit.internals import are_unchanged
+from raftplug_queue.celery import worker
 from raftplug_queue.celery.channel import Channel
 from raftplug_queue.celery.stalls import Stalls
 
@@ -129,6 +130,7 @@ def _postpone_in_gevent() -> None:
 
         def exceeded(soft: bool, _: None) -> Any:
             timer.close()
+            worker.note_consumer()  # The failure and its errbacks wait out an outage, too.
             return timeout_callback(soft, timeout)
 
         stalls.begin()
