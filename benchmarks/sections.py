@@ -323,6 +323,8 @@ def sql(smoke: bool) -> Section:
         "µs for `executemany` of 10,000 rows; a local SQLite": ("many_us", "local_many_us"),
         "µs of CPU for a scan of 500,000 rows with a date modifier; with a literal": ("modifier_us", "literal_us"),
     }
+    if "kept_us" in found:
+        pairs["µs for a query with a connection of its own; with a kept one"] = ("connecting_us", "kept_us")
     rows = [[name, cell(found[a]), cell(found[b]), times(ratios(found[a], found[b]))] for name, (a, b) in pairs.items()]
     return Section(
         table(["", "measured", "compared with", "ratio"], rows)

@@ -3,7 +3,7 @@
 python benchmarks/sql.py [--megabytes 2000]
 
 Inserts per second with 256 in flight, the latency of a lone insert, the cost per statement of a transaction, read-only
-pages from four workers, `executemany`, a scan with a date modifier, and the
+pages from four workers, `executemany`, a scan with a date modifier, a connection for each request, and the
 nodes' peak memory while a large database is written and then reaches a new node under load.
 """
 
@@ -116,6 +116,23 @@ def application(cluster: NodeProcesses, found: Figures, scale: float) -> None:
             found[name].append(1e6 * (cpu_s(cluster) - before))
 
 
+def requests(cluster: NodeProcesses, found: Figures, scale: float) -> None:
+    """A request of one query, with a connection of its own and with a kept one."""
+    open_one = partial(connect, cluster.server.url, autocommit=True)
+
+    def serve(db: Any) -> None:
+        db.execute("SELECT v FROM t WHERE id = 1").fetchall()
+
+    def connect_and_serve() -> None:
+        with closing(open_one()) as db:
+            serve(db)
+
+    for _ in range(7):
+        found["connecting_us"].append(statistics.mean(timed(connect_and_serve, max(2, 200 * scale))))
+        with closing(open_one()) as kept:
+            found["kept_us"].append(statistics.mean(timed(partial(serve, kept), max(2, 200 * scale))))
+
+
 def insert_all(db: Any, rows: list[Any]) -> None:
     with db:
         db.executemany(INSERT, rows)
@@ -161,6 +178,7 @@ def main(scale: float, megabytes: int, file: Path | None) -> None:
         with NodeProcesses("kv") as other:
             speed(cluster, KV(other.client), found, scale)
         application(cluster, found, scale)
+        requests(cluster, found, scale)
         if megabytes:
             large(cluster, found, megabytes)
     click.echo(json.dumps({name: list(map(round, runs)) for name, runs in found.items()}))

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import threading
 import weakref
+from collections import deque
 from collections.abc import Hashable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from raftplug import Client, Node
 from raftplug_sqlite.leases import EXIT_S
 
+LINGER_S: Final = 5.0
+_MOST_LINGERING: Final = 16
+
 
 class Shared:
-    """A client, which is closed with its last user."""
+    """A client, which is closed with its last user.
+
+    In a process that connects again and again, as for each web request, it lingers: it is closed once nobody has used
+    it for a whole period of `LINGER_S`.
+    """
 
     def __init__(self, client: Client, key: Hashable) -> None:
         self.client, self._key = client, key
         self.users: weakref.WeakSet[object] = weakref.WeakSet()
+        self._may_linger, self._was_used = hash(key) in _closed, False
+        self._last_request: Any = None
 
     def retire(self) -> None:
         """Give later connections a new client: this one has failed, perhaps since a restore replaced its cluster."""
@@ -30,16 +41,43 @@ class Shared:
         """`last_request` is a future that a closing client first waits for, or None."""
         with _mutex:
             self.users.discard(user)
-            if self.users:
+            self._last_request, self._was_used = last_request or self._last_request, True
+            if self.users or self._linger():
                 return
             self.retire()
-        if last_request is not None:
+        self._close()
+
+    def _linger(self) -> bool:
+        if not self._may_linger or _shared.get(self._key) is not self:
+            return False
+        if self not in _lingering and len(_lingering) < _MOST_LINGERING and threading.main_thread().is_alive():
+            timer = threading.Timer(LINGER_S, self.end_period)
+            timer.name, timer.daemon, self._was_used = "raftplug-sqlite-linger", True, False
+            with suppress(RuntimeError):  # No thread can be started.
+                timer.start()
+                _lingering[self] = timer
+        return self in _lingering
+
+    def end_period(self) -> None:
+        with _mutex:
+            if timer := _lingering.pop(self, None):
+                timer.cancel()
+            if self.users or (self._was_used and self._linger()):
+                return
+            self.retire()
+        self._close()
+
+    def _close(self) -> None:
+        _closed.append(hash(self._key))
+        if self._last_request is not None:
             with suppress(Exception):
-                last_request.exception(EXIT_S)
+                self._last_request.exception(EXIT_S)
         self.client.close()
 
 
 _shared: weakref.WeakValueDictionary[Hashable, Shared] = weakref.WeakValueDictionary()
+_lingering: dict[Shared, threading.Timer] = {}
+_closed: deque[int] = deque(maxlen=64)  # The hashes of the keys of clients.
 _mutex = threading.RLock()  # A finalizer may close a connection.
 
 
@@ -47,6 +85,13 @@ def _forked() -> None:
     global _mutex
     _mutex = threading.RLock()
     _shared.clear()
+    _lingering.clear()
+    _closed.clear()
+
+
+def _close_lingering() -> None:
+    for shared in list(_lingering):
+        shared.end_period()
 
 
 os.register_at_fork(after_in_child=_forked)
@@ -64,6 +109,8 @@ def share(user: object, url: str | list[str] | Node, group: str, options: dict[s
         if (shared := _shared.get(key)) is None:
             given = {**url.client_options(), **options} if isinstance(url, Node) else {"url": url, **options}
             shared = _shared[key] = Shared(Client(**{**given, "group": group}), key)
+            atexit.unregister(_close_lingering)
+            atexit.register(_close_lingering)  # After the client's finalizer, so that it runs before that.
         shared.users.add(user)
         return shared
 
