@@ -12,6 +12,7 @@ from raftplug_sqlite.machine import Machine
 from test_sql_machine_guards import Replica
 
 from raftplug.errors import Unavailable
+from raftplug.facade import sync
 from raftplug.testing import ThreeNodes
 from support.waiting import wait_until
 
@@ -129,6 +130,21 @@ def test_no_read_waits_for_a_statement_of_a_transaction(three, open_one, running
         assert [each.execute(ALL).fetchone() for each in (early, late, queued, single)] == [(1,)] * 4
         assert [Database(node).query(ALL)["rows"] for node in three.nodes.values()] == [[[1]]] * 3
     assert [each.execute(ALL).fetchone() for each in (early, late, queued, single)] == [(1,), (1,), (1,), (2,)]
+
+
+def test_the_queries_of_one_request_see_one_state_beside_a_writer(three, open_one):
+    writer, database = open_one(), Database(next(iter(three.nodes.values())))
+    together, large = sync(Database._query_together), (f"{NUMBERS} select zeroblob(200) from r", ())
+
+    def statements():
+        yield ALL, ()
+        writer.commit()
+        yield from [(ALL, ()), large, ("select none", ()), (ALL, ())]
+
+    writer.execute(SLOW)
+    first, second, paged, failed = together(database, statements(), 4 << 20)
+    assert (first["rows"], second["rows"], len(paged["rows"]), failed["error"]) == ([[1]], [[1]], 3000, "SQLError")
+    assert together(database, [large], 1000) is None
 
 
 def test_a_statement_that_commits_is_passed_only_where_it_cannot_be_acknowledged(three, open_one, running):

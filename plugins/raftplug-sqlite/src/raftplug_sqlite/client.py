@@ -14,6 +14,7 @@ import msgpack
 from raftplug import Client, Consistency, Node
 from raftplug.errors import OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed, Unavailable
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.state import size_of
 from raftplug_sqlite import scripts
 from raftplug_sqlite.errors import TransactionEnded, exception_of
 from raftplug_sqlite.errors import checked as checked
@@ -326,6 +327,28 @@ class _Calls(Pages):
     def _query(self, sql: str, parameters: Any = (), consistency: Consistency = "linearizable") -> Steps[Result]:
         """Read without a log entry.  If the result has a "cursor", `fetch` gives more rows."""
         return self._select(sql, parameters, consistency)
+
+    def _query_together(self, statements: Iterable[Any], room: int) -> Steps[list[Result] | None]:
+        """Read one state of a node, up to the first error.  None if it is lost, or the answers exceed `room` bytes."""
+        view = {"op": "view", "always": True} | ({"last": self.last} if self.last else {})
+        if not (ticket := (yield self._read(view, "linearizable"))["ticket"]):
+            return None
+        self._enter(ticket, self._setting, False)
+        results: list[Result] = []
+        try:
+            for sql, parameters in statements:
+                results.append(page := (yield from self._query(sql, parameters)))
+                while (room := room - size_of(page)) >= 0 and "cursor" in page:
+                    page = yield from self._fetch(page)
+                    results[-1]["rows"] += page["rows"]
+                if room < 0 or page.get("error") == "Ended":
+                    yield from self._discard(page)
+                    return None
+                if "error" in page:
+                    break
+            return results
+        finally:
+            self._release()
 
     def _own_answer(self, sql: str) -> Result | None:
         """The answer to a pragma that is about this connection."""

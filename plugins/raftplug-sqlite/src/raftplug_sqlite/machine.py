@@ -302,8 +302,8 @@ class Machine:
             return self._readers.fetch(fields["cursor"], fields["offset"])
         if op == "export":
             return self._readers.export(lambda: self._writer.path)
-        if op == "view":
-            return {"ticket": 0}  # The log is quick now, and gives one that all replicas keep.
+        if op == "view":  # The log is quick now, and gives one that all replicas keep.
+            return self._readers.open_view(lambda: self._writer.path) if fields["always"] else {"ticket": 0}
         if op == "transactions":
             return [self._turns.described(id) for id in self._turns.tickets]
         ticket = fields["ticket"]
@@ -334,7 +334,7 @@ class Machine:
             return NotImplemented
         if ticket := fields.get("ticket"):
             is_ready = ticket >= FIRST_LOCAL or readers.views.has(ticket)
-        elif (op == "view" or "last" in request) and not backlog.may_be_acknowledged:
+        elif "last" in request and not backlog.may_be_acknowledged:
             is_ready = True  # For a connection, as in SQLite, a statement that still runs has not committed.
         else:
             is_ready = backlog.transitions is not None and not any(

@@ -79,7 +79,7 @@ QUERIES = Ops(
         },
         "turn": {"ticket": whole},
         "export": {},
-        "view": {},
+        "view": {"always": _NO, "last": _CALL["last"]},
         "fetch": {"cursor": of_type(str), "offset": whole},
         "discard": {"cursor": of_type(str)},
         "current": {"ticket": whole},

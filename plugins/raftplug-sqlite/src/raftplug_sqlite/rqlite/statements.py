@@ -16,15 +16,18 @@ from starlette.responses import PlainTextResponse, Response
 
 from raftplug import Consistency, Node
 from raftplug.errors import InvalidArgument, RaftplugError
+from raftplug.facade import coroutine
 from raftplug.kit.state import size_of
 from raftplug_sqlite import scripts
 from raftplug_sqlite.client import AsyncDatabase
+from raftplug_sqlite.engine import MAX_RESULT_BYTES
 from raftplug_sqlite.rqlite.answers import Json, answer, encoded, present, shaped
 from raftplug_sqlite.rqlite.queued import Queue
 from raftplug_sqlite.rqlite.requests import Options, Statement, statements_of
 
 _WHOLE_BYTES: Final = 256 << 10  # A larger answer is streamed.
 _LEVELS: Final[dict[str, Consistency]] = {"none": "stale", "linearizable": "linearizable", "strong": "linearizable"}
+_together: Final = coroutine(AsyncDatabase._query_together)
 _NOTHING: Final[Json] = {"columns": [], "changes": 0, "rowid": 0}
 
 
@@ -79,16 +82,18 @@ class Statements:
 
     async def _read(self, items: list[list[Statement]], options: Options) -> Response:
         statements = list(chain.from_iterable(items))
+        database = AsyncDatabase(self._node, self._group, timeout=options.read_timeout)
+        if options.level not in _LEVELS:
+            database.last = [0, 0]  # Like a connection, it waits for no running statement.
         if "transaction" in options and len(statements) > 1:
             if not _are_selects(items):
                 raise InvalidArgument("a transaction of queries can have only SELECT statements")
+            if "raft_index" not in options and (found := await _together(database, statements, MAX_RESULT_BYTES)):
+                return answer({"results": [shaped(each, options) for each in found], **_timed(options)}, options)
             return await self._write([[each] for each in statements], options)  # One log entry sees one state.
         consistency = await self._consistency(options)
         if consistency is None:
             return answer({"results": [], "error": "stale read"}, options)
-        database = AsyncDatabase(self._node, self._group, timeout=options.read_timeout)
-        if options.level not in _LEVELS:
-            database.last = [0, 0]  # Like a connection, it waits for no running statement.
         results: list[Json] = []
         rest, size = iter(statements), 0
         for sql, parameters in rest:
