@@ -48,6 +48,7 @@ nav:
       - Celery: celery.md
       - The sql command: sql-command.md
       - raftplug-sqlite: sqlite.md
+      - Django: django.md
       - rqlite's HTTP API: rqlite.md
       - raftplug-http: http.md
       - raftplug-grpc: grpc.md

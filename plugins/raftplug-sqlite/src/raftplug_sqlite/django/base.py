@@ -1,0 +1,132 @@
+"""Django's SQLite backend on a connection to a group.  Test databases are local, and use that backend unchanged."""
+
+import os
+import sqlite3
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import closing
+from itertools import chain
+from typing import Any, Final, Self
+from urllib.parse import quote
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db.backends.sqlite3 import base as sqlite
+from django.utils.asyncio import async_unsafe
+
+from raftplug_sqlite import dbapi
+
+_TEST_SUFFIX: Final = ".test-sqlite3"
+
+
+class Cursor(dbapi.Cursor):
+    """Takes the placeholders `%s` and `%(name)s`."""
+
+    def _converted(self, sql: str, parameters: Any) -> str:
+        names = list(parameters) if isinstance(parameters, Mapping) else None
+        return str(sqlite.SQLiteCursorWrapper.convert_query(self, sql, param_names=names))
+
+    def execute(self, sql: str, parameters: Any = None) -> Self:
+        if parameters is None:
+            return super().execute(sql)
+        return super().execute(self._converted(sql, parameters), parameters)
+
+    def executemany(self, sql: str, rows: Iterable[Any]) -> Self:
+        for first in (rest := iter(rows)):
+            return super().executemany(self._converted(sql, first), chain([first], rest))
+        return super().executemany(sql, ())
+
+
+class DatabaseFeatures(sqlite.DatabaseFeatures):
+    supports_json_field = True  # Django would find out with a transaction, in every thread.
+    max_query_params = 999  # Django 6 would ask the connection.
+
+
+class DatabaseOperations(sqlite.DatabaseOperations):
+    def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
+        """With DEBUG, Django would send a second query after each, also after one that has ended its transaction."""
+        with closing(sqlite3.connect(":memory:")) as local:
+            return tuple(local.execute("SELECT quote(?)", [each]).fetchone()[0] for each in params)
+
+
+class DatabaseCreation(sqlite.DatabaseCreation):
+    def _get_test_db_name(self) -> str:
+        """Return a name that no group can have."""
+        name: str = super()._get_test_db_name()
+        return name if self.is_in_memory_db(name) else os.path.abspath(name) + _TEST_SUFFIX
+
+    def set_as_test_mirror(self, primary_settings_dict: dict[str, Any]) -> None:
+        self.connection.close()
+        super().set_as_test_mirror(primary_settings_dict)
+
+
+class DatabaseClient(sqlite.DatabaseClient):
+    executable_name = "raftplug"
+
+    @classmethod
+    def settings_to_cmd_args_env(cls, settings: dict[str, Any], more: list[str]) -> tuple[list[str], dict[str, str]]:
+        """`manage.py dbshell`.  Secrets go into the environment, which other users cannot read."""
+        options, variables = {**settings["OPTIONS"], "url": _url_of(settings)}, {}
+        for option, name in (("url", "REDIS"), ("prefix", "PREFIX"), ("key", "CLUSTER_KEY"), ("cluster", "CLUSTER")):
+            if value := options.get(option):
+                values = [value] if isinstance(value, str | bytes) else value
+                variables[f"RAFTPLUG_{name}"] = " ".join(map(os.fsdecode, values))
+        return [sys.executable, "-m", "raftplug", "sql", "--group", settings["NAME"], *more], variables
+
+
+def _url_of(settings: dict[str, Any]) -> Any:
+    if url := settings["OPTIONS"].get("url"):
+        return url
+    if not (host := settings["HOST"]) or "/" in host:
+        raise ImproperlyConfigured('DATABASES needs the URL that the nodes use: "OPTIONS": {"url": "redis://…"}')
+    user, password = (quote(settings[name] or "", safe="") for name in ("USER", "PASSWORD"))
+    login, host = f"{user}:{password}@" if user or password else "", f"[{host.strip('[]')}]" if ":" in host else host
+    return f"redis://{login}{host}:{settings['PORT'] or 6379}"
+
+
+def _runs_tests() -> bool:
+    """Whether `manage.py test` has set up its environment, of which the outbox is the documented sign."""
+    return sys.argv[1:2] == ["test"] and hasattr(sys.modules.get("django.core.mail"), "outbox")
+
+
+class DatabaseWrapper(sqlite.DatabaseWrapper):
+    client_class, creation_class = DatabaseClient, DatabaseCreation
+    features_class, ops_class = DatabaseFeatures, DatabaseOperations
+    transaction_mode: str | None
+
+    @async_unsafe
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        options = dict(conn_params)
+        name = str(options.pop("database"))
+        if self.is_in_memory_db() or (os.path.isabs(name) and name.endswith(_TEST_SUFFIX)):
+            local = conn_params.keys() & {"database", "detect_types", "check_same_thread", "uri", "timeout"}
+            return super().get_new_connection({each: conn_params[each] for each in local})
+        if "/" in name:
+            raise ImproperlyConfigured(f"NAME of the database {self.alias!r} must be a group, not a file or a URL")
+        # Django never repeats a transaction, so none may fail because another has changed what it read.
+        self.transaction_mode = self.transaction_mode or "IMMEDIATE"
+        options |= {"url": _url_of(self.settings_dict), "autocommit": True}
+        connection = dbapi.connect(group=name, **{"foreign_keys": True, **options})
+        for command in self.init_commands:
+            connection.execute(command)
+        return connection
+
+    def create_cursor(self, name: str | None = None) -> Any:
+        if not isinstance(self.connection, dbapi.Connection):
+            return super().create_cursor(name)
+        if _runs_tests():
+            raise ImproperlyConfigured(
+                f"a test uses the real database {self.alias!r}: query it only within a django.test.TestCase "
+                "that has it in `databases`, and not at import"
+            )
+        return Cursor(self.connection)
+
+    def _set_autocommit(self, autocommit: bool) -> None:
+        if not isinstance(self.connection, dbapi.Connection):
+            super()._set_autocommit(autocommit)
+            return
+        with self.wrap_database_errors:
+            self.connection.autocommit = autocommit
+
+    def is_usable(self) -> bool:
+        """After an error Django then connects anew, which costs little, and finds a cluster that was restored."""
+        return not self.errors_occurred
