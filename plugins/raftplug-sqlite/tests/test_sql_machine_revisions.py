@@ -3,6 +3,7 @@
 import random
 import zlib
 from contextlib import closing
+from pathlib import Path
 
 import apsw
 import msgpack
@@ -14,6 +15,7 @@ from raftplug_sqlite import dates, failures, memory, views
 from raftplug_sqlite.engine import MAX_ROW_BYTES, Engine
 from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.turns import LEASE_US
+from raftplug_sqlite.writer import Writer
 from sql_oracle import execute
 from sql_statements import COUNT
 from test_sql_machine_guards import Replica
@@ -170,6 +172,31 @@ def test_the_time_zone_is_refused_wherever_it_comes_from(db, use):
     db("create table z as select 'localtime' a")
     assert db.errors(*use) == [None, "Refused"]
     assert db.errors(use[0]) + db.errors(use[1]) == [None, "Refused"]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "select date('2020-01-01', a || ' days') from t",
+        """select * from (select "Date"([datetime]('2020-01-01', a || ' days'), -a || ' years') from t)""",
+        "select strftime('%Y', 0, lower('+1 DAY')) as day, date(0, '+1 day')",
+    ],
+)
+def test_a_query_with_a_computed_modifier_does_not_repeat_its_transaction(db, monkeypatch, sql):
+    outside, ticket = db.query(sql), db.begin()
+    monkeypatch.setattr(Writer, "replay", lambda *_: pytest.fail("the transaction ran again"))
+    for _ in range(2):
+        assert db.errors("update t set a = a where date('now', '+1 day')", ticket=ticket) == [None]
+        inside = db.query(sql, ticket=ticket)
+        assert (inside["columns"], inside["rows"]) == (outside["columns"], outside["rows"])
+        assert db.query("select date('now', lower('UTC'))", ticket=ticket)["error"] == "Refused"
+    assert db.query("with date(a, b) as (values(1, 2)) select b from date", ticket=ticket)["rows"] == [[2]]
+
+
+def test_the_bound_on_apsw_admits_only_the_sqlite_that_a_node_accepts():
+    major, minor, patch = map(int, apsw.sqlite_lib_version().split("."))
+    wanted = f'"apsw>={major}.{minor}.{patch},<{major}.{minor}.{patch + 1}"'
+    assert wanted in (Path(__file__).parents[1] / "pyproject.toml").read_text()
 
 
 def test_the_present_time_never_gets_into_an_index(db):

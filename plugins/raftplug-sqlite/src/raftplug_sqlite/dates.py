@@ -15,6 +15,7 @@ from raftplug_sqlite.syntax import tokens
 FIRST_MODIFIER: Final = {"date": 1, "time": 1, "datetime": 1, "julianday": 1, "unixepoch": 1, "strftime": 2}
 _ZONES: Final = ("localtime", "utc")
 _MENTION: Final = re.compile(r"""(?:date|time|julianday|unixepoch)["\]`]?[\s\ufeff]*(?:\(|/\*|--)""", re.IGNORECASE)
+_AFTER_COLUMNS: Final = (["as", "("], ["as", "not"], ["as", "materialized"])  # Of a table in WITH.
 
 Function = tuple[str, int]
 """A name, and a number of arguments."""
@@ -27,11 +28,13 @@ class Calls(NamedTuple):
         computed: a modifier may be a time zone.
         bound: a modifier is a parameter.
         stored: the result is part of an index or of a generated column.
+        places: for each call with a computed or bound modifier: where its name ends, and whether it is computed.
     """
 
     computed: frozenset[Function] = frozenset()
     bound: frozenset[Function] = frozenset()
     stored: frozenset[Function] = frozenset()
+    places: tuple[tuple[int, Function, bool], ...] = ()
 
 
 NONE: Final = Calls()
@@ -42,6 +45,7 @@ class _Parenthesis:
     name: str
     is_stored: bool
     is_checked: bool
+    name_end: int = 0
     arguments: list[list[str]] = field(default_factory=lambda: [[]])
 
 
@@ -57,11 +61,12 @@ def calls_in(sql: str) -> Calls:
     if not _MENTION.search(sql):
         return NONE
     computed, bound, stored = set[Function](), set[Function](), set[Function]()
-    words = [match[1].lower() for match in tokens(sql)]
+    matches, places = list(tokens(sql)), []
+    words = [match[1].lower() for match in matches]
     is_index = words[:1] == ["create"] and "index" in words[1:3]
     is_table = words[:2] in (["create", "table"], ["alter", "table"])
     stack, previous = [_Parenthesis("", is_index, False)], ""
-    for word in words:
+    for at, word in enumerate(words):
         top = stack[-1]
         if word == ",":
             top.arguments.append([])
@@ -73,18 +78,20 @@ def calls_in(sql: str) -> Calls:
                     stored.add(function)
                 if top.is_checked and ["'now'"] in top.arguments:
                     computed.add(function)  # SQLite's own function would refuse it, and release 0.2.0 did not.
-                for modifier in modifiers:
-                    if len(modifier) == 1 and modifier[0][0] in "?:@$":
-                        bound.add(function)
-                    elif not _is_harmless(modifier):
-                        computed.add(function)
+                unknown = [each for each in modifiers if not _is_harmless(each)]
+                are_bound = [len(each) == 1 and each[0][0] in "?:@$" for each in unknown]
+                for is_bound in are_bound:
+                    (bound if is_bound else computed).add(function)
+                if unknown and words[at + 1 : at + 3] not in _AFTER_COLUMNS:
+                    places.append((top.name_end, function, not all(are_bound)))
         else:
             top.arguments[-1].append(word)
             if word == "(":
                 is_stored = top.is_stored or (is_table and previous == "as")
                 stack.append(_Parenthesis(previous.strip('"`[]'), is_stored, top.is_checked or previous == "check"))
+                stack[-1].name_end = matches[at - 1].end() - previous.endswith(('"', "`", "]"))
         previous = word
-    return Calls(frozenset(computed), frozenset(bound), frozenset(stored))
+    return Calls(frozenset(computed), frozenset(bound), frozenset(stored), tuple(sorted(places)))
 
 
 def _is_harmless(modifier: list[str]) -> bool:

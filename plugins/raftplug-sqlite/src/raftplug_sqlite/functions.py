@@ -64,6 +64,7 @@ class Functions:
         self.seed: Callable[[], bytes] = bytes
         self.replaced: set[dates.Function] = set()
         self._stored: set[dates.Function] = set()
+        self._aliased: set[str] = set()
         self._entropy = b""
         self._numbers: list[int] = []
         self.needs_priming = False
@@ -126,6 +127,22 @@ class Functions:
                 self.replaced.add((name, count))
                 function = partial(self._modified_time, name)
                 self._db.create_scalar_function(name, function, count, deterministic=self._revision > 1)
+
+    def aliased(self, sql: str, parameters: Any) -> str:
+        """A query that needs no further replacement, which could not be undone: calls get the suffix `vfs`."""
+        parts, start = [], 0
+        places = dates.calls_in(sql).places
+        has_zone = places and any(map(dates.is_zone, parameters.values() if type(parameters) is dict else parameters))
+        for end, function, is_computed in places:
+            if (is_computed or has_zone) and function not in self.replaced:
+                if (name := function[0]) not in self._aliased:
+                    self._aliased.add(name)
+                    self._db.create_scalar_function(
+                        name + self._vfs, partial(self._modified_time, name), deterministic=True
+                    )
+                parts.append(sql[start:end])
+                start = end
+        return self._vfs.join([*parts, sql[start:]])
 
     def _modified_time(self, name: str, *arguments: Any) -> Any:
         first = dates.FIRST_MODIFIER[name]

@@ -94,9 +94,12 @@ class Readers:
         before = engine.db.config(_STABLE_PLANS, -1)
         engine.db.config(_STABLE_PLANS, 0 if fields["parameters"] else before)
         try:
-            return self._read(engine, fields)
+            result = self._read(engine, fields | {"sql": engine.functions.aliased(fields["sql"], fields["parameters"])})
         finally:
             engine.db.config(_STABLE_PLANS, before)
+        if "columns" in result:
+            result["columns"] = [name.replace(engine.host.name, "") for name in result["columns"]]
+        return result
 
     def _read(self, engine: Engine, fields: Result) -> Result:
         """The result has the "moment" with which a repetition gets the same time and random values."""
