@@ -134,6 +134,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
     if has_alarms:
         chosen += [name for name in TIMED if own.random() < 0.5 and not (leases and name in CLOCKS)]
     may = frozenset(chosen if faults is None else faults)
+    may_be_strict = faults is None and "old_protocol" not in may  # That setting requires protocol 3 of all nodes.
     # With frequent snapshots followers catch up by snapshots, with rare ones by entries.
     settings = Settings(
         **{
@@ -151,7 +152,7 @@ def draw(seed: int, chance: random.Random, nodes: int, operations: int, faults: 
             "snapshot_window_bytes": chance.choice((1, 300, 65536)),
             **limits,
             "max_uncommitted_bytes": 2_000 if "little_room" in may else 64 << 20,
-            "strict_outcomes": int(faults is None and random.Random(f"{seed} strict").random() < 0.15),
+            "strict_outcomes": int(may_be_strict and random.Random(f"{seed} strict").random() < 0.15),
             # No code reproduces what a leader has sealed after a fault changed its state.
             "accept_changed_outcomes": int("diverge" in may),
         }
