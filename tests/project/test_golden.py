@@ -342,6 +342,7 @@ def agreement(core: Any) -> Named:
         available=10,
         wanted=11,
         offer=[*snapshot_transfer.fields_of(snapshot_of(core)[0])],
+        codes=[["n2", 12, code.id]],
     )
     body = codec.encode([*report])
     assert Report.decode(body) == report

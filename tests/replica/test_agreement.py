@@ -189,6 +189,42 @@ def test_the_named_code_saves_its_state_before_an_entry_stops_it(core):
     assert fleet.values() == [205] * 3
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, restarts):
+    fleet = Fleet(core)
+    last, (present, away) = fleet.first, fleet.followers
+    fleet.deploy(doubling, away, present)
+    fleet.cut.add(away)
+    if restarts:  # Then only the other member knows the code of the absent one.
+        fleet.start(Bank, last)
+    fleet.run(3_000)
+    if fleet.elect() != last:
+        fleet.nodes[present].call(fleet.driver(present), fleet.raft(present).transfer, last)
+        fleet.until(lambda: fleet.leader() == last)
+    told = fleet.add(10, last)
+    fleet.start(doubling, last)
+    fleet.cut.clear()
+    assert fleet.values() == [told] * 3 == [20] * 3
+
+
+def test_two_codes_do_not_yield_to_each_other_over_a_member_that_has_run_both(core):
+    fleet = Fleet(core)
+    present, away = fleet.followers
+    fleet.deploy(doubling, away, present)
+    assert fleet.add(10) == 20
+    fleet.deploy(Bank, away)
+    fleet.stop(away)
+    fleet.run(3_000)
+    assert [fleet.add(1), fleet.add(1)] == [21, 22]
+
+
+def test_the_jobs_of_a_backlog_share_a_seal(core):
+    fleet = Fleet(core, settings=Settings(strict_outcomes=1, max_append_bytes=200))
+    futures = [fleet.propose(fleet.first, 1) for _ in range(500)]
+    assert [*map(fleet.result, futures)] == [*range(1, 501)]
+    assert fleet.acts().count(Act.SEAL) <= 5
+
+
 def test_a_client_is_told_which_code_is_needed(core):
     fleet = Fleet(core)
     fleet.add(5)
@@ -400,7 +436,7 @@ def test_a_seal_is_read_as_it_was_written(seal):
 
 @given(st.integers(0, len(Report._fields) - 1), st.none() | NUMBERS | st.binary() | st.lists(NUMBERS), st.binary())
 def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
-    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, []]
+    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], []]
     kind, fields[place] = type(fields[place]), value
     with contextlib.suppress(MalformedMessage):
         assert type(Report.decode(codec.encode(fields))[place]) is kind

@@ -3,6 +3,11 @@
 from mutants.mutant import Mutant
 
 VERIFIER, SEALER = "replica/agreement/verifier.py", "replica/agreement/sealer.py"
+REPORTS = "replica/agreement/reports.py"
+TESTS = (
+    "tests/replica/test_agreement.py::test_the_last_leader_with_a_code_yields_also_while_a_member_is_away",
+    "tests/replica/test_agreement.py::test_the_jobs_of_a_backlog_share_a_seal",
+)
 
 MUTANTS = tuple(
     Mutant(*fields, deployments=scenario)
@@ -79,5 +84,13 @@ MUTANTS = tuple(
         ),
         ("copy: never", "replica/agreement/healing.py", "Healing._fetch", "if offer is None or", "if True or", "clean"),
         ("yield: never", SEALER, "Sealer._other_majority", "return code, is_wary", "return None", "paced"),
+    )
+)
+MUTANTS += tuple(
+    Mutant(*fields, tests=TESTS)
+    for fields in (
+        ("yield: an absent voter does not count", SEALER, "Sealer._other_majority", "away.count(code)", "0"),
+        ("yield: codes are not passed on", REPORTS, "Reports._send", "self._plain_codes()", "[]"),
+        ("batch: a seal for each job", SEALER, "Sealer._extends_batch", "change <= last", "False"),
     )
 )

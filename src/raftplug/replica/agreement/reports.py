@@ -41,6 +41,7 @@ class Report(NamedTuple):
         available: the index of the newest proven state of which it has a snapshot, or can make one.
         wanted: asks the receiver for a snapshot at this index or later; 0 does not.
         offer: the fields of its snapshot, if that is proven.
+        codes: each item of `Reports.codes`, as a list of three.
     """
 
     number: int
@@ -60,24 +61,29 @@ class Report(NamedTuple):
     available: int
     wanted: int
     offer: list[Any]
+    codes: list[Any]
 
     @classmethod
     def decode(cls, body: bytes) -> Report:
         """Read a body, or raise MalformedMessage.  Further fields are ignored."""
         fields = codec.decode(body)
-        kinds = [int, int, bytes, bool, bool, bool, int, bool, bool, bool, list, int, int, list, int, int, list]
+        kinds = [int, int, bytes, bool, bool, bool, int, bool, bool, bool, list, int, int, list, int, int, list, list]
         if type(fields) is list and _are(fields[: len(kinds)], kinds):
             report = cls(*fields[: len(kinds)])
             if report.offer:
                 snapshot_transfer.from_fields(report.offer)
             lists = (report.divergence, [int, bytes, bytes, str, bool]), (report.shown, [int] * len(Sums._fields))
-            if all(not values or _are(values, types) for values, types in lists):
+            if all(not values or _are(values, types) for values, types in lists) and all(map(_is_code, report.codes)):
                 return report
         raise MalformedMessage("a malformed report")
 
 
 def _are(values: list[Any], kinds: list[Any]) -> bool:
     return [*map(type, values)] == kinds and all(-1 <= each < LIMIT for each in values if type(each) is int)
+
+
+def _is_code(item: Any) -> bool:
+    return type(item) is list and _are(item[1:], [int, bytes]) and type(item[0]) in (int, str)
 
 
 class Heard(NamedTuple):
@@ -97,6 +103,8 @@ class Reports:
         heard: the last report of each member.
         number: that of this replica's last one.
         answered: the number of the last question that each member has answered.
+        codes: the last known code of each other member, after a logical time that is at least the commit index at which
+            it reported.  Members pass them on and keep the latest, so two leaders do not yield to each other.
     """
 
     def __init__(
@@ -104,6 +112,7 @@ class Reports:
     ) -> None:
         self.heard: dict[Id, Heard] = {}
         self.answered: dict[Id, int] = {}
+        self.codes: dict[Id, tuple[int, bytes]] = {}
         self.number = 0
         self._context, self._raft, self._verifier = context, context.raft, verifier
         self._store, self._compaction, self._divergences = store, compaction, divergences
@@ -133,6 +142,7 @@ class Reports:
             del self.heard[id], self.answered[id]
         self.heard[source] = Heard(report, nonce, directory_id, raft.term, raft.now)
         self.answered[source] = report.answers if 0 < report.answers <= self.number else self.answered.get(source, 0)
+        self._learn_codes(source, report, others)
         if not report.divergence:
             self._divergences.known.pop(source, None)
         elif raft.role == LEADER:
@@ -141,6 +151,15 @@ class Reports:
             self._compaction.want(report.wanted)
         if not report.answers:
             self._send(source, report.number, 0)
+
+    def _learn_codes(self, source: Id, report: Report, others: list[Id]) -> None:
+        time, code = self.codes.get(source, (0, report.code))
+        told = source, max(self._raft.commit, min(time + (code != report.code), LIMIT - 1)), report.code
+        known = sorted([*self._plain_codes(), *report.codes], key=lambda each: each[1:])
+        self.codes = {id: (time, code) for id, time, code in (*known, told) if id in others}
+
+    def _plain_codes(self) -> list[Any]:
+        return [[id, *each] for id, each in self.codes.items()]
 
     def _send(self, target: Id, answers: int, wanted: int) -> None:
         verifier, standing, own = self._verifier, self._context.standing, self._divergences.own
@@ -167,5 +186,6 @@ class Reports:
             available=proven if can_save else 0 if snapshot is None else snapshot.index,
             wanted=wanted,
             offer=[] if snapshot is None else [*snapshot_transfer.fields_of(snapshot)],
+            codes=self._plain_codes(),
         )
         self._context.send(target, REPORT, codec.encode([*report]))

@@ -70,6 +70,7 @@ class Sealer:
         self._paused_at: int | None = None  # Since when this leader cannot go on.
         self._seal_at = self._look_at = NEVER
         self._looked = 0  # `Trail.changed` at the last look for a pause.
+        self._batch = 0, 0  # The index and the time up to which further jobs share the next seal.
 
     def start(self) -> None:
         """The stored state is loaded."""
@@ -89,6 +90,7 @@ class Sealer:
     def turn(self, now: int) -> None:
         """Do what is due, after `Verifier.update` and before any other entry of a new leader."""
         raft, verifier = self._raft, self._verifier
+        verifier.continues_at = self._trail.last if self._extends_batch(now) else 0
         self.due, self._trail.alarm, verifier.executes_in = NEVER, NEVER, 0
         if raft.role != LEADER:
             self.is_blocked = False
@@ -146,6 +148,8 @@ class Sealer:
             self._get_help(now, self._healing.is_stranded, lambda each: each.proven > verifier.proven())
         elif seals.pending:
             self.due = now + self._heartbeat_us
+        elif verifier.continues_at:
+            self.due, verifier.executes_in = self._heartbeat_after(now), self._term
         elif trail.changed > trail.verified and trail.changed >= seals.waived:
             self._seal(now)
         elif verifier.is_reserved(change := verifier.next_change()):
@@ -182,6 +186,19 @@ class Sealer:
         return (now // self._heartbeat_us + count) * self._heartbeat_us
 
     # -- sealing -----------------------------------------------------------------------------------------------------
+
+    def _extends_batch(self, now: int) -> bool:
+        """Batch: whether another job precedes the seal.  With a commit after each job, a backlog might never shrink."""
+        raft, trail, verifier = self._raft, self._trail, self._verifier
+        if verifier.executes_in != raft.term or verifier.is_proven or trail.compared > trail.verified:
+            return False
+        if trail.changed == trail.verified or any(map(self._context.standing.has, (Status.HELD, Status.STOPPING))):
+            return False
+        if not verifier.continues_at:
+            self._batch = raft.applicable(), now + self._heartbeat_us
+        (last, until), change = self._batch, verifier.next_change()
+        has_time = now < until or trail.last == verifier.continues_at  # That job may be running already.
+        return change <= last and not verifier.is_reserved(change) and has_time
 
     def _seal(self, now: int) -> None:
         trail, verifier = self._trail, self._verifier
@@ -220,7 +237,8 @@ class Sealer:
     def _other_majority(self, now: int, reports: dict[Id, Report]) -> tuple[bytes, bool] | None:
         """The code of most voters, and whether they are wary, unless this leader is one of them or has waited in vain.
 
-        Of two halves, that with the newer code counts.
+        Of two halves, that with the newer code counts.  A voter that is away counts for the last code that it is known
+        to have run, if a present one runs that too.
         """
         if not reports or (
             self._paused_at is not None and now >= self._paused_at + _YIELD_TIMEOUTS * self._election_us
@@ -228,8 +246,10 @@ class Sealer:
             return None
         configuration, verifier = self._raft.configuration, self._verifier
         voters = [id for id in configuration.voters if configuration.may_lead(id)]
-        able = [reports[id] for id in voters if id in reports and not self._context.node.is_lost(id)]
-        for (code, is_wary), count in Counter((r.code, r.is_wary) for r in able if not r.is_stranded).items():
+        able = {id: reports[id] for id in voters if id in reports and not self._context.node.is_lost(id)}
+        away = [code for id, (_, code) in self._reports.codes.items() if id in voters and id not in able]
+        for (code, is_wary), here in Counter((r.code, r.is_wary) for r in able.values() if not r.is_stranded).items():
+            count = here + (code != verifier.code.id) * away.count(code)
             is_newer = code != verifier.code.id == self._seals.grant.code.id
             if 2 * count + is_newer > len(voters) and (code != verifier.code.id or is_wary > bool(verifier.wary_until)):
                 return code, is_wary

@@ -45,6 +45,7 @@ class Verifier:
         on_proven: called when the state may be shown again.
         needed: the code whose outcomes this replica has failed to reproduce; None unless it differs.
         executes_in: the term in which this replica, as the leader, may execute entries that have no seal.
+        continues_at: the applied index at which it may do so before the last ones are sealed; else 0.
         wary_until: when it trusts grants again, after equal code gave it another state; µs, or 0.
         is_unordered: whether equal code gave it the items of a result in another order.
         variation: says where equal code gave it other results, but no other state.
@@ -67,7 +68,7 @@ class Verifier:
         self.on_proven: Callable[[], None] = lambda: None
         self.is_proven = True
         self.needed: Code | None = None
-        self.executes_in = self.wary_until = 0
+        self.executes_in = self.continues_at = self.wary_until = 0
         self.is_unordered = False
         self.variation: str | None = None
         self._context, self._raft, self._standing = context, context.raft, context.standing
@@ -298,8 +299,8 @@ class Verifier:
             return change - 1
         if trail.is_granted:
             return NEVER
-        is_sealed = trail.changed == trail.verified or trail.changed < seals.waived
-        if raft.role != LEADER or self.executes_in != raft.term or not is_sealed or self.is_reserved(change):
+        may_go_on = trail.changed == trail.verified or trail.changed < seals.waived or trail.last == self.continues_at
+        if raft.role != LEADER or self.executes_in != raft.term or not may_go_on or self.is_reserved(change):
             return change - 1
         is_before = grant.code.id != self.code.id and change < grant.end and grant.start < grant.end
         return max(grant.start, self._applier.on_disk) if is_before else NEVER
