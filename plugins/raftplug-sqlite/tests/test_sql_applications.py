@@ -283,7 +283,7 @@ def test_the_dialect_works_with_asyncio(three, open_one):
 def test_a_group_with_the_rules_of_0_2_0_serves_the_driver():
     def make(directory, node_id):
         machine = Machine(directory, node_id, {})
-        machine.version -= 1
+        machine.version = machine.version // 100 * 100 + 1
         return machine
 
     with ThreeNodes(make) as old, closing(connect(old.client, isolation_level="SNAPSHOT")) as db:

@@ -23,11 +23,13 @@ from django.contrib.auth.models import Group, User
 from django.core.management import call_command
 from django.db import IntegrityError, connection, transaction
 from django.test import Client
+from django.utils import timezone
 
 call_command("migrate", verbosity=0)
 browser = Client(headers={"host": "localhost"})
 browser.force_login(User.objects.create_superuser("root", last_name="0"))
 assert browser.post("/admin/auth/group/add/", {"name": "admin"}).status_code == 302
+assert User.objects.filter(date_joined__date__lte=timezone.localdate(), username__iregex="^RO").order_by("?").first()
 
 with transaction.atomic():
     Group.objects.create(name="kept")

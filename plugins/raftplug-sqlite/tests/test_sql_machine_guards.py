@@ -72,7 +72,7 @@ class Replica:
         return self.apply("stage", ticket=ticket, data=data) or self.apply("replace", ticket=ticket)
 
 
-@pytest.fixture(params=[1, Machine.version], ids=["revision 1", "revision 2"])
+@pytest.fixture(params=[1, Machine.version], ids=["revision 1", "newest revision"])
 def make(tmp_path, monkeypatch, request):
     monkeypatch.chdir(tmp_path)
     made = []

@@ -408,6 +408,19 @@ class Database(_Calls):
     begin, commit, rollback = sync(_Calls._begin), sync(_Calls._commit), sync(_Calls._rollback)
     discard, export, load = sync(_Calls._discard), sync(_Calls._export), sync(_Calls._load)
 
+    def install_functions(self, library: str, version: int) -> None:
+        """Make the group use this version of a plugin's SQL functions.  Every member must answer that it has it."""
+        if not isinstance(client := self._target, Client):
+            raise sqlite3.ProgrammingError("install_functions needs a Database on a Client")
+        members, fields = client.members(self.timeout), {"library": library, "version": version}
+        for id in sorted({id for ids in members.values() for id in ids} - set(members["witnesses"]), key=str):
+            checked(client.read({"op": "library", **fields}, self.timeout, at=id))
+        self.begin()
+        try:
+            checked(client.propose({"op": "install", "ticket": self._ticket, **fields}, self.timeout))
+        finally:
+            self.abandon()
+
 
 class AsyncDatabase(_Calls):
     """`Database` for asyncio."""

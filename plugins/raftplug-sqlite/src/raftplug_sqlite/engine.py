@@ -1,6 +1,6 @@
 """An SQLite connection for users' statements: bounded, confined to its file, with given time and randomness.
 
-Logged statements keep their meaning, so the rules have a *revision*: 1 is that of release 0.2.0.
+Logged statements keep their meaning, so the rules have a *revision*: 1 is that of release 0.2.0, 2 of 0.3.0.
 """
 
 from collections import Counter
@@ -18,13 +18,14 @@ from raftplug.errors import LocalFailure
 from raftplug_sqlite import dates, failures, memory, stacks, texts
 from raftplug_sqlite.files import Host
 from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
+from raftplug_sqlite.libraries import Function
 from raftplug_sqlite.permissions import Mode, alters
 from raftplug_sqlite.results import NotReadOnly, Refused, Result, failure, nothing
 from raftplug_sqlite.syntax import CHANGING, verb_of
 
 Collect = Callable[[Iterable[Any], Result], None]
 
-REVISION = 2
+REVISION = 3
 MAX_ROW_BYTES = 2 << 20
 MAX_RESULT_BYTES = 4 << 20
 MAX_STEPS = 2_000_000_000
@@ -91,7 +92,9 @@ class Engine:
     weight: the characters of the schema that a statement may expand: see `stacks`.
     """
 
-    def __init__(self, path: Path, revision: int = REVISION, *, writes: bool = True) -> None:
+    def __init__(
+        self, path: Path, revision: int = REVISION, *, writes: bool = True, installed: Sequence[Function] = ()
+    ) -> None:
         self.path, self.revision, self.host = path, revision, Host()
         self.steps = self.room = self.digest = self.virtual = self.weight = self._preparing = self._runs = 0
         self.altered = self.starved = self._exhausted = False
@@ -112,11 +115,13 @@ class Engine:
         db.set_busy_timeout(10_000)
         db.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
         db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # No plan depends on the parameters of an earlier run.
-        db.drop_modules(_MODULES[revision])
+        db.drop_modules(_MODULES[min(revision, 2)])
         self._limit_values(MAX_ROW_BYTES)
         db.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 1000)
         db.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, MAX_ARGUMENTS)
         self.functions = Functions(db, self.host.name, revision, self._spend)
+        if revision > 2:
+            self.functions.extend(installed, self._charge)
         if writes:
             db.preupdate_hook(self._changed)
         db.authorizer = self._authorize
@@ -126,6 +131,13 @@ class Engine:
 
     def _spend(self, steps: int) -> None:
         self.steps -= steps
+
+    def _charge(self, steps: int) -> None:
+        """Spend steps, and stop the statement at once if none are left."""
+        if self._mode is not _OWN:
+            self.steps -= steps
+            if self.steps < 0 or self.given_up():
+                raise apsw.InterruptError
 
     def _changed(self, change: Any) -> None:
         rowid = change.rowid_new

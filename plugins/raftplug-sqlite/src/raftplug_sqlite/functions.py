@@ -12,7 +12,8 @@ from typing import Any, Final
 
 import apsw
 
-from raftplug_sqlite import dates
+from raftplug_sqlite import dates, libraries, regexp
+from raftplug_sqlite.django.functions import FUNCTIONS
 from raftplug_sqlite.results import unsupported
 
 MAX_ROWID: Final = 2**63 - 1
@@ -78,6 +79,12 @@ class Functions:
                 define(name, partial(unsupported, f"{name}()"), count)
         if revision == 1:
             self._replace(product(dates.FIRST_MODIFIER, range(MAX_ARGUMENTS + 1)))
+
+    def extend(self, installed: Iterable[libraries.Function], charge: libraries.Charge) -> None:
+        """Define the functions that SQLite lacks: REGEXP, Django's, and those of plugins."""
+        self._db.create_scalar_function("rand", lambda *_: (int.from_bytes(self._random(8)) >> 11) / 2**53, 0)
+        for each in (libraries.Function("regexp", 2, partial(regexp.matches, charge)), *FUNCTIONS, *installed):
+            libraries.define(self._db, each, charge)
 
     @cached_property
     def _builtins(self) -> apsw.Connection:

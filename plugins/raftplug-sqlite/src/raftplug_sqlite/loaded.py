@@ -1,6 +1,6 @@
 """A user's SQLite file, before it becomes the database."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -12,6 +12,7 @@ from raftplug_sqlite import failures, memory, stacks
 from raftplug_sqlite.engine import MAX_ROW_BYTES, MAX_STEPS, Engine
 from raftplug_sqlite.files import new_path, remove
 from raftplug_sqlite.functions import MAX_ROWID
+from raftplug_sqlite.libraries import Function
 from raftplug_sqlite.permissions import Mode
 from raftplug_sqlite.texts import quoted
 
@@ -28,11 +29,11 @@ def written(directory: Path, pieces: Iterable[bytes]) -> Path:
     return path
 
 
-def fault_of(path: Path, revision: int) -> str | None:
+def fault_of(path: Path, revision: int, installed: Sequence[Function] = ()) -> str | None:
     """Why a user's file cannot become the database."""
     strikes = 0
     while strikes < 2:
-        engine = Engine(path, revision)
+        engine = Engine(path, revision, installed=installed)
         try:
             fault = stacks.call(stacks.weight_of_schema(engine.db), partial(_fault_in, engine))
             if not engine.starved:

@@ -21,7 +21,7 @@ from raftplug import ApplyContext, Backlog, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
-from raftplug_sqlite import kept_views, operations, wal
+from raftplug_sqlite import kept_views, libraries, operations, wal
 from raftplug_sqlite.engine import REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
 from raftplug_sqlite.loaded import fault_of, written
@@ -60,6 +60,8 @@ class Machine:
         for file in directory.glob("state-*"):
             file.unlink()
         self._revision = 1
+        self._libraries: dict[str, int] = {}  # The versions that the log has installed.
+        self._installed: list[libraries.Function] = []
         self._readers = Readers(directory, node_id)
         self._readers.views.adopt(kept_views.load(directory, self._readers.pool))
         self._writer = Writer(new_path(directory), 0, REVISION, self._before_change)
@@ -152,6 +154,7 @@ class Machine:
         if not has_room(self._directory, needed):
             return False
         self._readers.close()  # Their connections would keep the space of the old file.
+        self._use({})
         try:
             self._switch(new_path(self._directory), 0)
         except apsw.Error as error:
@@ -202,6 +205,8 @@ class Machine:
             result = self._writer.end(True)
         elif op == "replace":
             result = self._replace()
+        elif op == "install":
+            result = self._install(fields["library"], fields["version"])
         elif op == "stage":
             self._staged = self._staged or Spool(self._directory)
             self._staged.append(fields["data"])
@@ -256,15 +261,31 @@ class Machine:
         if self._staged is None or self._staged.read(0, 16) != b"SQLite format 3\0":
             return failure("NotADBError", "the file is not an SQLite database")
         path = written(self._directory, self._staged.pieces())
-        if fault := fault_of(path, self._revision):
+        if fault := fault_of(path, self._revision, self._installed):
             remove(path)
             return failure("NotADBError", f"the file cannot be loaded: {fault}")
         self._before_change(self._writer.path)
         self._switch(path, crc32(self._staged.read(0, 100)))
         return {}
 
+    def _install(self, library: str, version: int) -> Result:
+        versions, writer = self._libraries | {library: version}, self._writer
+        writer.install(self._installed, self._revision)  # Its connection may be of an earlier revision.
+        known = {name.lower() for name, *_ in writer.engine.rows("PRAGMA function_list")}
+        if fault := libraries.conflict(self._installed, libraries.load(versions), known):
+            return failure("Refused", f"version {version} of {library!r} cannot be installed: {fault}")
+        self._before_change(writer.path)
+        self._use(versions)
+        writer.install(self._installed, self._revision)
+        self._readers.pool.renew(writer.path)
+        return {}
+
+    def _use(self, versions: dict[str, int]) -> None:
+        self._installed = self._readers.pool.installed = libraries.load(versions)
+        self._libraries = versions
+
     def _switch(self, path: Path, digest: int) -> None:
-        old, self._writer = self._writer, Writer(path, digest, REVISION, self._before_change)
+        old, self._writer = self._writer, Writer(path, digest, REVISION, self._before_change, self._installed)
         self._readers.pool.follow(path)
         old.close()
 
@@ -304,6 +325,12 @@ class Machine:
             return self._readers.export(lambda: self._writer.path)
         if op == "view":  # The log is quick now, and gives one that all replicas keep.
             return self._readers.open_view(lambda: self._writer.path) if fields["always"] else {"ticket": 0}
+        if op == "library":
+            try:
+                libraries.load({fields["library"]: fields["version"]})
+            except LocalFailure as error:
+                return failure("Refused", f"node {self._node_id}: {error}")
+            return {}
         if op == "transactions":
             return [self._turns.described(id) for id in self._turns.tickets]
         ticket = fields["ticket"]
@@ -365,7 +392,7 @@ class Machine:
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         tickets = [[id, *astuple(ticket)] for id, ticket in self._turns.tickets.items()]
-        records: Iterable[Any] = [[self._writer.digest, self._turns.since, tickets]]
+        records: Iterable[Any] = [[self._writer.digest, self._turns.since, tickets, *self._libraries.items()]]
         for spool in (self._lost or self._writer.journal, self._staged):
             records = chain(records, spool.pieces() if spool else (), [None])
         copy, layout = Copy(self._writer.path), self._revision
@@ -389,7 +416,8 @@ class Machine:
 
     def _load(self, pieces: Iterable[bytes]) -> None:
         self._revision, records = read_stream(pieces, "sqlite", newest=REVISION)
-        digest, since, tickets = next(records)
+        digest, since, tickets, *versions = next(records)
+        self._use(dict(versions))
         journal, staged = Spool(self._directory), Spool(self._directory)
         for spool in (journal, staged):
             for piece in takewhile(bool, records):

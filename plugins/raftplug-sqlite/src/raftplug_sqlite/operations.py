@@ -67,7 +67,8 @@ _SECOND = {
     },
     "begin": {**_FIRST["begin"], "view": _NO, "owner": optional(_owner, "")},
 }
-_OPS = {1: Ops(_FIRST), 2: Ops(_SECOND)}
+_LIBRARY: dict[str, Any] = {"library": _owner, "version": whole}
+_OPS = {1: Ops(_FIRST), 2: Ops(_SECOND), 3: Ops({**_SECOND, "install": {"ticket": whole, **_LIBRARY}})}
 QUERIES = Ops(
     {
         "query": {
@@ -84,6 +85,7 @@ QUERIES = Ops(
         "discard": {"cursor": of_type(str)},
         "current": {"ticket": whole},
         "transactions": {},
+        "library": _LIBRARY,
     }
 )
 

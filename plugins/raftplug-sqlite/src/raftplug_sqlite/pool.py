@@ -13,6 +13,7 @@ import apsw
 
 from raftplug_sqlite.engine import Engine
 from raftplug_sqlite.files import opened
+from raftplug_sqlite.libraries import Function
 
 _MOST_IDLE: Final = 12
 
@@ -22,6 +23,7 @@ class Pool:
 
     def __init__(self) -> None:
         self._mutex = threading.RLock()  # A finalizer returns connections.
+        self.installed: list[Function] = []  # For new connections.
         self._idle: list[Engine] = []
         self._path: Path | None = None
         self._fresh: WeakSet[Engine] = WeakSet()  # Those that have the present statistics.
@@ -34,7 +36,7 @@ class Pool:
         with self._mutex:
             fresh = self._fresh
             idle = self._idle.pop() if self._idle and path == self._path else None
-        engine = idle or Engine(path, writes=False)
+        engine = idle or Engine(path, writes=False, installed=self.installed)
         try:
             engine.control("BEGIN")
             engine.study_schema()

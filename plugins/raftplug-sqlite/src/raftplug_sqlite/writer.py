@@ -16,6 +16,7 @@ from raftplug.kit.state import unpacked
 from raftplug_sqlite import memory, stacks
 from raftplug_sqlite.engine import STRIDE, Budget, Engine
 from raftplug_sqlite.files import Spool, new_path, remove
+from raftplug_sqlite.libraries import Function
 from raftplug_sqlite.permissions import Mode
 from raftplug_sqlite.results import Result, failure, last_after, nothing
 from raftplug_sqlite.syntax import is_vacuum
@@ -49,6 +50,7 @@ class Call(NamedTuple):
 class Writer:
     """Args:
     before_change: called with the file's path before its committed state changes.
+    installed: the functions of plugins.
 
     Attributes:
     journal: the calls of the open transaction, which rebuild it from the committed pages; None without one.
@@ -56,13 +58,21 @@ class Writer:
     size: bytes of the committed pages that are in use.  Any thread may read it.
     """
 
-    def __init__(self, path: Path, digest: int, revision: int, before_change: Callable[[Path], None]) -> None:
+    def __init__(
+        self,
+        path: Path,
+        digest: int,
+        revision: int,
+        before_change: Callable[[Path], None],
+        installed: Sequence[Function] = (),
+    ) -> None:
+        self._installed = installed
         self.path, self.digest, self._before_change = path, digest, before_change
         self.journal: Spool | None = None
         self._open(revision)
 
     def _open(self, revision: int) -> None:
-        engine = self.engine = Engine(self.path, revision)
+        engine = self.engine = Engine(self.path, revision, installed=self._installed)
         # Raft's log and snapshot are the durable copy; this file is rebuilt at each start.
         for setting in ("synchronous=OFF", "journal_mode=WAL", "cache_size=-16000", "journal_size_limit=67108864"):
             engine.control(f"PRAGMA {setting}")
@@ -81,6 +91,11 @@ class Writer:
         self._open(revision or old.revision)
         self.engine.allow(*old.budget())
         old.close()
+
+    def install(self, installed: Sequence[Function], revision: int) -> None:
+        """Continue with these functions of plugins, without the open transaction."""
+        self._installed, self.journal = installed, None
+        self._reopen(revision)
 
     def _measure(self) -> None:
         control = self.engine.control

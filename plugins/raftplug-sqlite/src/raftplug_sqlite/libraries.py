@@ -1,0 +1,94 @@
+"""SQL functions in Python, and the versioned libraries in which plugins supply them."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from importlib.metadata import entry_points
+from typing import Any, Final
+
+import apsw
+
+from raftplug.errors import LocalFailure
+
+ENTRY_POINTS: Final = "raftplug_sqlite.functions"
+Charge = Callable[[int], None]
+_CALL_STEPS: Final = 20
+
+
+@dataclass(frozen=True)
+class Function:
+    """An SQL function whose result depends only on its arguments.
+
+    Args:
+        name: the name in SQL.
+        arguments: the number of arguments, or -1 for any.
+        call: takes and returns None, int, float, str or bytes.  An exception fails the statement.
+        aggregate: if True, `call()` returns an object with the methods `step(*arguments)` and `final()`.
+    """
+
+    name: str
+    arguments: int
+    call: Callable[..., Any]
+    aggregate: bool = False
+
+    def __post_init__(self) -> None:
+        if not (self.name.isascii() and self.name.isidentifier() and len(self.name) < 256):
+            raise ValueError(f"invalid function name {self.name!r}")
+        if type(self.arguments) is not int or not -1 <= self.arguments < 128:
+            raise ValueError(f"{self.name}: arguments must be from -1 to 127")
+
+
+def load(versions: Mapping[str, int]) -> list[Function]:
+    """Return the functions of these libraries.  Raises LocalFailure if this process lacks one."""
+    found: list[Function] = []
+    for name, version in versions.items():
+        try:
+            found += (Function(**vars(each)) for each in entry_points(group=ENTRY_POINTS)[name].load()[version])
+        except Exception as error:
+            raise LocalFailure(
+                f"version {version} of the SQL function library {name!r} cannot be loaded ({error!r}): "
+                "install its package on this node, and restart it"
+            ) from None
+    return found
+
+
+def conflict(before: Sequence[Function], after: Sequence[Function], known: set[str]) -> str | None:
+    """Why a group cannot change its functions in this way.  `known` has the names of all that it can call now."""
+    old, new = ([(each.name.lower(), each.arguments, each.aggregate) for each in side] for side in (before, after))
+    if lost := set(old) - set(new):
+        return f"it lacks {min(lost)[0]}(), which the schema may use"
+    reserved, signatures = known - {each[0] for each in old}, [each[:2] for each in new]
+    taken = (name for name, count in signatures if name in reserved or signatures.count((name, count)) > 1)
+    return next((f"{name}() exists already" for name in taken), None)
+
+
+def define(db: apsw.Connection, function: Function, charge: Charge) -> None:
+    guarded = partial(_guarded, function.name, charge)
+
+    def start() -> Any:
+        state = guarded(function.call)
+        return state, partial(guarded, lambda it, *row: it.step(*row)), partial(guarded, lambda it: it.final())
+
+    if function.aggregate:
+        db.create_aggregate_function(function.name, start, function.arguments)
+    else:
+        db.create_scalar_function(
+            function.name, partial(guarded, function.call), function.arguments, deterministic=True
+        )
+
+
+def _guarded(name: str, charge: Charge, call: Callable[..., Any], *arguments: Any) -> Any:
+    try:
+        result = call(*arguments)
+    except (apsw.Error, MemoryError, OSError, RecursionError):  # `failures` decides whether the node is at fault.
+        raise
+    except ImportError as error:
+        raise OSError(f"{name}(): {error}") from error
+    except Exception:  # Its text may differ between versions of Python, and a result must not.
+        raise apsw.SQLError(f"invalid arguments to function {name}()") from None
+    size = 0
+    for each in (result, *arguments):
+        if type(each) is str or type(each) is bytes:
+            size += len(each)
+    charge(_CALL_STEPS + size // 8)
+    return result
