@@ -1,0 +1,126 @@
+"""Functions in Python give every replica the same results, at a bounded cost."""
+
+import random
+import re
+import sqlite3
+import sys
+from contextlib import ExitStack, closing
+
+import pytest
+from raftplug_sqlite import connect, libraries, regexp
+from raftplug_sqlite.client import Database
+from raftplug_sqlite.machine import Machine
+from test_sql_machine_guards import Replica
+
+from raftplug.errors import LocalFailure
+from raftplug.testing import ThreeNodes
+from support.pages import DOCS
+
+
+@pytest.fixture
+def make(tmp_path):
+    def make(version=Machine.version):
+        replica = Replica(tmp_path, version)
+        stack.callback(replica.machine.close)
+        return replica
+
+    with ExitStack() as stack:
+        yield make
+
+
+@pytest.fixture
+def versions(tmp_path, monkeypatch):
+    """Installs the manual's plugin."""
+    (tmp_path / "shop_sql.py").write_text(
+        re.search(r"(?s)# shop_sql.py.*?(?=```)", (DOCS / "sqlite.md").read_text())[0]
+    )
+    (info := tmp_path / "shop-1.dist-info").mkdir()
+    (info / "METADATA").write_text("Name: shop\nVersion: 1\n")
+    (info / "entry_points.txt").write_text(f"[{libraries.ENTRY_POINTS}]\nshop = shop_sql:VERSIONS\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    yield __import__("shop_sql").VERSIONS
+    del sys.modules["shop_sql"]
+
+
+def install(db, version):
+    return db.apply("install", ticket=db.begin(), library="shop", version=version).get("message")
+
+
+def test_the_log_decides_which_version_a_statement_calls(make, versions):
+    db, other, insert = make(), make(), "insert into t values(slug('a  b'))"
+    versions[2] = [libraries.Function("slug", 1, str.upper)]
+    assert db.errors(insert) == ["SQLError"] and "error" in db.query("select slug('a')")
+    assert not install(db, 1) and db.errors(insert) == [None]
+    assert not install(db, 2)
+    db(insert, ticket=(ticket := db.begin()))
+    other.machine.load_snapshot(1, 1, list(db.machine.stream_snapshot(1, 1)))
+    for each in (db, other):
+        each.apply("commit", ticket=ticket)
+        assert each.values() == [1, "A  B", "a-b"] and each.query("select slug('a')")["rows"] == [["A"]]
+    assert not db.load("create table t(a)") and db.errors(insert) == [None]
+
+
+def test_a_node_without_the_installed_version_stops(make, versions):
+    install(db := make(), 1)
+    versions[2] = versions.pop(1)
+    for step in (db.reload, lambda: install(make(), 1)):
+        with pytest.raises(LocalFailure, match="version 1 of the SQL function library 'shop'"):
+            step()
+
+
+def test_a_version_neither_drops_a_function_nor_replaces_a_foreign_one(make, versions):
+    versions |= {2: [], 3: [*versions[1], libraries.Function("COUNT", 1, abs)]}
+    install(db := make(), 1)
+    assert "lacks slug()" in install(db, 2) and "count() exists" in install(db, 3) and not install(db, 1)
+
+
+def test_a_library_is_logged_only_if_every_member_has_it(versions):
+    with ThreeNodes("sqlite") as three, closing(connect(three.client, autocommit=True)) as db:
+        with pytest.raises(sqlite3.OperationalError, match="node n1: version 2"):
+            Database(three.client).install_functions("shop", 2)
+        Database(three.client).install_functions("shop", 1)
+        db.executescript(
+            "create table t(a check(a regexp 'b'), b as (slug(a)), c as (md5(a)) stored); create index i on t(slug(a));"
+            "insert into t values('a b'); vacuum"
+        )
+        db.executescript("drop table t;" + "\n".join(db.iterdump()))
+        assert db.execute("select b from t").fetchall() == [("a-b",)]
+
+
+def test_entries_of_release_0_3_0_have_no_functions(make):
+    db = make(Machine.version // 100 * 100 + 2)
+    db.reload()
+    for call in ("md5('a')", "regexp('a', 'a')", "rand()"):
+        assert db(f"insert into t values({call})")[0]["message"].startswith("no such function")
+    with pytest.raises(ValueError, match="op"):
+        install(db, 1)
+
+
+@pytest.mark.parametrize("call", ["cot(a - 1)", "a regexp '('", "var_pop('x')", "a regexp '(?:){999999999}'"])
+def test_a_failed_function_undoes_only_its_statement(make, call):
+    db = make()
+    db("insert into t values(2)", ticket=(ticket := db.begin()))
+    (error,) = db.errors(f"insert into t select 3 union all select {call} from t", ticket=ticket, steps=10**5)
+    if error == "InterruptError":  # As at any limit of steps, SQLite rolls the transaction back.
+        assert db.values() == [1]
+    else:
+        assert error == "SQLError" and db.values(ticket=ticket) == [1, 2]
+
+
+def test_a_pattern_that_makes_re_backtrack_takes_few_steps(make):
+    assert make().query("select repeat('a', 100) || '!' regexp '^(a+)+$'")["rows"] == [[0]]
+
+
+def test_regexp_agrees_with_re():
+    chance = random.Random(1)
+    atoms = ["a", "b", "A", ".", "[^a]", r"\w", r"\b", "^", "$", "", "(?<=a)", "(?<!b|A)", r"\1", "(?!)"]
+    forms = ["@@", "@@", "(?:@|@)", "(@)", "(?:@)*", "(?:@)+?", "(?:@)?", "(?:@){2,3}", "(?=@)", "(?!@)", "(?i:@)"]
+
+    def pattern(depth):
+        return re.sub("@", lambda _: pattern(depth - 1), chance.choice(forms if depth else atoms))
+
+    for _ in range(1500):
+        source = chance.choice(["()", "(?i)(a|b)", "(?ms)(.+)", "(?a)(b)?", "^(a*)"]) + pattern(chance.randrange(5))
+        for size in range(7):
+            text = "".join(chance.choices("aabA é\n", k=size))
+            assert regexp.matches(int, source, text) == bool(re.search(source, text)), (source, text)
