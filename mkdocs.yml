@@ -12,6 +12,7 @@ theme:
 hooks: [docs/site_hooks.py]
 exclude_docs: |
   *.py
+  *.dot
   *.inc
   *.toml
   __pycache__/
@@ -28,6 +29,7 @@ plugins:
 nav:
   - Overview: index.md
   - Tutorial: tutorial.md
+  - Architecture: architecture.md
   - Replicated classes: replicated.md
   - One object per key: objects.md
   - Retries and side effects: side-effects.md
