@@ -7,11 +7,15 @@ import socket
 import urllib.error
 import urllib.request
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 import grpc
 import pytest
 from aetcd import rpc
 from etcd_nodes import Stubs, nodes
+from raftplug_grpc.calls import Calls
+from raftplug_kv.errors import InvalidRequest
+from raftplug_kv.etcd import Limits
 
 from support.waiting import wait_until
 
@@ -175,3 +179,13 @@ def test_without_a_quorum_only_watches_that_require_a_leader_end():
             cluster.start("n2")
             cluster.leader()
             assert put(etcd, b"a") == next(patient).events[0].kv.mod_revision
+
+
+def test_a_txn_beyond_the_limit_is_not_converted():
+    large = {"success": [{"request_put": {"key": b"k"}}] * 128}
+    service = SimpleNamespace(_backend=SimpleNamespace(limits=Limits()), _ask=lambda *_: asked.append(1))
+    asked = []
+    Calls._txn(service, None, rpc.TxnRequest(**large))
+    with pytest.raises(InvalidRequest, match="too many operations"):
+        Calls._txn(service, None, rpc.TxnRequest(failure=[{"request_txn": large}]))
+    assert asked == [1]

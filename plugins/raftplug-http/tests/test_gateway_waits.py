@@ -1,5 +1,6 @@
 """The gateway's locks, elections, and streams with several requests."""
 
+import asyncio
 import json
 from contextlib import closing
 from http.client import HTTPConnection
@@ -7,6 +8,8 @@ from urllib.request import urlopen
 
 import pytest
 from etcd_oracle import b64
+from raftplug_http.answers import data_of
+from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.etcd.watches import Watches
 from served import ask, served
 
@@ -69,3 +72,10 @@ def test_a_body_may_have_several_watches_and_idle_ones_get_progress(url, monkeyp
         results = [json.loads(stream.readline())["result"] for _ in range(4)]
     assert [each["watch_id"] for each in results] == ["7", "8", "8", "8"]
     assert results[3].keys() == {"header", "watch_id"} and results[3]["header"]["revision"] == revision
+
+
+@pytest.mark.parametrize("parts", [[], [b'{"key": "YQ=="}']])
+def test_a_body_that_is_cut_off_is_no_request(parts):
+    messages = iter([*({"body": each, "more_body": True} for each in parts), {"type": "http.disconnect"}])
+    with pytest.raises(InvalidRequest, match="before the end"):
+        asyncio.run(data_of(lambda: asyncio.sleep(0, next(messages))))

@@ -21,6 +21,7 @@ from raftplug_kv.etcd import (
     Watches,
     has_pages,
     limits_of,
+    operations_left,
     read,
     read_watch,
     small_answer,
@@ -50,6 +51,13 @@ def _nested(value: Any) -> Any:
     if hasattr(value, "ListFields"):
         return plain(value)
     return [each if type(each) in _SCALARS else plain(each) for each in value]
+
+
+def _check_size(txn: Any, most: int) -> None:
+    left = operations_left(most, txn.compare, txn.success, txn.failure)
+    for each in (*txn.success, *txn.failure):
+        if each.HasField("request_txn"):
+            _check_size(each.request_txn, left)
 
 
 def _awaited(work: Callable[[Any], Awaitable[Any]]) -> Callable[[Call, Any], None]:
@@ -90,7 +98,7 @@ class Calls:
             "Range": (Right.READ, self._range),
             "Put": (Right.WRITE, partial(self._ask, "put")),
             "DeleteRange": (Right.WRITE, partial(self._ask, "delete_range")),
-            "Txn": (Right.WRITE, partial(self._ask, "txn")),
+            "Txn": (Right.WRITE, self._txn),
             "Compact": (Right.WRITE, partial(self._ask, "compact")),
             "Watch": (Right.READ, _streamed(self._watch)),
             "LeaseGrant": (Right.WRITE, partial(self._ask, "lease_grant")),
@@ -144,6 +152,10 @@ class Calls:
     def _ask(self, op: str, call: Call, message: Any) -> None:
         request = read(op, plain(message))
         self._backend.submit(op, request, partial(self._answer, request, call), size=message.ByteSize())
+
+    def _txn(self, call: Call, message: Any) -> None:
+        _check_size(message, self._backend.limits.txn_ops)
+        self._ask("txn", call, message)
 
     def _range(self, call: Call, message: Any) -> None:
         backend, request = self._backend, read("range", plain(message))

@@ -407,6 +407,8 @@ class Connection(asyncio.Protocol):
         if not id:
             raise Fault(PROTOCOL_ERROR, "PRIORITY belongs to a stream")
         frames.require_size(payload, 5)
+        if int.from_bytes(payload[:4]) & MOST == id:
+            raise Fault(PROTOCOL_ERROR, "a stream cannot depend on itself")
         self._count_idle()
 
     def _on_push(self, flags: int, id: int, payload: bytes) -> None:
@@ -416,6 +418,7 @@ class Connection(asyncio.Protocol):
         """The client opens no more streams, and closes the connection after those that it has."""
         if id:
             raise Fault(PROTOCOL_ERROR, "GOAWAY belongs to the connection")
+        frames.require_size(payload[:8], 8)
         self._count_idle()
 
     def _on_unknown(self, flags: int, id: int, payload: bytes) -> None:

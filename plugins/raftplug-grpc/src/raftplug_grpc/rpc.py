@@ -126,6 +126,7 @@ class Call(Stream):
     _held = _reserved = 0  # The bytes of the messages in the inbox, and those of the budget.
     _reserved_at = 0.0
     _has_started = _has_head = _has_ended = _is_reserving = False
+    _is_postponed = False  # A compressed message has arrived, and there is no room yet for what it holds.
 
     def __init__(
         self, connection: Connection, id: int, headers: Headers, method: Method, traffic: Traffic, socket: Socket | None
@@ -172,15 +173,20 @@ class Call(Stream):
             self._partial += data
             buffer = self._partial
         at = size = 0
-        while at + 5 <= len(buffer):
+        while at + 5 <= len(buffer) and not self._is_postponed:
             is_compressed, size = _PREFIX.unpack_from(buffer, at)
             if size > self._traffic.message_bytes:
                 self._too_large(size)
                 return
             if (end := at + 5 + size) > len(buffer):
                 break
-            message, at, size = bytes(buffer[at + 5 : end]), end, 0
-            if not self._receive(message, is_compressed):
+            if (message := (self._inflated if is_compressed else bytes)(buffer[at + 5 : end])) is None:
+                if self.trailers is not None:
+                    return
+                self._is_postponed = True
+                break
+            at, size = end, 0
+            if not self._receive(message):
                 self._partial = None
                 return
         if at or self._partial is None:
@@ -190,13 +196,14 @@ class Call(Stream):
 
     def _invite(self) -> None:
         """Keep the window open, as far as the messages before are taken."""
-        if self.trailers is not None or self.is_closed:
+        if self.trailers is not None or self.is_closed or self._is_postponed:
             return
         received = len(self._partial or b"")
         size = 5 + _PREFIX.unpack_from(self._partial)[1] if self._partial and received >= 5 else 0
         if size > WINDOW and not (self._reserved or self._is_reserving or self._held):
             self._is_reserving = True
-            self._traffic.reserve(self, size)
+            is_compressed = self._partial and self._partial[0] and self._inbox is None
+            self._traffic.reserve(self, 5 + self._traffic.message_bytes if is_compressed else size)
         room = max(WINDOW, 0 if self._held else self._reserved) - self._held - received
         if room - self.credit >= WINDOW // 4 or self.credit < min(room, max(1, size - received)):
             self.allow(room - self.credit)
@@ -206,6 +213,15 @@ class Call(Stream):
         self._reserved, self._reserved_at, self._is_reserving, self.due = size, time.monotonic(), False, 0.0
         self._traffic.watch(self)
         self._invite()
+        if b"grpc-encoding" in self.headers:
+            asyncio.get_running_loop().call_soon(self._resume)
+
+    def _resume(self) -> None:
+        if self._is_postponed and not self.is_closed:
+            self._is_postponed = False
+            self.on_data(b"")
+            if self.has_request:
+                self.on_end()
 
     def _release(self) -> None:
         if self._reserved or self._is_reserving:
@@ -217,25 +233,43 @@ class Call(Stream):
         self._traffic.budget.turned_away("a request is larger than max_transition_bytes")
         self.fail_with(RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {most})")
 
-    def _receive(self, data: bytes, is_compressed: int) -> bool:
+    def _inflated(self, data: bytes | bytearray) -> bytes | None:
+        """What a compressed message holds; None if that must wait for room, or the call has failed."""
+        if (bits := _WINDOW_BITS.get(self.headers.get(b"grpc-encoding", b""))) is None:
+            self.fail_with(UNIMPLEMENTED, "the only compressions are gzip and deflate")
+            return None
+        if self._held >= WINDOW:
+            return None
+        limit, inflater = self._traffic.message_bytes if self._inbox is None else WINDOW, zlib.decompressobj(bits)
+        room = limit if self._reserved else min(limit, WINDOW)
+        try:
+            message = inflater.decompress(data, room + 1)
+        except zlib.error:
+            message = b""
+        if len(message) > limit:
+            self._too_large(len(message))
+        elif len(message) > room:
+            self._is_reserving = True
+            self._traffic.reserve(self, 5 + limit)
+        elif (data and not inflater.eof) or inflater.unused_data:  # A part of a message may be another valid one.
+            self._invalid()
+        else:
+            return message
+        return None
+
+    def _invalid(self) -> None:
+        self.fail(InvalidRequest(f"the message is not a valid {self.method.request.__name__}"))
+
+    def _receive(self, data: bytes) -> bool:
         """Returns whether more messages are wanted."""
         try:
-            held = 5 + len(data)
-            if is_compressed:
-                if (bits := _WINDOW_BITS.get(self.headers.get(b"grpc-encoding", b""))) is None:
-                    self.fail_with(UNIMPLEMENTED, "the only compressions are gzip and deflate")
-                    return False
-                most = self._traffic.message_bytes if self._inbox is None else WINDOW
-                if len(data := zlib.decompressobj(bits).decompress(data, most + 1)) > most:
-                    self._too_large(len(data))
-                    return False
             message = self.method.request.FromString(data)
-        except (DecodeError, zlib.error):
-            self.fail(InvalidRequest(f"the message is not a valid {self.method.request.__name__}"))
+        except DecodeError:
+            self._invalid()
             return False
         if self._inbox is not None:
             self._inbox.append(message)
-            self._held += held
+            self._held += 5 + len(data)
             _wake(self._changed)
             return True
         self._has_started = True
@@ -246,7 +280,7 @@ class Call(Stream):
         return False
 
     def on_end(self) -> None:
-        if self._partial is not None or not self._has_started:
+        if (self._partial is not None or not self._has_started) and not self._is_postponed:
             self.fail_with(INTERNAL, "the request ends before its message does")
         _wake(self._changed)
 
@@ -258,8 +292,9 @@ class Call(Stream):
                 await self._changed
                 continue
             batch, self._inbox, held, self._held = self._inbox, [], self._held, 0
-            if held >= self._reserved:
+            if held >= self._reserved or self._partial is None:
                 self._release()
+            self._resume()
             self._invite()
             yield batch
 

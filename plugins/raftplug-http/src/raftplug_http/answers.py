@@ -126,9 +126,9 @@ async def data_of(receive: Channel) -> bytes:
     """The body of a request.
 
     Raises:
-        InvalidRequest: it is too large or too slow.
+        InvalidRequest: it is too large, too slow or incomplete.
     """
-    message = await receive()
+    message = _arrived(await receive())
     data: bytes = message.get("body", b"")
     if message.get("more_body"):
         data = await _rest(data, receive)
@@ -164,13 +164,19 @@ def each_decoded(data: bytes) -> list[Any]:
     return values or [{}]
 
 
+def _arrived(message: Any) -> Any:
+    if message.get("type") == "http.disconnect":
+        raise InvalidRequest("the connection was closed before the end of the body")
+    return message
+
+
 async def _rest(first: bytes, receive: Channel) -> bytes:
     """A body whose other parts are on their way; it may end when it is too large."""
     data, message = bytearray(first), {"more_body": True}
     try:
         async with asyncio.timeout(_BODY_S):
             while message.get("more_body") and len(data) <= body_bytes.get():
-                message = await receive()
+                message = _arrived(await receive())
                 data += message.get("body", b"")
     except TimeoutError:
         raise InvalidRequest(f"the body did not arrive within {_BODY_S:.0f} s") from None

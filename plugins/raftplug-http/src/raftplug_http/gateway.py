@@ -135,7 +135,7 @@ class Gateway:
         try:
             query: Any
             body = decoded(data)
-            request = etcd_json.read(op, body)
+            request = etcd_json.read(op, body, txn_ops=self._backend.limits.txn_ops)
             is_stale = op == "range" and body.get("serializable") is True
             if op == "range" and (request.get("range_end") or self._buffers.is_busy()):
                 query, ended = partial(small_answer, request), partial(self._end_range, request, answered)

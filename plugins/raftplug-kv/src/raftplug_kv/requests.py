@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sized
 from typing import Any, Final
 
 from raftplug.kit.ops import Check, Ops, int64, of_type, one_of, optional, short
@@ -86,10 +86,15 @@ def complete(request: Request, most_operations: int = MOST_OPERATIONS) -> Reques
     return fields
 
 
-def _complete_txn(txn: Request, most: int) -> None:
-    count = max(len(txn["compare"]), len(txn["success"]), len(txn["failure"]))
-    if count > most:
+def operations_left(most: int, *lists: Sized) -> int:
+    """Return the limit for a txn within one that has these lists; raise InvalidRequest if they exceed `most`."""
+    if (left := most - max(map(len, lists), default=0)) < 0:
         raise InvalidRequest("etcdserver: too many operations in txn request")
+    return left
+
+
+def _complete_txn(txn: Request, most: int) -> None:
+    left = operations_left(most, txn["compare"], txn["success"], txn["failure"])
     txn["compare"] = [_compare(each) for each in txn["compare"]]
     for name in ("success", "failure"):
         requests = []
@@ -98,7 +103,7 @@ def _complete_txn(txn: Request, most: int) -> None:
                 raise InvalidRequest(f"a txn consists of {', '.join(_IN_TXN)}, not of {short(each)}")
             if each["op"] == "txn":
                 inner = _OPS.fields("txn", each)
-                _complete_txn(inner, most - count)
+                _complete_txn(inner, left)
                 requests.append(inner)
             else:
                 requests.append(complete(each))

@@ -9,6 +9,7 @@ addresses.py    the URLs in the member list
 watches.py      a stream of watches
 fanout.py       one reader of events for the watches that have caught up
 elections.py    locks and elections
+contenders.py   the keys that their callers leave behind
 ranges.py       ranges of any size
 buffers.py      the memory of large answers
 """
@@ -22,6 +23,7 @@ from raftplug_kv.etcd.requests import Json, read, read_watch
 from raftplug_kv.etcd.responses import Responses, code_of, status_of
 from raftplug_kv.etcd.watches import Watches
 from raftplug_kv.machine import QUERIES
+from raftplug_kv.requests import operations_left
 
 __all__ = [
     "OPTIONS",
@@ -43,6 +45,7 @@ __all__ = [
     "has_pages",
     "is_large",
     "limits_of",
+    "operations_left",
     "read",
     "read_watch",
     "settle",

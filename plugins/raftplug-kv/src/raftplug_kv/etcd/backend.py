@@ -26,13 +26,15 @@ from raftplug_kv.etcd.renewals import Renewals
 from raftplug_kv.etcd.requests import Json
 from raftplug_kv.etcd.responses import AuthenticationOff, Responses, Unimplemented
 from raftplug_kv.machine import QUERIES
-from raftplug_kv.requests import MOST_OPERATIONS
+from raftplug_kv.requests import MOST_OPERATIONS, complete
 from raftplug_kv.together import outcome, several
 
 VERSION: Final = "3.6.8"
 """The etcd version that is reported to clients.  kubeadm requires 3.5.24, and etcd 3.7's Go client 3.6."""
 VERSIONS: Final = {"etcdserver": VERSION, "etcdcluster": "3.6.0", "storage": "3.6.0"}
 """The answer to GET /version."""
+_CHECKED: Final = ("put", "delete_range", "txn")
+_PLAIN_PUT: Final = frozenset(("op", "key", "value", "lease"))
 _STATUS_S: Final = 1.0
 _NUMBER: Final = (1 << 63) - 1
 
@@ -62,6 +64,12 @@ class Backend:
 
     def submit(self, op: str, request: Any, ended: Ended, *, size: int = 0, is_stale: bool = False) -> None:
         """Call `ended` with the answer of the state machine, or with an error."""
+        if op in _CHECKED and not (op == "put" and request.get("key") and _PLAIN_PUT.issuperset(request)):
+            try:
+                complete(request, self.limits.txn_ops)
+            except InvalidRequest as error:  # The machine would refuse it in any state.
+                asyncio.get_running_loop().call_soon(ended, error)
+                return
         if op == "txn" and self.limits.txn_ops > MOST_OPERATIONS and _operations(request) > MOST_OPERATIONS:
             request["most_operations"] = self.limits.txn_ops
         if op == "lease_keepalive":
@@ -82,6 +90,15 @@ class Backend:
         """Like `submit`, but return a future whose result is the answer or the error."""
         future = asyncio.get_running_loop().create_future()
         self.submit(op, request, partial(settle, future), size=size, is_stale=is_stale)
+        return future
+
+    def insist(self, transition: Json) -> asyncio.Future[Any]:
+        """Like `outcome`, for a change that has no timeout: it waits for the end of an outage."""
+        future = asyncio.get_running_loop().create_future()
+        try:
+            self._changes.follow(self._node.propose(transition, group=self._group, timeout=None), future.set_result)
+        except RaftplugError as error:
+            future.set_result(error)
         return future
 
     async def ask(self, request: Json, *, is_stale: bool = False) -> Any:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
-from raftplug.errors import QueryFailed, RaftplugError
+from raftplug.errors import QueryFailed
 from raftplug_kv.client import compare, delete, get, put
 from raftplug_kv.errors import InvalidRequest, KVError
 from raftplug_kv.etcd.backend import Backend
+from raftplug_kv.etcd.contenders import Contender
 from raftplug_kv.etcd.requests import Json
 
 _TTL_S: Final = 60  # For a contender without a lease.
@@ -26,11 +28,11 @@ class Elections:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._waiting: dict[bytes, Contender] = {}
 
     async def lock(self, request: Json) -> Json:
         """Wait for the lock."""
-        revision, leader = await self._win(request)
-        return await self._backend.response(revision, key=leader["key"])
+        return await self._win(request, lambda leader: {"key": leader["key"]})
 
     async def unlock(self, request: Json) -> Json:
         """Release a lock by its key."""
@@ -38,8 +40,7 @@ class Elections:
 
     async def campaign(self, request: Json) -> Json:
         """Wait for the leadership."""
-        revision, leader = await self._win(request)
-        return await self._backend.response(revision, leader=self._backend.form.fields(leader))
+        return await self._win(request, lambda leader: {"leader": self._backend.form.fields(leader)})
 
     async def proclaim(self, request: Json) -> Json:
         """Change the leader's value."""
@@ -76,8 +77,7 @@ class Elections:
             revision = await self._change(keys, revision)
 
     async def _first(self, keys: Json, order: str = "ASCEND", **more: int) -> Any:
-        query = {"op": "range", "sort_target": "CREATE", "sort_order": order, "limit": 1}
-        return await self._backend.ask({**query, **keys, **more})
+        return await self._backend.ask({**_by_age(keys, order), **more})
 
     async def _change(self, keys: Json, after: int) -> int:
         """Wait for the next revision that changes the keys; 0 if it was compacted."""
@@ -90,26 +90,41 @@ class Elections:
                         return int(found["events"][0][0][3])
         return 0
 
-    async def _win(self, request: Json) -> tuple[int, Json]:
-        ask, keys, value = self._backend.ask, _contenders(request), request.get("value", b"")
-        lease = request.get("lease") or (await ask({"op": "lease_grant", "ttl": _TTL_S}))["id"]
+    async def _win(self, request: Json, fields: Callable[[Json], Json]) -> Json:
+        """Wait until the caller's key is the oldest, and return a response with the `fields` of its leader key."""
+        backend, keys = self._backend, _contenders(request)
+        if lease := request.get("lease"):
+            await backend.ask({"op": "status"})  # In an outage, no write should wait for its end.
+        else:
+            lease = (await backend.ask({"op": "lease_grant", "ttl": _TTL_S}))["id"]
         key = b"%b%x" % (keys["key"], lease)
-        entered = await ask({"op": "txn", "success": [put(key, value, lease), get(key)]})
-        created = entered["responses"][1]["kvs"][0][2]
-        leader = {"name": request["name"], "key": key, "rev": created, "lease": lease}
-        try:
-            while (ahead := await self._first(keys, "DESCEND", max_create_revision=created - 1))["kvs"]:
-                await self._change({"key": ahead["kvs"][0][0], "no_put": True}, ahead["revision"])
-            found = await ask(get(key))
-        except BaseException:
-            if created == entered["revision"]:  # Unless another request has used the key: that one may hold the lock.
-                unused = compare(key, "MOD", "EQUAL", created)
-                with suppress(RaftplugError):
-                    self._backend.outcome("txn", {"op": "txn", "compare": [unused], "success": [delete(key)]})
-            raise
-        if not found["kvs"] or found["kvs"][0][2] != created:
-            raise NotHeld("mutex: session is expired")
-        return found["revision"], leader
+        if key not in self._waiting:
+            self._waiting[key] = Contender(backend, key, _by_age(keys), partial(self._waiting.pop, key))
+        with (contender := self._waiting[key]):
+            place = await contender.write(put(key, request.get("value", b""), lease))
+            assert place is not None
+            revision = place.modified if place.is_first else await self._turn(contender, keys, key, place.created)
+            leader = {"name": request["name"], "key": key, "rev": place.created, "lease": lease}
+            response = await backend.response(revision, **fields(leader))
+            contender.held = max(contender.held, place.created)
+            return response
+
+    async def _turn(self, contender: Contender, keys: Json, key: bytes, created: int) -> int:
+        """Wait until no key is older, and return the revision then."""
+        while (ahead := await self._first(keys, "DESCEND", max_create_revision=created - 1))["kvs"]:
+            await self._change({"key": ahead["kvs"][0][0], "no_put": True}, ahead["revision"])
+        found = await self._backend.ask(get(key))
+        if found["kvs"] and found["kvs"][0][2] == created:
+            if found["kvs"][0][3] == contender.last.modified:
+                return int(found["revision"])
+            again = {"op": "put", "key": key, "ignore_value": True, "ignore_lease": True}
+            if place := await contender.write(again, compare(key, "CREATE", "EQUAL", created)):
+                return place.modified
+        raise NotHeld("mutex: session is expired")
+
+
+def _by_age(keys: Json, order: str = "ASCEND") -> Json:
+    return {"op": "range", "sort_target": "CREATE", "sort_order": order, "limit": 1, **keys}
 
 
 def _needed(request: Json, field: str) -> Any:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from raftplug import reading
 from raftplug.errors import InvalidArgument
 from raftplug_kv.errors import InvalidRequest
-from raftplug_kv.requests import COMPARED, ORDERS, RESULTS, TARGETS
+from raftplug_kv.requests import COMPARED, ORDERS, RESULTS, TARGETS, operations_left
 
 Json = dict[str, Any]
 _Read = Callable[[Any, str], Any]
@@ -86,12 +87,12 @@ def _compare(compare: Any) -> Json:
     return found if value is None else {**found, "value": value}
 
 
-def _operation(operation: Any, depth: int) -> Json:
+def _operation(operation: Any, depth: int, txn_ops: int) -> Json:
     if type(operation) is dict:
         for name, request in operation.items():
             op = _OPERATIONS.get(name) or _OPERATIONS.get(_snake(name))
             if op is not None:
-                return read(op, request, depth)
+                return read(op, request, depth, txn_ops=txn_ops)
     raise InvalidRequest("etcdserver: key not found")  # As etcd says it of an empty operation.
 
 
@@ -158,12 +159,14 @@ _IN_STREAM: Final[dict[str, dict[str, _Read]]] = {
 }
 
 
-def read(op: str, request: Any, depth: int = 0) -> Json:
+def read(op: str, request: Any, depth: int = 0, *, txn_ops: int = sys.maxsize) -> Json:
     """Translate an etcd request for the state machine; `depth` is the number of enclosing txns.
 
     Raises:
-        InvalidRequest: a field is unknown, or has a wrong value.
+        InvalidRequest: a field is unknown, or has a wrong value, or a txn has more than `txn_ops` operations.
     """
+    if op == "txn" and type(request) is dict:
+        txn_ops = operations_left(txn_ops, *(each for each in request.values() if type(each) is list))
     fields = _fields(request, _KNOWN[op], op)
     found = {name.lower(): value for name, value in fields.items() if value is not None}
     if op == "put":  # The state machine knows by its key that a put is for the store with revisions.
@@ -173,7 +176,7 @@ def read(op: str, request: Any, depth: int = 0) -> Json:
             raise InvalidRequest(f"txn is nested more than {_MAX_NESTING} deep")
         for branch in ("success", "failure"):
             if branch in found:
-                found[branch] = [_operation(each, depth + 1) for each in found[branch]]
+                found[branch] = [_operation(each, depth + 1, txn_ops) for each in found[branch]]
     return {"op": op, **found}
 
 

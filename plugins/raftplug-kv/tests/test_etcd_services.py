@@ -1,0 +1,115 @@
+"""What both of etcd's services share: locks of callers that give up, and requests that never reach the log."""
+
+import asyncio
+
+import pytest
+from raftplug_kv import AsyncKV
+from raftplug_kv.errors import InvalidRequest
+from raftplug_kv.etcd import Backend, Budget, Elections, Responses, read
+from raftplug_kv.machine import Machine
+
+from raftplug.testing import VirtualCluster
+
+A, B = 1, 2
+
+
+class Services:
+    def __init__(self, cluster):
+        self.cluster, self.kv = cluster, AsyncKV(cluster.client, 60)
+        form = Responses(lambda value: value)
+        self.backends = {id: Backend(node, "default", form, Budget(print)) for id, node in cluster.nodes.items()}
+        self.elections = {id: Elections(each) for id, each in self.backends.items()}
+
+    async def lock(self, lease, at="n1"):
+        call = asyncio.create_task(self.elections[at].lock({"name": b"l", "lease": lease}))
+        await asyncio.sleep(1)
+        return call
+
+    async def keys(self):
+        await asyncio.sleep(5)
+        return [each.key for each in await self.kv.prefix(b"l/")]
+
+
+def play(scenario):
+    async def main():
+        services = Services(cluster)
+        for id in (A, B):
+            await services.backends["n1"].ask({"op": "lease_grant", "id": id, "ttl": 600})
+        await scenario(services)
+        assert not any(each._waiting for each in services.elections.values())
+
+    with VirtualCluster(Machine) as cluster:
+        cluster.run(main())
+
+
+@pytest.mark.parametrize("second", ["n1", "n2"])
+@pytest.mark.parametrize("order", [1, -1])
+def test_overlapping_calls_that_all_give_up_leave_the_queue(second, order):
+    async def scenario(services):
+        await services.lock(A)
+        for call in [await services.lock(B), await services.lock(B, second)][::order]:
+            call.cancel()
+            await asyncio.sleep(1)
+        assert await services.keys() == [b"l/1"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("second", ["n1", "n2"])
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_call_that_gives_up_never_ends_a_lock_that_another_was_told_of(second, is_late, monkeypatch):
+    async def scenario(services):
+        await services.lock(A)
+        winner = await services.lock(B)
+        if is_late:
+            await services.kv.delete(b"l/1")
+            await winner
+            monkeypatch.setattr(services.backends[second], "response", lambda *_, **__: asyncio.Future())
+        monkeypatch.setattr(services.elections[second], "_turn", lambda *_: asyncio.Future())
+        loser = await services.lock(B, second)
+        await services.kv.delete(b"l/1")
+        assert (await winner)["key"] == b"l/2"
+        assert loser.cancel()
+        assert await services.keys() == [b"l/2"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("step", ["write", "wait"])
+def test_a_call_that_gives_up_in_an_outage_leaves_the_queue_after_it(step, monkeypatch):
+    async def scenario(services):
+        cluster = services.cluster
+        leader = await asyncio.to_thread(cluster.leader)
+        others = [id for id in cluster.nodes if id != leader]
+        await services.lock(A, leader)
+        call = await services.lock(B, leader) if step == "wait" else None
+        for id in others:
+            await asyncio.to_thread(cluster.kill, id)
+        monkeypatch.setattr(services.backends[leader], "ask", lambda _: asyncio.sleep(0))  # Its read came before.
+        assert (call or await services.lock(B, leader)).cancel()
+        await asyncio.sleep(40)
+        await asyncio.to_thread(cluster.restart, others[0])
+        assert await services.keys() == [b"l/1"]
+
+    play(scenario)
+
+
+PUT = {"op": "put", "key": b"k"}
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [{"op": "put", "key": b""}, {"op": "delete_range"}, *({"op": "txn", "success": [PUT] * n} for n in (2, 129))],
+)
+def test_a_request_that_can_never_succeed_is_not_logged(request_, monkeypatch):
+    async def scenario(services):
+        monkeypatch.setattr(Machine, "apply_at", lambda *_: None)
+        with pytest.raises(InvalidRequest, match="etcdserver: "):
+            await services.backends["n1"].ask(request_)
+
+    play(scenario)
+
+
+def test_the_operations_of_a_txn_are_counted_before_they_are_read():
+    with pytest.raises(InvalidRequest, match="too many operations"):
+        read("txn", {"success": [{"requestTxn": {"compare": ["invalid"] * 128}}]}, txn_ops=128)
