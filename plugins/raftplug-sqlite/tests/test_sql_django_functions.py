@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import closing
 from itertools import product
+from uuid import UUID
 
 import pytest
 from django.db.backends.sqlite3._functions import register
@@ -108,3 +109,23 @@ def test_invalid_arguments_fail_only_their_statement(db, call):
 def test_the_functions_do_not_import_django():
     code = "import sys, raftplug_sqlite.django.functions; assert 'django' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_the_nodes_have_every_function_that_django_registers(db, oracle):
+    listed = "select name from pragma_function_list"
+    with closing(sqlite3.connect(":memory:")) as plain:
+        wanted = set(oracle.execute(listed)) - set(plain.execute(listed))
+    assert wanted - {row[:1] for row in db.execute("pragma function_list")} == set()
+
+
+def test_the_aggregates_of_django_6_ignore_nulls(db):
+    query = "select any_value(value), bit_and(value), bit_or(value), bit_xor(value) from json_each(?)"
+    assert db.execute(query, ["[null, 6, null, 3]"]).fetchone() == (6, 2, 7, 5)
+    assert db.execute(query, ["[]"]).fetchone() == (None,) * 4
+
+
+def test_uuids_differ_and_those_of_version_7_ascend_from_the_time_of_the_log(db):
+    query = "insert into t select uuidv7() from json_each('[1,2,3,4,5,6]') returning a, uuidv4(), unixepoch()"
+    ordered, others, seconds = zip(*db.execute(query), strict=True)
+    assert [UUID(each).version for each in (*ordered, *set(others))] == [7] * 6 + [4] * 6
+    assert list(ordered) == sorted(set(ordered)) and int(ordered[0][:12], 16) // 1000 == seconds[0]

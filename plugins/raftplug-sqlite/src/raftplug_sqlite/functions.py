@@ -83,6 +83,8 @@ class Functions:
     def extend(self, installed: Iterable[libraries.Function], charge: libraries.Charge) -> None:
         """Define the functions that SQLite lacks: REGEXP, Django's, and those of plugins."""
         self._db.create_scalar_function("rand", lambda *_: (int.from_bytes(self._random(8)) >> 11) / 2**53, 0)
+        for version in (4, 7):
+            self._db.create_scalar_function(f"uuidv{version}", partial(self._uuid, version), 0)
         for each in (libraries.Function("regexp", 2, partial(regexp.matches, charge)), *FUNCTIONS, *installed):
             libraries.define(self._db, each, charge)
 
@@ -178,6 +180,16 @@ class Functions:
         size = max(size, 1)
         self._spend(size // 8)
         return self._drawn(size)
+
+    def _uuid(self, version: int) -> str:
+        """RFC 9562, as 32 digits.  Version 7 has a counter after its time, which stands still during a call."""
+        data = bytearray(self._random(16))
+        if version == 7:
+            now_ms = round(1000 * self._builtins.execute("SELECT unixepoch('subsec')").get)
+            high, low = divmod(self.draws % (1 << 26), 1 << 14)
+            data[:10] = now_ms.to_bytes(6) + high.to_bytes(2) + low.to_bytes(2)
+        data[6], data[8] = version << 4 | data[6] & 0x0F, 0x80 | data[8] & 0x3F
+        return data.hex()
 
     def _drawn(self, size: int) -> bytes:
         self._entropy = self._entropy or self.seed()

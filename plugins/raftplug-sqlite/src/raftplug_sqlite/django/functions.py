@@ -53,6 +53,21 @@ class _Spread:
         return math.sqrt(variance) if self._is_root else variance
 
 
+class _Fold:
+    """Combines the values that are not NULL."""
+
+    def __init__(self, combine: Callable[[Any, Any], Any]) -> None:
+        self._combine = combine
+        self._result: Any = None
+
+    def step(self, value: Any) -> None:
+        if value is not None:
+            self._result = value if self._result is None else self._combine(self._result, value)
+
+    def final(self) -> Any:
+        return self._result
+
+
 _Table = dict[str, tuple[int, Callable[..., Any]]]
 _STRICT: Final[_Table] = {
     "django_time_diff": (2, times.difference_of_times),
@@ -77,8 +92,17 @@ _SCALARS: Final[_Table] = {
     "django_datetime_cast_time": (3, times.time_of),
     **{name: (count, partial(_unless_null, call)) for name, (count, call) in _STRICT.items()},
 }
-FUNCTIONS: Final = [Function(name, *each) for name, each in _SCALARS.items()] + [
-    Function(f"{kind}_{rows}", 1, partial(_Spread, rows == "samp", kind == "stddev"), aggregate=True)
-    for kind in ("var", "stddev")
-    for rows in ("pop", "samp")
+_AGGREGATES: Final[dict[str, Callable[[], Any]]] = {
+    "var_pop": partial(_Spread, is_sample=False, is_root=False),
+    "var_samp": partial(_Spread, is_sample=True, is_root=False),
+    "stddev_pop": partial(_Spread, is_sample=False, is_root=True),
+    "stddev_samp": partial(_Spread, is_sample=True, is_root=True),
+    "any_value": partial(_Fold, lambda first, _: first),
+    "bit_and": partial(_Fold, operator.and_),
+    "bit_or": partial(_Fold, operator.or_),
+    "bit_xor": partial(_Fold, operator.xor),
+}
+FUNCTIONS: Final = [
+    *(Function(name, *each) for name, each in _SCALARS.items()),
+    *(Function(name, 1, start, aggregate=True) for name, start in _AGGREGATES.items()),
 ]
