@@ -225,6 +225,22 @@ def test_the_jobs_of_a_backlog_share_a_seal(core):
     assert fleet.acts().count(Act.SEAL) <= 5
 
 
+def test_a_client_is_told_which_code_is_needed_if_no_member_can_load_its_snapshot(core):
+    class Unable(Bank):
+        def set_snapshot(self, snapshot):
+            raise KeyError("value")
+
+    fleet = Fleet(core)
+    fleet.add(5)
+    fleet.run(3_000)
+    for id in IDS:
+        fleet.stop(id)
+    fleet.start(lambda: Unable("new"), *IDS)
+    fleet.run(5_000)
+    with pytest.raises(Unavailable, match="needs the code"):
+        fleet.result(fleet.ask(fleet.client(), 1))
+
+
 def test_a_client_is_told_which_code_is_needed(core):
     fleet = Fleet(core)
     fleet.add(5)

@@ -62,7 +62,7 @@ if not cython.compiled:
     from raftplug.wire.remote_caller import RemoteCaller
 
 _FOR_THE_RULES: Final = frozenset(("propose", "read", "open", "index"))
-_NEED_CODE: Final = (Status.DIVERGED, Status.BLOCKED)
+_NEED_CODE: Final = (Status.UNLOADED, Status.DIVERGED, Status.BLOCKED)
 _LONGEST_HOLD_MS: Final = 600_000  # A client asks again long before; one that has ended leaves its query for so long.
 
 
