@@ -36,6 +36,7 @@ nav:
   - Deploying code: deploying-code.md
   - Deployment: deployment.md
   - Operations: operations.md
+  - Upgrading: upgrading.md
   - Membership: membership.md
   - Redis: redis.md
   - Security: security.md

@@ -276,3 +276,34 @@ def test_a_value_has_the_form_of_its_declared_type(port, kind, stored, shown):
 
 def test_a_nul_character_fails_only_its_statement(port):
     assert ["error" in each for each in results(port, "execute", ["select 'a\0'", insert(1)])] == [True, False]
+
+
+FAMILY = [
+    "create table parent(id integer primary key)",
+    "create table child(id references parent on delete cascade)",
+    "insert into parent values(1)",
+    "insert into child values(1)",
+]
+
+
+@pytest.mark.parametrize(
+    ("option", "earlier"),
+    [
+        ("convert_dates=false", {"d": "2024-05-06", "t": 0}),
+        ("convert_booleans=false", {"b": 2}),
+        ("convert_hex=false", {"x": "x'00ff'"}),
+        ("drop_cascades=true", {"children": 0}),
+    ],
+)
+def test_each_option_restores_one_behaviour_of_release_0_2(tmp_path, option, earlier):
+    default = {"d": "2024-05-06T00:00:00Z", "t": "1970-01-01T00:00:00Z", "b": True, "x": "AP8=", "children": 1}
+    row = [
+        "create table v(d date, t timestamp, b boolean, x)",
+        ["insert into v values('2024-05-06', 0, 2, ?)", "x'00ff'"],
+    ]
+    with served(tmp_path, 1, f"?{option}") as (port,):
+        for path in ("execute", "execute?queue&wait", "request?transaction"):
+            results(port, path, [*FAMILY, *row, "drop table parent"])
+            [found] = results(port, "query?associative", ["select *, (select count(*) from child) children from v"])
+            assert found["rows"] == [default | earlier]
+            results(port, "execute", ["drop table child", "drop table v"])

@@ -184,3 +184,11 @@ def test_a_transaction_is_listed_and_killed(sql, three):
     assert "no transaction" in sql("transactions") and "no transaction" in sql("kill", "1", fails=True)
     with pytest.raises(sqlite3.OperationalError, match="rolled back"):
         database.commit()
+
+
+@pytest.mark.parametrize("drop", ["drop table p", "begin; drop table p; commit"])
+@pytest.mark.parametrize(("options", "left"), [((), [[1]]), (("--drop-cascades",), [])])
+def test_drop_table_cascades_only_with_its_option(sql, drop, options, left):
+    sql("create table p(id primary key); create table c(id references p on delete cascade)")
+    sql(*options, "insert into p values(1); insert into c values(1)", drop)
+    assert json.loads(sql("--json", "select * from c"))["rows"] == left

@@ -29,6 +29,7 @@ from raftplug.errors import QueryFailed, TransitionFailed
 )
 @click.option("--table", "tables", multiple=True, metavar="NAME", help="Dump only this table; can be repeated.")
 @click.option("--replace", is_flag=True, help="Let a SQLite file replace a non-empty database, or a dump its FILE.")
+@click.option("--drop-cascades", is_flag=True, help="Enforce foreign keys for DROP TABLE too; a load ignores this.")
 @request_options(30.0)
 def sql(
     arguments: tuple[str, ...],
@@ -37,6 +38,7 @@ def sql(
     kind: str | None,
     tables: tuple[str, ...],
     replace: bool,
+    drop_cascades: bool,
     target: Target,
     timeout: float,
     as_json: bool,
@@ -82,6 +84,8 @@ def sql(
                 if summary := files.dump(database, name, kind, replace, tables, consistency):
                     emit(summary, as_json)
             else:
+                if drop_cascades:
+                    database.foreign_keys = True
                 with Session(database, consistency, as_json) as session:
                     shell.run(session, arguments, file)
     except (QueryFailed, TransitionFailed) as error:

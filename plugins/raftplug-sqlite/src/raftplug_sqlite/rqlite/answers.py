@@ -11,7 +11,6 @@ from typing import Any, Final
 from starlette.responses import PlainTextResponse, Response
 
 from raftplug.errors import CallerError, OutcomeUnknown, QuotaExceeded, RaftplugError, SessionExpired, TooLarge
-from raftplug_sqlite.rqlite.forms import FORMS
 from raftplug_sqlite.rqlite.requests import Options
 
 Json = dict[str, Any]
@@ -37,9 +36,10 @@ def _table(columns: Sequence[str], declared: Sequence[str | None], rows: Sequenc
     ]
     as_array = "blob_array" in options
     values = [[_value(value, as_array) for value in row] for row in rows]
-    for at, name in enumerate(() if "verbatim" in options else types):
-        for row in values if name in FORMS else ():
-            row[at] = FORMS[name](row[at])
+    for at, name in enumerate(types):
+        if convert := options.forms.of(name):
+            for row in values:
+                row[at] = convert(row[at])
     if "associative" in options:
         named = [dict(zip(columns, row, strict=True)) for row in values]
         return {"types": dict(zip(columns, types, strict=True)), "rows": named}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final
 
@@ -34,10 +35,19 @@ def _as_boolean(value: Any) -> Any:
     return value > 0 if type(value) is int else value
 
 
-FORMS: Final[dict[str, Callable[[Any], Any]]] = {
-    **dict.fromkeys(("date", "datetime", "timestamp"), as_time),
-    "boolean": _as_boolean,
-}
+@dataclass(frozen=True)
+class Forms:
+    """The conversions that are enabled.  Each field is an option of the service."""
+
+    convert_dates: bool = False
+    convert_booleans: bool = False
+    convert_hex: bool = False
+
+    def of(self, declared: str) -> Callable[[Any], Any] | None:
+        """The conversion for a column of this type, if any."""
+        if self.convert_dates and declared in ("date", "datetime", "timestamp"):
+            return as_time
+        return _as_boolean if self.convert_booleans and declared == "boolean" else None
 
 
 def parameter_of(text: str) -> str | bytes:

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from raftplug import reading
 from raftplug.errors import InvalidArgument, TooLarge
 from raftplug_sqlite import scripts
-from raftplug_sqlite.rqlite.forms import parameter_of
+from raftplug_sqlite.rqlite.forms import Forms, parameter_of
 
 MAX_BODY: Final = 1 << 20
 MAX_STATEMENTS: Final = 10_000
@@ -33,8 +33,9 @@ Statement = list[Any]
 class Options:
     """The parameters of a URL.  As in rqlite, a flag is on if it is present, and unknown names are ignored."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: Request, forms: Forms) -> None:
         self._given = request.query_params
+        self.forms = Forms() if "verbatim" in self else forms
         self.began = time.monotonic()
         self.level = self.text("level").lower()
         self.freshness = self._seconds("freshness")
@@ -93,7 +94,7 @@ def json_in(data: bytes) -> Any:
         raise InvalidArgument(f"invalid JSON body: {error}") from None
 
 
-async def statements_of(request: Request) -> list[list[Statement]]:
+async def statements_of(request: Request, options: Options) -> list[list[Statement]]:
     """For each item of a request, the statements in its text."""
     if request.method != "POST":
         return parse([request.query_params.get("q", "")])
@@ -102,7 +103,7 @@ async def statements_of(request: Request) -> list[list[Statement]]:
 
     def parsed() -> list[list[Statement]]:
         items = [scripts.decode(data)] if is_plain and not data.lstrip().startswith(b"[") else json_in(data)
-        return parse(items, "verbatim" in request.query_params)
+        return parse(items, not options.forms.convert_hex)
 
     if len(data) <= _SMALL_BODY:
         return parsed()

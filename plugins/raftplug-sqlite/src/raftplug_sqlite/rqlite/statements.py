@@ -34,9 +34,10 @@ _NOTHING: Final[Json] = {"columns": [], "changes": 0, "rowid": 0}
 class Statements:
     """Runs the statements of requests on a group."""
 
-    def __init__(self, node: Node, group: str, buffers: Buffers) -> None:
+    def __init__(self, node: Node, group: str, buffers: Buffers, drop_cascades: bool) -> None:
         self._node, self._group, self._buffers = node, group, buffers
-        self._queue = Queue(lambda: AsyncDatabase(node, group, timeout=3600))
+        self._drop_cascades = drop_cascades
+        self._queue = Queue(lambda: self._database(3600))
         self._weak: Consistency = "linearizable"
         with suppress(InvalidArgument):  # A node on an open transport has no client options.
             if node.client_options()["settings"].lease_ms:
@@ -44,7 +45,7 @@ class Statements:
 
     async def execute(self, request: Request, options: Options) -> Response:
         """Write, now or later."""
-        items = await statements_of(request)
+        items = await statements_of(request, options)
         if "queue" not in options:
             return await self._write(items, options)
         statements, is_enclosed = _unwrapped(items)
@@ -58,17 +59,23 @@ class Statements:
 
     async def query(self, request: Request, options: Options) -> Response:
         """Read."""
-        return await self._read(await statements_of(request), options)
+        return await self._read(await statements_of(request, options), options)
 
     async def request(self, request: Request, options: Options) -> Response:
         """Read if all statements are SELECTs, and otherwise write."""
-        items = await statements_of(request)
+        items = await statements_of(request, options)
         reads = _are_selects(items) or ("transaction" not in options and _are_queries(items))
         return await (self._read if reads else self._write)(items, options)
 
+    def _database(self, timeout: float) -> AsyncDatabase:
+        database = AsyncDatabase(self._node, self._group, timeout=timeout)
+        if self._drop_cascades:
+            database.foreign_keys = True
+        return database
+
     async def _write(self, items: list[list[Statement]], options: Options) -> Response:
         statements, is_enclosed = _unwrapped(items)
-        database = AsyncDatabase(self._node, self._group, timeout=options.timeout)
+        database = self._database(options.timeout)
         found = await database.execute(statements, atomic=is_enclosed or "transaction" in options)
         if is_enclosed:
             found = [_NOTHING, *found] + [_NOTHING] * ("error" not in found[-1])
@@ -82,7 +89,7 @@ class Statements:
 
     async def _read(self, items: list[list[Statement]], options: Options) -> Response:
         statements = list(chain.from_iterable(items))
-        database = AsyncDatabase(self._node, self._group, timeout=options.read_timeout)
+        database = self._database(options.read_timeout)
         if options.level not in _LEVELS:
             database.last = [0, 0]  # Like a connection, it waits for no running statement.
         if "transaction" in options and len(statements) > 1:
