@@ -1,9 +1,11 @@
 """Functions in Python give every replica the same results, at a bounded cost."""
 
+import gzip
 import random
 import re
 import sqlite3
 import sys
+import warnings
 from contextlib import ExitStack, closing
 
 import pytest
@@ -124,3 +126,26 @@ def test_regexp_agrees_with_re():
         for size in range(7):
             text = "".join(chance.choices("aabA é\n", k=size))
             assert regexp.matches(int, source, text) == bool(re.search(source, text)), (source, text)
+
+
+@pytest.mark.parametrize("call", ["gunzip(x'0102')", "django_format_dtdelta('*', 1 << 62, 8)"])
+def test_bad_data_stops_neither_the_replica_nor_the_transaction(make, versions, call):
+    versions[1].append(libraries.Function("gunzip", 1, gzip.decompress))
+    install(db := make(), 1)
+    assert db.errors(f"insert into t values({call})", ticket=(ticket := db.begin())) == ["SQLError"]
+    assert db.apply("commit", ticket=ticket) == {}
+
+
+@pytest.mark.filterwarnings("error")
+def test_no_result_depends_on_the_warning_filters(make, versions):
+    versions[1].append(libraries.Function("warn", 1, warnings.warn))
+    install(db := make(), 1)
+    assert db.errors("insert into t values('a' regexp '[[:alpha:]]')") == [None]
+    with pytest.raises(LocalFailure, match="warning filter"):
+        db("insert into t values(warn('old'))")
+
+
+def test_the_size_of_a_character_class_counts_as_steps(make):
+    members = "".join(chr(0x10000 + 2 * each) for each in range(1000))
+    insert = f"insert into t values(repeat('a', 20000) regexp '[{members}]')"
+    assert make().errors(insert, steps=100_000) == ["InterruptError"]

@@ -80,12 +80,19 @@ def define(db: apsw.Connection, function: Function, charge: Charge) -> None:
 def _guarded(name: str, charge: Charge, call: Callable[..., Any], *arguments: Any) -> Any:
     try:
         result = call(*arguments)
-    except (apsw.Error, MemoryError, OSError, RecursionError):  # `failures` decides whether the node is at fault.
+    except (apsw.Error, MemoryError, RecursionError):  # `failures` decides whether the node is at fault.
         raise
     except ImportError as error:
         raise OSError(f"{name}(): {error}") from error
-    except Exception:  # Its text may differ between versions of Python, and a result must not.
+    except Warning as error:
+        raise OSError(f"{name}(): {error!r}: remove this node's warning filter 'error', and restart it") from error
+    except Exception as error:
+        if isinstance(error, OSError) and error.errno:  # Decoders such as gzip raise it for bad data, without a number.
+            raise
+        # Its text may differ between versions of Python, and a result must not.
         raise apsw.SQLError(f"invalid arguments to function {name}()") from None
+    if type(result) is int and not -(2**63) <= result < 2**63:
+        raise apsw.SQLError(f"integer overflow in function {name}()")
     size = 0
     for each in (result, *arguments):
         if type(each) is str or type(each) is bytes:

@@ -4,6 +4,7 @@
 only parses the pattern, and matches the runs that have no choice in them.  The rest maps sets of states to sets.
 """
 
+import warnings
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from importlib import import_module
@@ -30,6 +31,8 @@ class _Pattern:
     def __init__(self, source: str) -> None:
         if len(source) > MAX_PATTERN or source.count("(") > MAX_PARENTHESES:
             raise apsw.SQLError("REGEXP pattern too complex")
+        # A node's filters must not decide a result, and `catch_warnings` is not thread-safe.
+        warnings.filterwarnings("ignore", "Possible (nested )?set .*at position", FutureWarning)
         tree = _parser.parse(source)
         self.slots: dict[int, int] = {}
         self.pieces = self._sequence(tree, tree.state.flags)
@@ -39,7 +42,8 @@ class _Pattern:
         for is_plain, nodes in groupby(tree, lambda node: node[0].name in _PLAIN):
             if is_plain:
                 run = _parser.SubPattern(_parser.State(), list(nodes))
-                pieces.append(partial(_Search.run, plain=_compiler.compile(run, flags), width=len(run)))
+                width = sum(len(value) if kind.name == "IN" else 1 for kind, value in run)
+                pieces.append(partial(_Search.run, plain=_compiler.compile(run, flags), width=width))
             else:
                 pieces += [self._piece(kind.name, value, flags) for kind, value in nodes]
         return pieces
