@@ -203,7 +203,8 @@ def test_a_revoked_token_loses_its_streams_and_mistakes_are_logged():
                 tokens.write_text("k" * 16)
                 node.process.send_signal(signal.SIGHUP)
                 assert refusal(next, ends)[0] == 14
-                assert refusal(put, revoked, b"a")[0] == 16
+                # A new channel: grpcio may still pick the dropped connection for the next call of the old one.
+                assert refusal(put, Stubs(cluster.address, pem, TOKEN), b"a")[0] == 16
                 put(kept, b"a")
                 assert next(goes_on).events
             assert refusal(put, Stubs(cluster.address), b"a")[0] == 14

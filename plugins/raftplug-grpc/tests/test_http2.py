@@ -200,3 +200,14 @@ def test_a_stalled_upload_makes_room_for_one_that_waits():
         assert (slow.status(1), other.credit[1] > 90_000, len(slow.reasons)) == ("8", True, 1)
 
     asyncio.run(run())
+
+
+def test_a_compressed_call_that_waits_keeps_only_its_size_of_the_budget():
+    async def run():
+        peer = Peer()
+        peer.begin(1, "/never", grpc_encoding="gzip")
+        peer.upload(1, compressed(70_000))
+        await settle()
+        assert peer.traffic.budget.received == len(message(70_000))
+
+    asyncio.run(run())

@@ -9,10 +9,14 @@ from urllib.request import urlopen
 import pytest
 from etcd_oracle import b64
 from raftplug_http.answers import data_of
+from raftplug_http.gateway import Gateway
+from raftplug_kv import AsyncKV, Machine
 from raftplug_kv.errors import InvalidRequest
 from raftplug_kv.etcd.watches import Watches
 from served import ask, served
+from starlette.requests import Request
 
+from raftplug.testing import VirtualCluster
 from support.waiting import wait_until
 
 
@@ -79,3 +83,22 @@ def test_a_body_that_is_cut_off_is_no_request(parts):
     messages = iter([*({"body": each, "more_body": True} for each in parts), {"type": "http.disconnect"}])
     with pytest.raises(InvalidRequest, match="before the end"):
         asyncio.run(data_of(lambda: asyncio.sleep(0, next(messages))))
+
+
+@pytest.mark.parametrize("op", ["lock", "campaign"])
+def test_a_grant_that_meets_a_disconnect_is_withdrawn(op, monkeypatch):
+    async def run():
+        async def response(*_, **__):
+            messages.put_nowait({"type": "http.disconnect"})
+            await asyncio.sleep(0)
+            return {}
+
+        gateway, messages = Gateway(cluster.nodes["n1"], "default", None), asyncio.Queue()
+        monkeypatch.setattr(gateway._backend, "response", response)
+        messages.put_nowait({"body": b'{"name": "bA=="}'})
+        await gateway._elect(op, Request({"type": "http"}, messages.get))
+        await asyncio.sleep(5)
+        assert not [*await AsyncKV(cluster.client, 60).prefix(b"l/")]
+
+    with VirtualCluster(Machine) as cluster:
+        cluster.run(run())

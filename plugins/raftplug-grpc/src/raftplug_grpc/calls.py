@@ -125,9 +125,9 @@ class Calls:
                 self.methods[path] = Method(*of_etcd[each.name], *types, limit, each.client_streaming)
         lock, election, health = "/v3lockpb.Lock", "/v3electionpb.Election", "/grpc.health.v1.Health"
         for name, right, start, request, response, limit in (
-            (f"{lock}/Lock", Right.WRITE, self._elect("lock"), "Lock", "Lock", "streams"),
+            (f"{lock}/Lock", Right.WRITE, self._contend("lock"), "Lock", "Lock", "streams"),
             (f"{lock}/Unlock", Right.WRITE, self._elect("unlock"), "Unlock", "Header", "requests"),
-            (f"{election}/Campaign", Right.WRITE, self._elect("campaign"), "Campaign", "Campaign", "streams"),
+            (f"{election}/Campaign", Right.WRITE, self._contend("campaign"), "Campaign", "Campaign", "streams"),
             (f"{election}/Proclaim", Right.WRITE, self._elect("proclaim"), "Proclaim", "Header", "requests"),
             (f"{election}/Resign", Right.WRITE, self._elect("resign"), "Resign", "Header", "requests"),
             (f"{election}/Leader", Right.READ, self._elect("leader"), "Leader", "Leader", "requests"),
@@ -226,6 +226,9 @@ class Calls:
 
     def _elect(self, op: str) -> Callable[[Call, Any], None]:
         return _awaited(lambda message: getattr(self._elections, op)(read(op, plain(message))))
+
+    def _contend(self, op: str) -> Callable[[Call, Any], None]:
+        return _streamed(lambda call, message: getattr(self._elections, op)(read(op, plain(message)), call.deliver))
 
     async def _observe(self, call: Call, message: Any) -> None:
         async for leader in self._elections.observe(read("leader", plain(message))):

@@ -273,6 +273,9 @@ class Call(Stream):
             _wake(self._changed)
             return True
         self._has_started = True
+        if (spare := self._reserved - 5 - len(data)) > 0:  # A compressed message has reserved the largest size.
+            self._reserved -= spare
+            self._traffic.release(self, spare)
         try:
             self.method.start(self, message)
         except Exception as error:
@@ -348,6 +351,16 @@ class Call(Stream):
         self._finish(_OK)
         if self.queued > SMALL_BYTES:
             self._count_unsent()
+
+    async def deliver(self, response: Any) -> None:
+        """As `answer`, from the call's task.  Raises CancelledError if the call ends before any of it is sent."""
+        self.check(time.monotonic(), False)
+        self.answer(response)
+        try:
+            await asyncio.Event().wait()  # The task is cancelled when the stream closes.
+        except asyncio.CancelledError:
+            if not (self.sent or self.queued):
+                raise
 
     def fail(self, error: BaseException) -> None:
         """End the call with etcd's status for an error."""

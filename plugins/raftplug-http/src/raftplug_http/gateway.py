@@ -66,6 +66,7 @@ _ROUTES: Final = {
 }
 _PREFIXES: Final = ("/v3", "/v3beta")
 _UNFINISHED: Final = b'],"fragment":true}}\n'  # Ends a line whose revision cannot be completed.
+_WAITING: Final = ("lock", "campaign")
 _ELECTIONS: Final = ("lock/lock", "lock/unlock", "election/campaign", "election/proclaim", "election/resign")
 
 
@@ -110,7 +111,7 @@ class Gateway:
                 found.append(DirectEndpoint(f"{v3}/{path}", partial(self._begin, op), right))
             for path in _ELECTIONS:
                 op = path.partition("/")[2]
-                answer, waits = partial(self._elect, op), op in ("lock", "campaign")
+                answer, waits = partial(self._elect, op), op in _WAITING
                 found.append(Endpoint("POST", f"{v3}/{path}", answer, Right.WRITE, needs_kv=True, is_stream=waits))
             found += [
                 Endpoint("POST", f"{v3}/election/leader", partial(self._elect, "leader"), Right.READ, needs_kv=True),
@@ -213,11 +214,17 @@ class Gateway:
 
     async def _elect(self, op: str, request: Request) -> Response:
         """A client that disconnects gives up its place in the queue."""
-        call = asyncio.create_task(getattr(self._elections, op)(etcd_json.read(op, await body_of(request.receive))))
+
+        async def deliver(response: Json) -> None:
+            if gone.done():
+                raise asyncio.CancelledError
+
+        answer, given = getattr(self._elections, op), etcd_json.read(op, await body_of(request.receive))
+        call = asyncio.create_task(answer(given, deliver) if op in _WAITING else answer(given))
         gone = asyncio.ensure_future(request.receive())
         try:
             await asyncio.wait((call, gone), return_when=asyncio.FIRST_COMPLETED)
-            return JSONResponse(call.result()) if call.done() else refusal("context canceled", 14)
+            return refusal("context canceled", 14) if gone.done() else JSONResponse(call.result())
         finally:
             call.cancel()
             gone.cancel()

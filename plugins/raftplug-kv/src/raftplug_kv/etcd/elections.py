@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -14,6 +14,7 @@ from raftplug_kv.etcd.backend import Backend
 from raftplug_kv.etcd.contenders import Contender
 from raftplug_kv.etcd.requests import Json
 
+_Deliver = Callable[[Json], Awaitable[None]]
 _TTL_S: Final = 60  # For a contender without a lease.
 
 
@@ -30,17 +31,17 @@ class Elections:
         self._backend = backend
         self._waiting: dict[bytes, Contender] = {}
 
-    async def lock(self, request: Json) -> Json:
-        """Wait for the lock."""
-        return await self._win(request, lambda leader: {"key": leader["key"]})
+    async def lock(self, request: Json, deliver: _Deliver | None = None) -> Json:
+        """Wait for the lock.  `deliver` gets the response; if it raises, the caller counts as having given up."""
+        return await self._win(request, lambda leader: {"key": leader["key"]}, deliver)
 
     async def unlock(self, request: Json) -> Json:
         """Release a lock by its key."""
         return await self._backend.response((await self._backend.ask(delete(request.get("key", b""))))["revision"])
 
-    async def campaign(self, request: Json) -> Json:
-        """Wait for the leadership."""
-        return await self._win(request, lambda leader: {"leader": self._backend.form.fields(leader)})
+    async def campaign(self, request: Json, deliver: _Deliver | None = None) -> Json:
+        """Wait for the leadership.  `deliver` is as for `lock`."""
+        return await self._win(request, lambda leader: {"leader": self._backend.form.fields(leader)}, deliver)
 
     async def proclaim(self, request: Json) -> Json:
         """Change the leader's value."""
@@ -90,7 +91,7 @@ class Elections:
                         return int(found["events"][0][0][3])
         return 0
 
-    async def _win(self, request: Json, fields: Callable[[Json], Json]) -> Json:
+    async def _win(self, request: Json, fields: Callable[[Json], Json], deliver: _Deliver | None) -> Json:
         """Wait until the caller's key is the oldest, and return a response with the `fields` of its leader key."""
         backend, keys = self._backend, _contenders(request)
         if lease := request.get("lease"):
@@ -106,6 +107,8 @@ class Elections:
             revision = place.modified if place.is_first else await self._turn(contender, keys, key, place.created)
             leader = {"name": request["name"], "key": key, "rev": place.created, "lease": lease}
             response = await backend.response(revision, **fields(leader))
+            if deliver is not None:
+                await deliver(response)
             contender.held = max(contender.held, place.created)
             return response
 
