@@ -11,6 +11,7 @@ import inspect
 import re
 import textwrap
 import tomllib
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from copy import copy
 from dataclasses import asdict
@@ -112,7 +113,8 @@ def signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> st
     return textwrap.fill(text, 120, subsequent_indent="    ").replace("\0", " ")
 
 
-def described(public: str, module: str, name: str) -> Iterator[str]:
+def described(public: str, module: str, name: str, owners: dict[str, str]) -> Iterator[str]:
+    """`owners` has the class under which the page has shown a method's text."""
     node = defined(module).get(name)
     if node is None:
         value = getattr(importlib.import_module(public), name)
@@ -128,17 +130,39 @@ def described(public: str, module: str, name: str) -> Iterator[str]:
         shown = [key for key, each in members.items() if ast.get_docstring(each) or module.startswith("raftplug_")]
         private = PUBLIC["private_members"]["*"] + PUBLIC["private_members"].get(name, [])
         parts |= {f"#### {name}.{key}": members[key] for key in shown if key[0] != "_" and key not in private}
+    sections, shared = [], defaultdict(list)
     for heading, each in parts.items():
         call = members.get("__init__") if isinstance(each, ast.ClassDef) else each
         texts = [call and signature(each.name, call), ast.get_docstring(each)]
         if name != "Settings":  # They have their own page.
             texts += [paragraph(f"{key}: {text}") for key, text in attributes(each.body) if key[0] != "_"]
-        yield f"{heading}\n\n```text\n" + "\n\n".join(filter(None, texts)) + "\n```"
+        text = "\n\n".join(filter(None, texts))
+        if each is node or owners.setdefault(text, f"{public}.{name}") == f"{public}.{name}":
+            sections.append(f"{heading}\n\n```text\n{text}\n```")
+        else:
+            shared[owners[text]].append(f"`{heading.rpartition('.')[2]}`")
+    yield sections[0]
+    for owner, keys in shared.items():
+        yield paragraph(f"As in [`{owner}`](#{owner.replace('.', '').lower()}): {', '.join(keys)}.")
+    yield from sections[1:]
+
+
+def asyncio_twin(public: str, module: str, name: str, twin: str) -> Iterator[str]:
+    """Only what the class says beyond its blocking form."""
+    blocking = "\n\n".join(described(public, home_of(public, twin), twin, {}))
+    blocking += f" As `{twin}`, for asyncio. The asyncio form of `{twin}`."
+    heading, _, body = next(described(public, module, name, {})).removesuffix("\n```").partition("\n\n```text\n")
+    if own := [
+        each
+        for each in body.split("\n\n")
+        if " ".join(each.replace("Async", "").split()) not in " ".join(blocking.split())
+    ]:
+        yield f"{heading}\n\n```text\n" + "\n\n".join(own) + "\n```"
 
 
 def listing(page: str) -> Iterator[str]:
     """Describe the `__all__` of each module of a page.  A name that two of them export is described once."""
-    seen = set()
+    seen, owners = set(), {}
     for public, summary in PUBLIC["pages"][page].items():
         names = importlib.import_module(public).__all__
         yield f"## {public}"
@@ -148,7 +172,10 @@ def listing(page: str) -> Iterator[str]:
             is_hook = name.startswith("raftplug_") and public.startswith("raftplug_")
             if (home, name) not in seen and not is_hook:
                 seen.add((home, name))
-                yield from described(public, home, name)
+                if name.startswith("Async") and (twin := name.removeprefix("Async")) in names:
+                    yield from asyncio_twin(public, home, name, twin)
+                else:
+                    yield from described(public, home, name, owners)
 
 
 def index() -> Iterator[str]:
@@ -216,22 +243,45 @@ def problems() -> Iterator[str]:
         yield paragraph(f"{meaning} {remedy}")
 
 
-def commands() -> Iterator[str]:
-    def helps(command: click.Command, parent: click.Context, level: int) -> Iterator[str]:
-        context = click.Context(command, parent, command.name)
-        yield f"{'#' * level} {context.command_path}\n\n```text\n{command.get_help(context)}\n```"
+def all_commands() -> Iterator[click.Context]:
+    def below(command: click.Command, parent: click.Context) -> Iterator[click.Context]:
+        yield (context := click.Context(command, parent, command.name))
         for each in getattr(command, "commands", {}).values():
             if not each.hidden:
-                yield from helps(each, context, level + 1)
+                yield from below(each, context)
 
-    yield "# Commands"
-    yield "Exit codes, unless a command says otherwise: 0 success, 1 failure, 2 invalid usage, 130 Ctrl-C."
-    root = click.Context(cli.main, info_name="raftplug", terminal_width=78)
+    root = click.Context(cli.main, info_name="raftplug", terminal_width=78, help_option_names=[])
     for name in cli.built_in_commands():
-        yield from helps(cli.main.get_command(root, name), root, 2)
+        yield from below(cli.main.get_command(root, name), root)
     for package in ("raftplug_kv", "raftplug_primitives", "raftplug_queue", "raftplug_sqlite"):
         for command in importlib.import_module(package).raftplug_commands():
-            yield from helps(command, root, 2)
+            yield from below(command, root)
+
+
+def commands() -> Iterator[str]:
+    contexts = list(all_commands())
+    counts = Counter(each.get_help_record(context) for context in contexts for each in context.command.params)
+    # Of the descriptions that an option has, the most frequent one.
+    usual = {
+        record[0].split()[0].rstrip(","): record
+        for record, count in counts.most_common()[::-1]
+        if record and record[0].startswith("-") and count >= 4
+    }
+    names = {record: name for name, record in sorted(usual.items())}
+    formatter = contexts[0].make_formatter()
+    formatter.write_dl(list(names))
+    yield "# Commands"
+    yield "Exit codes, unless a command says otherwise: 0 success, 1 failure, 2 invalid usage, 130 Ctrl-C."
+    yield "## Common options"
+    yield "Every command has `--help`, and lists which of these it takes."
+    yield f"```text\n{formatter.getvalue()}```"
+    for context in contexts:
+        command, path = copy(context.command), context.command_path
+        common = {each: names[record] for each in command.params if (record := each.get_help_record(context)) in names}
+        command.params = [each for each in command.params if each not in common]
+        yield f"{'#' * len(path.split())} {path}\n\n```text\n{command.get_help(context)}\n```"
+        if common:
+            yield paragraph(f"[Common options](#common-options): {', '.join(f'`{name}`' for name in common.values())}.")
 
 
 def settings() -> Iterator[str]:
@@ -239,7 +289,7 @@ def settings() -> Iterator[str]:
     yield paragraph("""`raftplug node` reads settings from the table `[raftplug]` of the TOML file given by `--config`,
         and from the environment, which takes precedence. Both accept units, such as `"500ms"`, `"10s"` and `"4MB"`.
         In Python, pass `settings=Settings(…)` or `Settings.load(file)`. Use the same values on every node, except
-        `lead_reluctance`. Only `lease_ms` affects safety.""")
+        `lead_reluctance`. `lease_ms`, `accept_changed_outcomes` and `strict_outcomes` affect safety.""")
     yield "See [Operations](../operations.md#timeouts-and-lock-ttls) for how to choose timeouts."
     texts = dict(attributes(defined("raftplug.settings")["Settings"].body))
     for name, value in asdict(Settings()).items():
