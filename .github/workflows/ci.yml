@@ -42,7 +42,7 @@ jobs:
           - without_a_server newest_python lowest_versions
           - seeds
           - searches
-          - oracles foreign_suites
+          - oracles foreign_suites previous_release
           - scenarios
           - mutants
     steps:
