@@ -149,7 +149,7 @@ class Group:
         self.call(range(count), ("add_at", due))
         if self.carts["last"].add_at(due + 0.001) > due:
             raise click.ClickException("the timers fell due while they were set: the host is too busy")
-        if not raftplug.wait(self.carts["last"].count, "late", timeout=PATIENCE_S):
+        if not raftplug.wait(self.carts["last"].count, "late", timeout=due - began + PATIENCE_S):
             raise click.ClickException("the timers did not run")
         return now(0) - due
 
