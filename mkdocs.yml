@@ -83,7 +83,7 @@ nav:
       - internals/agreement.md
       - internals/protocol.md
       - internals/formats.md
-      - internals/divergence.md
+      - internals/departures.md
       - internals/features.md
   - Contributing: CONTRIBUTING.md
   - Changelog: changelog.md

@@ -61,8 +61,8 @@ class DefaultEntries(int):
 @renamed(**_RENAMED)
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Settings of a node.  Use the same values on every node of a cluster; only `lease_ms` and
-    `accept_changed_outcomes` affect safety.
+    """Settings of a node.  Use the same values on every node of a cluster; only `lease_ms`,
+    `accept_changed_outcomes` and `strict_outcomes` affect safety.
 
     Raises:
         InvalidArgument: from `validate`, which names the field and its valid values.
@@ -100,8 +100,9 @@ class Settings:
     `Overloaded`, and a follower accepts no entries until its state machine has caught up."""
     snapshot_entries: int = DefaultEntries(10_000)
     """If set, the number of applied entries after which a node takes a snapshot and compacts its log; 0 disables
-    compaction. If unset, a snapshot is due when the log has grown by half the size of the last one, and by at least
-    10,000 entries or 16 MiB; with keyed objects, by an eighth, and by at least 16 MiB."""
+    compaction. If unset, a snapshot is due when the log has grown by the size of the last one, and by at least
+    10,000 entries or 16 MiB. Above 80 MiB half that size suffices, but no less than 80 MiB. With keyed objects it is
+    due after an eighth of that size, and at least 16 MiB."""
     keep_entries: int = 1_000
     """Number of entries retained behind a snapshot, so that a slightly lagging follower can catch up from the log. At
     most 16 MiB are retained."""

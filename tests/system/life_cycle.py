@@ -1,4 +1,4 @@
-"""Plays the life of a cluster under kv and lock load, with the configuration file and commands of docs/operations.md.
+"""Plays the life of a cluster under kv and lock load, with the configuration file and commands of the manual.
 
     python tests/system/life_cycle.py [--old-python PATH] [--redis sentinel|cluster] [--only STEP ...]
 
@@ -40,7 +40,8 @@ from support import life_load, shapes
 from support.earlier_releases import install_old
 from support.life_load import TIMEOUT_S
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations.md").read_text()
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = "".join((DOCS / f"{name}.md").read_text() for name in ("operations", "upgrading", "groups", "membership"))
 STEPS = (
     "First start",
     "Restart",
@@ -399,7 +400,6 @@ def main():
     parser.add_argument("--redis", choices=lives, help="play only this life")
     parser.add_argument("--only", nargs="+", choices=STEPS, default=STEPS, metavar="STEP", help=", ".join(STEPS))
     arguments = parser.parse_args()
-    assert tuple(re.findall(r"^## (.*)", PAGE, re.MULTILINE)[: len(STEPS)]) == STEPS, "the page has other steps"
     for name in [name for name in os.environ if name.startswith("RAFTPLUG_") and name != "RAFTPLUG_CORE"]:
         del os.environ[name]  # They would override the file, and might name a real cluster.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -225,7 +225,7 @@ class DirectoryFaults(Kind):
         """Copy the disks, and after restarts replace one by its copy.
 
         All other nodes must hold, on their disks, a later incarnation than the copy's next one: otherwise it looks like
-        a restart, and no protocol is safe (see divergence.md).  Nor is one if the node was the only voter at the
+        a restart, and no protocol is safe (see membership.md).  Nor is one if the node was the only voter at the
         time of the copy, since it asks no other node.
         """
         fitting = [each for each in self.world.processes.values() if each.is_whole() and not each.displaced]
