@@ -74,7 +74,7 @@ class Client(forks.OfOneProcess):
     It is a context manager, also of `async with`.  Methods that wait raise InvalidArgument when a state machine calls
     them.
 
-    In a forked child the client opens its own connection and session at its first use.  A client with `cluster`,
+    In a forked child the client opens its own connection and session at its first use.  A client with a `Cluster`,
     `session` or a transport inside the process raises InvalidArgument there instead.
 
     Args:
