@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Self
 
 from raftplug import codec
+from raftplug._util.launcher import Launcher, Stop
 from raftplug.bench.floor import server_cpu_s
 from raftplug.bench.member import OPTIONS_VARIABLE
 from raftplug.errors import Unavailable
@@ -40,18 +41,17 @@ class Processes:
     def __init__(self, commands: Mapping[str, Sequence[str]], environment: Mapping[str, str]) -> None:
         self._errors: dict[str, IO[bytes]] = {}  # Files without a name.
         self._processes: dict[str, subprocess.Popen[str]] = {}
+        self._launcher = Launcher(Stop.END_OF_INPUT, _STOP_S)
         self.ids, self.leader = list(commands), ""
         try:
             for id, command in commands.items():
                 self._errors[id] = tempfile.TemporaryFile()  # noqa: SIM115 (`close` closes it)
-                self._processes[id] = subprocess.Popen(
+                self._processes[id] = self._launcher.spawn(
                     command,
-                    stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=self._errors[id],
                     text=True,
                     env={**os.environ, **environment},
-                    start_new_session=True,
                 )
             self.leader = self._wait_for_leader()
         except BaseException:
@@ -100,18 +100,7 @@ class Processes:
 
     def close(self) -> None:
         """End all processes, by closing their stdin."""
-        for process in self._processes.values():
-            if process.stdin is not None:
-                with suppress(BrokenPipeError):
-                    process.stdin.close()
-        for process in self._processes.values():
-            try:
-                process.wait(_STOP_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-            if process.stdout is not None:
-                process.stdout.close()
+        self._launcher.close()
         for file in self._errors.values():
             file.close()
 

@@ -16,7 +16,7 @@ import click
 
 from raftplug.cli import options, output
 from raftplug.cli.demo.web import page_urls
-from raftplug.cli.processes import NodeProcesses
+from raftplug.cli.processes import LocalNodes
 from raftplug.client.client import Client
 from raftplug.errors import ClusterError, Corrupt, InvalidArgument, RaftplugError, Unavailable, WrongDirectory
 from raftplug.plugins import default
@@ -91,7 +91,7 @@ def command(
     ids, groups = _node_ids(directory, nodes), _groups()
     _require_free([port], "--port")
     pages = _pages(ids, http_port, port)
-    processes = NodeProcesses("dev", directory)
+    processes = LocalNodes("dev", directory)
     with contextlib.ExitStack() as stack:
         server = EmbeddedServer()
         server.port = port
@@ -124,7 +124,7 @@ class _Cluster:
     def __init__(
         self,
         server: EmbeddedServer,
-        processes: NodeProcesses,
+        processes: LocalNodes,
         groups: dict[str, str],
         pages: dict[str, str | None],
         services: Iterable[str] = (),

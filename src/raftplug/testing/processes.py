@@ -15,13 +15,13 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Self
 
+from raftplug._util.launcher import Launcher, Stop
 from raftplug.client.client import Client
 from raftplug.errors import InvalidArgument
 from raftplug.transport.embedded_server import EmbeddedServer
 
 _PATIENCE_S: Final = 60.0
 _DYING_S: Final = 5.0  # For a process that was signalled just before its restart.
-_GUARD: Final = 'trap "" HUP INT TERM; read -r _; kill -KILL 0'  # Kills its process group once its pipe is closed.
 _TIME_AND_LEVEL: Final = re.compile(r"^\S+Z (DEBUG|INFO|WARNING|ERROR) ", re.MULTILINE)
 
 
@@ -146,7 +146,7 @@ class NodeProcesses(contextlib.ExitStack):
         self._is_temporary = directory is None
         self._node_url = node_url or (lambda id: self.url)
         self._started: dict[str, list[Process]] = {}
-        self._guard: subprocess.Popen[bytes] | None = None
+        self._launcher: Launcher | None = None
 
     def __enter__(self) -> Self:
         try:
@@ -198,7 +198,10 @@ class NodeProcesses(contextlib.ExitStack):
                 self.nodes[id].process.wait(_DYING_S)
             except subprocess.TimeoutExpired:
                 raise InvalidArgument(f"{id} is already running: kill it first, or use restart") from None
-        process = Process(self.directory / f"{id}.log", *arguments, process_group=self._group_id(), **keywords)
+        if self._launcher is None:
+            self._launcher = self.enter_context(contextlib.closing(Launcher(Stop.KILL)))
+            self.callback(setattr, self, "_launcher", None)
+        process = Process(self.directory / f"{id}.log", *arguments, process_group=self._launcher.guard(), **keywords)
         self.nodes[id] = process
         self.callback(process.end)
         self._started.setdefault(id, []).append(process)
@@ -268,11 +271,3 @@ class NodeProcesses(contextlib.ExitStack):
     def _require_places(self) -> None:
         if not self.url or (self._is_temporary and self.directory == Path()):
             raise InvalidArgument("the cluster is not open: use it in a `with` block")
-
-    def _group_id(self) -> int:
-        """The process group of the nodes.  A shell in it kills the group when this process ends, however it does."""
-        if self._guard is None or self._guard.returncode is not None:
-            guard = subprocess.Popen(["/bin/sh", "-c", _GUARD], stdin=subprocess.PIPE, process_group=0)
-            self._guard = self.enter_context(guard)
-            self.callback(os.killpg, guard.pid, signal.SIGKILL)  # A forked child may keep the pipe open.
-        return self._guard.pid

@@ -16,7 +16,7 @@ import click
 from raftplug.cli import output
 from raftplug.cli.demo.screen import Screen
 from raftplug.cli.demo.workload import Load, find_workload
-from raftplug.cli.processes import NodeProcesses
+from raftplug.cli.processes import LocalNodes
 from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import RaftplugError, Unavailable
@@ -67,7 +67,7 @@ class Stage:
         self._prefix = f"raftplug-demo-{secrets.token_hex(8)}"
         self._key = secrets.token_hex(32)
         self._clients: list[Client] = []
-        self._nodes = NodeProcesses("demo")
+        self._nodes = LocalNodes("demo")
         self._killed: set[str] = set()
         self._status: dict[str, Any] = {}
         self._observer: threading.Thread | None = None
