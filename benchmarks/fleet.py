@@ -8,8 +8,9 @@
     large      200,000 keys are loaded; then 8 client processes put
     failover   the leader is killed under one writer; max_ms is the longest time without an acknowledged put
 
-Three synced nodes each, values of 1 KB and default settings; for `failover` etcd has raftplug's timers.  The systems
-alternate.  Server CPU time and memory include the Redis.  A figure has the lowest, the median and the highest run.
+Three synced nodes each, values of 1 KB and default settings; for `failover` etcd has raftplug's timers.  Each round
+runs the systems in a random order.  Server CPU time and memory include the Redis.  A figure has the lowest,
+the median and the highest run.
 """
 
 from __future__ import annotations
@@ -48,24 +49,29 @@ PATIENCE_S = 60
 BATCH = 100
 TRANSPORTS = {"redis": "Redis", "tcp": "TCP"}
 
+Figures = dict[str, dict[str, list[float]]]
+
 
 @dataclass(frozen=True)
 class Load:
     clients: int
     keys: int
     seconds: float
+    runs: int
     reads: float = 0.0
     pause_s: float = 0.3  # Before each run, for the other system's background work to end.
     kills: bool = False
     in_flight: int = 1
 
 
+# Many short runs give steadier ratios.  Those of `batch` are long enough for a snapshot in each, and those of `large`
+# for one in some.
 LOADS = {
-    "batch": Load(1, 1000, 20, in_flight=256),
-    "lone": Load(1, 1000, 3),
-    "fleet": Load(32, 1000, 4, reads=0.5),
-    "large": Load(8, 200_000, 25, pause_s=3),
-    "failover": Load(1, 100, 1, pause_s=1, kills=True),
+    "batch": Load(1, 1000, 10, 9, in_flight=256),
+    "lone": Load(1, 1000, 1, 31),
+    "fleet": Load(32, 1000, 1, 31, reads=0.5),
+    "large": Load(8, 200_000, 25, 5, pause_s=3),
+    "failover": Load(1, 100, 1, 9, pause_s=1, kills=True),
 }
 
 
@@ -163,7 +169,7 @@ class System:
         before, times, after = self.used(), ask(self.clients, vars(load)), self.used()
         count = len(times)
         return {
-            "per_s": count / load.seconds,
+            "per_s": count * load.clients * load.in_flight / sum(times),  # The last requests end after the run.
             "p50_ms": 1e3 * times[count // 2],
             "p99_ms": 1e3 * times[count * 99 // 100],
             "max_ms": 1e3 * times[-1],
@@ -250,7 +256,7 @@ def ask(clients: list[Any], order: dict[str, Any], meanwhile: Callable[[], None]
     return sorted(took for each in clients for took in json.loads(each.stdout.readline()))
 
 
-def measure(load: Load, runs: int, transports: Sequence[str] = ("redis",)) -> dict[str, dict[str, list[float]]]:
+def measure(load: Load, transports: Sequence[str] = ("redis",)) -> Figures:
     """The figures of each transport and of "etcd", and their ratios as "TRANSPORT_over_etcd"."""
     timers = ["--election-timeout=500", "--heartbeat-interval=100"] if load.kills else []
     with ExitStack() as stack:
@@ -262,8 +268,8 @@ def measure(load: Load, runs: int, transports: Sequence[str] = ("redis",)) -> di
             system.connect(load.clients, system.leader())
             ask(system.clients[:1], {"fill": load.keys})
         rows: dict[str, list[dict[str, float]]] = {name: [] for name in systems}
-        for _ in range(runs):
-            for name, system in systems.items():
+        for _ in range(load.runs):
+            for name, system in random.sample(list(systems.items()), len(systems)):
                 time.sleep(load.pause_s)
                 rows[name].append(system.fail_over(load) if load.kills else system.run(load))
     comparable = [what for what in rows["etcd"][0] if all(row[what] for row in rows["etcd"])]
@@ -276,12 +282,13 @@ def measure(load: Load, runs: int, transports: Sequence[str] = ("redis",)) -> di
 @click.command()
 @click.argument("name", type=click.Choice(list(LOADS)))
 @click.option("--transport", type=click.Choice(list(TRANSPORTS)), multiple=True, default=["redis"], help="Repeatable.")
-@click.option("--runs", default=5, show_default=True)
+@click.option("--runs", type=int, help="Number of runs, instead of the load's own.")
 @click.option("--seconds", type=float, help="Duration of each run, instead of the load's own.")
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
-def main(name: str, transport: Sequence[str], runs: int, seconds: float | None, file: Path | None) -> None:
+def main(name: str, transport: Sequence[str], runs: int | None, seconds: float | None, file: Path | None) -> None:
     """Measure one load on raftplug and etcd."""
-    figures = measure(replace(LOADS[name], seconds=seconds or LOADS[name].seconds), runs, transport)
+    load = LOADS[name]
+    figures = measure(replace(load, seconds=seconds or load.seconds, runs=runs or load.runs), transport)
     click.echo(json.dumps(figures))
     write(file, figures)
 

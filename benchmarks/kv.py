@@ -1,4 +1,4 @@
-"""The key-value store with revisions: memory, watchers, and throughput beside etcd's.
+"""The key-value store with revisions: memory, watchers and mirrors.
 
 python benchmarks/kv.py --json FILE
 
@@ -8,19 +8,13 @@ watchers    10,000 clients' watches on one node, each of a key of its own: secon
             and all of one key: seconds until all have seen one put
 mirror      a look-up in a mirror of 1,000 keys, and of a `Replicated` class's read, in turns with a GET of redis-py on
             loopback: nanoseconds, and how many take as long as one GET
-requests    three nodes in processes, synced to disk, 1 KB values, and 1, 24 or 256 requests under way from Python: put,
-            get, both in turn, and a txn that compares and puts; beside three processes of etcd, in turns, with
-            `pip install aetcd`: requests a second, CPU time of one, and the ratio of the rates
 """
 
 from __future__ import annotations
 
 import asyncio
-import importlib
-import importlib.util
 import json
 import os
-import random
 import subprocess
 import sys
 import tempfile
@@ -28,17 +22,16 @@ import threading
 import time
 import timeit
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import click
 import redis
 from figures import spread, write
-from peers import start_etcd
 from raftplug_kv import KV, AsyncKV, DistributedDict, Machine
-from raftplug_kv.client import compare, get, put
+from raftplug_kv.client import put
 
 from raftplug import Client, Node, Replicated, mirror, proxy, replicated
 from raftplug.bench.record import present_cores
@@ -47,10 +40,6 @@ from raftplug.transport.embedded_server import EmbeddedServer
 
 BATCH = 128
 WATCHERS = 10_000
-UNDER_WAY = (1, 24, 256)
-VALUE = os.urandom(1024)
-
-Call = Callable[[bytes], Awaitable[Any]]
 
 
 def resident() -> int:
@@ -174,55 +163,6 @@ def look_ups(runs: int) -> dict[str, Any]:
     }
 
 
-def cpu_s() -> float:
-    """CPU time of this process and of all that it has started."""
-    times, children = {}, defaultdict(list)
-    for file in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # It has ended just now.
-            fields = file.read_text().rpartition(")")[2].split()
-            times[int(file.parent.name)] = int(fields[11]) + int(fields[12])
-            children[int(fields[1])].append(int(file.parent.name))
-    family = [os.getpid()]
-    for process in family:
-        family += children[process]
-    return sum(times[process] for process in family) / os.sysconf("SC_CLK_TCK")
-
-
-async def ask_many(call: Call, under_way: int, seconds: float) -> dict[str, float]:
-    """Requests a second, and the CPU time of one, with so many under way."""
-    count, cpu, began = 0, cpu_s(), time.perf_counter()
-
-    async def ask(key: bytes) -> None:
-        nonlocal count
-        while time.perf_counter() < began + seconds or not count:
-            await call(key)
-            count += 1
-
-    await asyncio.gather(*(ask(b"key/%d" % number) for number in range(under_way)))
-    return {"per_s": count / (time.perf_counter() - began), "cpu_us": 1e6 * (cpu_s() - cpu) / count}
-
-
-def calls_of(store: AsyncKV) -> dict[str, Call]:
-    """What is measured of raftplug."""
-    return {
-        "put": lambda key: store.put(key, VALUE),
-        "get": store.get,
-        "txn": lambda key: store.txn([compare(key, "VERSION", "GREATER", 0)], [put(key, VALUE)], [get(key)]),
-    }
-
-
-def calls_of_etcd(client: Any) -> dict[str, Call]:
-    """The same of etcd."""
-    txn = client.transactions
-    return {
-        "put": lambda key: client.put(key, VALUE),
-        "get": client.get,
-        "txn": lambda key: client.transaction(
-            compare=[txn.version(key) > 0], success=[txn.put(key, VALUE)], failure=[txn.get(key)]
-        ),
-    }
-
-
 @contextmanager
 def processes(*ids: str) -> Iterator[Client]:
     """A client of nodes in processes."""
@@ -230,64 +170,13 @@ def processes(*ids: str) -> Iterator[Client]:
         yield cluster.client
 
 
-async def etcd_client(urls: list[str]) -> Any:
-    """A client of the leader of etcd."""
-    library = importlib.import_module("aetcd")
-    end = time.monotonic() + 60
-    while True:
-        for url in urls:
-            client = library.Client("127.0.0.1", int(url.rpartition(":")[2]))
-            try:
-                leader = (await client.status()).leader
-                (own,) = [each async for each in client.members() if url in each.client_urls]
-                if leader is not None and leader.id == own.id:
-                    return client
-            except library.ClientError:
-                if time.monotonic() > end:
-                    raise
-            await client.close()
-        await asyncio.sleep(0.1)
-
-
-async def compared(client: Client, urls: list[str], rounds: int, seconds: float) -> dict[str, Any]:
-    """Requests to raftplug and etcd, in turns."""
-    both = {"raftplug": calls_of(AsyncKV(client, 60))}
-    if urls:
-        both["etcd"] = calls_of_etcd(await etcd_client(urls))
-    for calls in both.values():
-        calls["get_and_put"] = half_of_each(calls["get"], calls["put"])
-    found: dict[str, Any] = {}
-    for name in both["raftplug"]:
-        for under_way in UNDER_WAY:
-            runs: dict[str, list[dict[str, float]]] = {who: [] for who in both}
-            for number in range(rounds + 1):  # The first ones warm up.
-                for who, calls in both.items():
-                    figures = await ask_many(calls[name], under_way, seconds)
-                    runs[who] += [figures] if number else []
-            row = {
-                f"{who}_{what}": spread([run[what] for run in them]) for who, them in runs.items() for what in them[0]
-            }
-            if urls:
-                pairs = zip(runs["raftplug"], runs["etcd"], strict=True)
-                row["over_etcd"] = spread([own["per_s"] / theirs["per_s"] for own, theirs in pairs])
-            found[f"{name} {under_way}"] = row
-            click.echo(f"{name} {under_way}: {json.dumps(row)}", err=True)
-    return found
-
-
-def half_of_each(one: Call, other: Call) -> Call:
-    """One of two requests at random."""
-    return lambda key: random.choice((one, other))(key)
-
-
 @click.command()
 @click.option("--json", "file", type=click.Path(dir_okay=False, path_type=Path), help="Write the figures.")
-@click.option("--only", type=click.Choice(["memory", "watchers", "mirror", "requests"]), help="Measure only this.")
+@click.option("--only", type=click.Choice(["memory", "watchers", "mirror"]), help="Measure only this.")
 @click.option("--keys", default=1_000_000, show_default=True, help="For the memory.")
-@click.option("--runs", default=5, show_default=True, help="Runs of each kind of request.")
-@click.option("--seconds", default=1.0, show_default=True, help="Duration of each run.")
+@click.option("--runs", default=5, show_default=True, help="Runs of each kind of look-up.")
 @click.option("--memory", "is_child", is_flag=True, hidden=True)
-def main(file: Path | None, only: str | None, keys: int, runs: int, seconds: float, is_child: bool) -> None:
+def main(file: Path | None, only: str | None, keys: int, runs: int, is_child: bool) -> None:
     """Measure the store with revisions."""
     if is_child:
         click.echo(json.dumps(memory(keys)))
@@ -306,12 +195,6 @@ def main(file: Path | None, only: str | None, keys: int, runs: int, seconds: flo
             figures["watchers"] = asyncio.run(watchers(client))
     if only in (None, "mirror"):
         figures["mirror"] = look_ups(runs)
-    if only in (None, "requests"):
-        with ExitStack() as stack:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-            client = stack.enter_context(processes("n1", "n2", "n3"))
-            urls = start_etcd(stack, directory) if importlib.util.find_spec("aetcd") else []
-            figures["requests"] = asyncio.run(compared(client, urls, runs, seconds))
     click.echo(json.dumps(figures))
     write(file, figures)
 

@@ -1,4 +1,4 @@
-"""Measures every figure of docs/performance.md, and rewrites its tables and charts and the README's headline figures.
+"""Measures the tables of docs/performance.md, and rewrites them, its chart and the README's headline figures.
 
     python benchmarks/measure.py [--only SECTION]...
 
@@ -74,12 +74,11 @@ def conditions(server: str) -> str:
 
 def save(root: Path, name: str, section: Section, measured_on: str, server: str) -> None:
     fill(root, name, section.text)
-    if name in HEADLINES:
-        label = f"| {HEADLINES[name]} |"
-        rewrite(root / "README.md", re.escape(label) + ".*", f"{label} {section.headline} |")
+    for key, headline in section.headlines.items():
+        label = f"| {HEADLINES[key]} |"
+        rewrite(root / "README.md", re.escape(label) + ".*", f"{label} {headline} |")
     if section.records:
-        chart = "growth" if name == "growth" else "bench"
-        file = root / f"benchmarks/{chart}.json"
+        file = root / "benchmarks/bench.json"
         records = [
             each for each in json.loads(file.read_text())["records"] if each["suite"] in SECTIONS.keys() - {name}
         ]
@@ -87,7 +86,7 @@ def save(root: Path, name: str, section: Section, measured_on: str, server: str)
         host = {key: value for key, value in machine().items() if key in ("cpu", "cores", "python", "raftplug")}
         rows = ",\n".join(map(json.dumps, records))
         file.write_text(f'{{"machine": {json.dumps({**host, "server": server})}, "records": [\n{rows}\n]}}\n')
-        plot.main(str(file), str(root / f"docs/{chart}.svg"))
+        plot.main(str(file), str(root / "docs/bench.svg"))
     file = root / "benchmarks/measured.json"
     measured = {**(json.loads(file.read_text()) if file.exists() else {}), name: measured_on}
     file.write_text(json.dumps(measured, indent=1) + "\n")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import subprocess
 import sys
@@ -11,28 +10,38 @@ import textwrap
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import distance
 import fleet
-import groups
-import locks
 import peers
-import scale
 from figures import spread
 
 from raftplug.bench import core, e2e
 from raftplug.bench.record import Record, Report
 from raftplug.transport.embedded_server import EmbeddedServer
 
+LOADS = {
+    "batch": "256 puts in flight",
+    "lone": "One put at a time",
+    "fleet": "32 clients, half puts and half gets",
+    "large": "8 clients put into 200 MB",
+}
+FIGURES = {
+    "per_s": "requests per second",
+    "p99_ms": "p99, ms",
+    "server_cpu_us": "server CPU per request, µs",
+    "written_kb": "written to disk per request, KB",
+    "resident_mb": "memory of all servers, MB",
+}
+
 
 @dataclass
 class Section:
     text: str
-    headline: str = ""  # For the README.
+    headlines: dict[str, str] = field(default_factory=dict)  # For the README.
     records: list[Record] = field(default_factory=list)  # For a chart.
 
 
@@ -86,7 +95,7 @@ def cores(smoke: bool) -> Section:
     return Section(
         table(["payload", "batch", "Python", "Cython", "Cython / Python"], rows)
         + f"\n\nAn entry of 16 bytes takes {cython} bytes of memory in the compiled log, {python} in the Python log.",
-        f"{times(report.ratio_runs['core.w64.cython_over_python'])} the entries per second",
+        {"core": f"{times(report.ratio_runs['core.w64.cython_over_python'])} the entries per second"},
         report.records,
     )
 
@@ -116,56 +125,7 @@ def end_to_end(smoke: bool) -> Section:
     rows.insert(4, ["one write / floor", *(cell(ratios(each[lone], each[floor]), 2) for each in found)])
     fast, _, slow = (number(spread(each["throughput", "entries/s", 1024])[1]) for each in found)
     text = table(["", "Cython, TCP", "Cython, Unix socket", "Python, TCP"], rows)
-    return Section(text, f"{fast} per second (pure Python: {slow})", report.records)
-
-
-def beside_etcd(label: str, found: dict[str, Any]) -> Section:
-    rows = [
-        [
-            name.replace(" ", ", ").replace("_", " "),
-            cell(row["raftplug_per_s"]),
-            cell(row["etcd_per_s"]),
-            cell(row["over_etcd"], 2),
-        ]
-        for name, row in found.items()
-    ]
-    return Section(table([label, "raftplug", "etcd", "raftplug / etcd"], rows))
-
-
-def requests(smoke: bool) -> Section:
-    found = script("kv.py", only="requests", runs=1 if smoke else 3, seconds=0.05 if smoke else 0.4)
-    return beside_etcd("request, concurrency", found["requests"])
-
-
-def gateway(smoke: bool) -> Section:
-    found = script("gateway.py", runs=1 if smoke else 3, seconds=1, connections=2 if smoke else 64)
-    return beside_etcd("request", found["requests"])
-
-
-def grpc(smoke: bool) -> Section:
-    found = script("etcd_grpc.py", runs=1 if smoke else 3, seconds=0.3 if smoke else 3)["calls"]
-    loads = {
-        "put": "Put",
-        "put_deadline": "Put with a deadline",
-        "range": "Range",
-        "range_deadline": "Range with a deadline",
-        "renewal": "renewal of a lease",
-        "event": "event, per watcher",
-    }
-    rows = []
-    for load, label in loads.items():
-        (ours, theirs), cluster, rate = (
-            [found[f"{load}.{name}.{what}"] for name in ("raftplug", "etcd")]
-            for what in ("server_us", "cluster_us", "per_s")
-        )
-        rows.append(
-            [label, cell(ours), cell(theirs), *(times(ratios(*each)) for each in ((ours, theirs), cluster, rate))]
-        )
-    lost = [f"{found[f'leases.{name}.lost'][0]:.0f}" for name in ("raftplug", "etcd")]
-    return Section(
-        table(["CPU of the server, µs", "raftplug", "etcd", "ratio", "of the whole cluster", "rate"], rows)
-        + f"\n\nOf 10,000 leases of 10 s, kept for 60 s beside a writer, raftplug lost {lost[0]} and etcd {lost[1]}."
-    )
+    return Section(text, {"e2e": f"{fast} per second (pure Python: {slow})"}, report.records)
 
 
 def transports() -> dict[str, str]:
@@ -178,63 +138,45 @@ def network(smoke: bool) -> Section:
     rows = [[what, *(cell(each[what], 2) for each in found.values())] for what in found["etcd"]]
     busy = {name: number(each["put among other requests"][1], 2) for name, each in found.items()}
     headline = f"{', '.join(f'{busy[each]} over {names[each]}' for each in names)} (etcd: {busy['etcd']})"
-    return Section(table(["round trips", *(f"over {each}" for each in names.values()), "etcd"], rows), headline)
-
-
-def deployment(name: str, smoke: bool) -> Section:
-    load, names = fleet.LOADS[name], transports()
-    found = (
-        fleet.measure(replace(load, clients=1, keys=100, seconds=0.3, pause_s=0), 1, [*names])
-        if smoke
-        else fleet.measure(load, 3, [*names])
+    return Section(
+        table(["round trips", *(f"over {each}" for each in names.values()), "etcd"], rows), {"distance": headline}
     )
-    labels = {
-        "per_s": "requests per second",
-        "p50_ms": "p50, ms",
-        "p99_ms": "p99, ms",
-        "max_ms": "longest request, ms",
-        "server_cpu_us": "server CPU per request, µs",
-        "written_kb": "written to disk per request, KB",
-        "resident_mb": "memory of all servers, MB",
-    }
-    rows = [
-        [labels[what]]
-        + [cell(found[each][what]) for each in (*names, "etcd")]
-        + [cell(found[f"{each}_over_etcd"].get(what), 2) for each in names]
-        for what in found["etcd"]
-    ]
-    if load.kills:
-        gaps = (f"{number(found[each]['max_ms'][1])} ms over {names[each]}" for each in names)
-        headline = f"{', '.join(gaps)} (etcd: {number(found['etcd']['max_ms'][1])} ms)"
-    else:
-        ratios = (f"{times(found[f'{each}_over_etcd']['per_s'])} over {names[each]}" for each in names)
-        headline = f"throughput against etcd: {', '.join(ratios)}"
-    head = ["", *(f"over {each}" for each in names.values()), "etcd", *(f"{each} / etcd" for each in names.values())]
-    return Section(table(head, rows), headline)
 
 
-def scaling(smoke: bool) -> Section:
-    counts = (100, 1000) if smoke else (200_000, 2_000_000)
-    small, large = (scale.measure(count, 1, 1000) if smoke else scale.measure(count) for count in counts)
-    labels = {"cpu_us": "server CPU per put, µs", "written": "written to disk per put, B", "resident_mb": "memory, MB"}
-    rows = [
-        [label, number(small[what]), number(large[what]), number(large[what] / small[what])]
-        for what, label in labels.items()
-        if small[what]
-    ]
-    return Section(table(["", *(f"{count:,} keys" for count in counts), "ratio"], rows))
+def run_load(name: str, smoke: bool) -> fleet.Figures:
+    load = fleet.LOADS[name]
+    small = replace(load, clients=1, keys=100, seconds=0.3, runs=1, pause_s=0)
+    return fleet.measure(small if smoke else load, [*transports()])
 
 
-def holds(smoke: bool) -> Section:
-    found = script("holds.py", runs=1 if smoke else 3, items=100 if smoke else 200_000)
-    labels = {
-        "map": "`Map.update` of 200,000 new items",
-        "map_again": "the same, replacing them",
-        "queue": "`Queue.put_all` of 200,000 items",
-        "dict": "`DistributedDict.update` of 200,000 items, in parts",
-        "dict_atomic": "the same of 50,000, atomic",
-    }
-    return Section(table(["beside", "slowest write, ms"], [[text, cell(found[name])] for name, text in labels.items()]))
+def etcd_row(label: str, found: fleet.Figures, what: str, *, with_ratios: bool = True) -> list[str]:
+    over = [cell(found[f"{each}_over_etcd"].get(what), 2) if with_ratios else "" for each in transports()]
+    return [label, *(cell(found[each][what]) for each in (*transports(), "etcd")), *over]
+
+
+def etcd_table(rows: list[list[str]]) -> str:
+    names = transports().values()
+    head = ["", *(f"over {each}" for each in names), "etcd", *(f"{each} / etcd" for each in names)]
+    return table(head, [row + [""] * (len(head) - len(row)) for row in rows])
+
+
+def beside_etcd(smoke: bool) -> Section:
+    rows, headlines = [], {}
+    for name, title in LOADS.items():
+        load, found = fleet.LOADS[name], run_load(name, smoke)
+        rows.append([f"**{title}**, {load.runs} shuffled runs of {load.seconds:g} s"])
+        for what, label in FIGURES.items():
+            rows.append(etcd_row(label, found, what, with_ratios=(name, what) != ("large", "resident_mb")))
+        rates = (f"{times(found[f'{each}_over_etcd']['per_s'])} over {text}" for each, text in transports().items())
+        headlines[name] = f"throughput against etcd: {', '.join(rates)}"
+    return Section(etcd_table(rows), headlines)
+
+
+def failover(smoke: bool) -> Section:
+    found = run_load("failover", smoke)
+    gaps = (f"{number(found[each]['max_ms'][1])} ms over {text}" for each, text in transports().items())
+    headline = f"{', '.join(gaps)} (etcd: {number(found['etcd']['max_ms'][1])} ms)"
+    return Section(etcd_table([etcd_row("longest request, ms", found, "max_ms")]), {"failover": headline})
 
 
 def libraries(smoke: bool) -> Section:
@@ -246,46 +188,11 @@ def libraries(smoke: bool) -> Section:
         "compiled core / etcd's raft library": "peers.core.w{}.cython_over_etcd_raft",
     }
     rows = [
-        [label, *(cell(report.ratio_runs[name.format(window)], 2) for window in core.WINDOWS)]
+        f"- {label}: " + ", ".join(cell(report.ratio_runs[name.format(window)], 2) for window in core.WINDOWS)
         for label, name in labels.items()
         if name.format(1) in report.ratio_runs
     ]
-    return Section(table(["", *(f"{window:,} in flight" for window in core.WINDOWS)], rows), "", report.records)
-
-
-def rolling(smoke: bool) -> Section:
-    found = script("rolling.py", rounds=1 if smoke else 2)["rolling"]
-    row = [found["restarts"], found["gap_ms"]["median"], found["gap_ms"]["largest"], found["errors"] or 0]
-    return Section(table(["restarts", "median pause, ms", "longest pause, ms", "client errors"], [row]))
-
-
-def edit(smoke: bool) -> Section:
-    found = script("rolling.py", rounds=1 if smoke else 3, records=100 if smoke else 10_000)["rolling"]
-    head = ["pause with an edit, ms", "without, ms", "copied states", "client errors", "`strict_outcomes` / default"]
-    strict = cell(ratios(found["strict_us"], found["same_us"]), 2)
-    row = [cell(found["edit_ms"]), cell(found["same_ms"]), found["copies"], len(found["errors"]), strict]
-    return Section(table(head, [row]))
-
-
-def redundancy(smoke: bool) -> Section:
-    found = script("redundancy.py", rounds=1 if smoke else 3, seconds=0.1 if smoke else 1)
-    rates = [[window, cell(one), cell(two), times(ratios(two, one))] for window, (one, two) in found["rates"].items()]
-    losses = [[name, *row] for name, row in found["lost"].items()]
-    first = table(["1 KB puts in flight", "one server, per second", "two servers", "ratio"], rates)
-    return Section(first + "\n\n" + table(["one of two is", "slowest write, ms", "elections", "errors"], losses))
-
-
-def locking(smoke: bool) -> Section:
-    with EmbeddedServer(real=True) as server, locks.three_nodes(server.url) as (applied, client):
-        free = locks.free_lock(applied, client, {"redis": locks.redis_lock(server.url)})["ms"]
-        handover = asyncio.run(locks.handover(applied, client))["handover_ms"]
-    rows = [
-        ["one commit", cell(free["commit"])],
-        ["acquire and release a free lock", cell(free["lock"])],
-        ["the same with redis-py's lock (no disk, no replication)", cell(free["redis"])],
-        [f"release until the next of {locks.WAITING:,} waiters holds the lock", cell(handover)],
-    ]
-    return Section(table(["", "ms"], rows))
+    return Section("\n".join(rows), records=report.records)
 
 
 def work_queue(smoke: bool) -> Section:
@@ -333,55 +240,6 @@ def sql(smoke: bool) -> Section:
     )
 
 
-def memory(smoke: bool) -> Section:
-    found = script("kv.py", only="memory", keys=1000 if smoke else 100_000)["memory"]
-    rows = [
-        [name, row["bytes_a_key"], row["bytes_a_key_with_snapshot"], row["snapshot_s"]] for name, row in found.items()
-    ]
-    return Section(table(["core", "bytes per key", "during a snapshot", "snapshot, s"], rows))
-
-
-def journal(smoke: bool) -> Section:
-    megabytes = 100 if smoke else 250
-    found = script("journal.py", directory=tempfile.gettempdir(), runs=1 if smoke else 3, megabytes=megabytes)
-    sizes = [int(name.partition(".")[2]) for name in found if name.startswith("appends.")]
-    columns = ("appends", "append_cpu_us", "bare_cpu_us")
-    rows = [[f"{size >> 10:,} KB", *(cell(found[f"{name}.{size}"], 2) for name in columns)] for size in sizes]
-    return Section(
-        table(["commit", "rate / bare loop", "CPU, µs", "CPU of the bare loop, µs"], rows)
-        + f"\n\nA start with a log of {megabytes} MB takes {cell(found['start_s'], 2)} s.\n"
-        f"While that log is removed after a snapshot, the longest commit takes {cell(found['turn_ms'], 2)} ms."
-    )
-
-
-def many_groups(smoke: bool) -> Section:
-    count = 3 if smoke else 1000
-    alone, found = groups.measure(1, "cython", 0.1), groups.measure(count, "cython", 0.1 if smoke else 3)
-    each_kb = (found["rss_kb"] - alone["rss_kb"]) / (count - 1)
-    row = [count, found["elected_s"], found["elections"], 100 * found["quiet_cpu"], each_kb]
-    head = ["groups", "all elected, s", "repeated elections", "idle CPU per node, %", "KB per group and node"]
-    return Section(table(head, [[number(value) for value in row]]))
-
-
-def replicated(smoke: bool) -> Section:
-    items = 2_000 if smoke else 1_000_000
-    found = script("replicated.py", items=items, runs=1 if smoke else 9)
-    labels = {"update": "an update", "failed": "a failed call", "record": "a new nested record"}
-    rows = []
-    for load, label in labels.items():
-        bare, few, many = (found[f"{load}.{each}"] for each in ("bare.few", "tracked.few", "tracked.many"))
-        rows.append([label, cell(bare, 2), cell(few, 2), cell(ratios(few, bare), 2), cell(ratios(many, few), 2)])
-    head = ["call", "bare class, µs", "`Replicated`, µs", "ratio", f"{items:,} records / 1,000"]
-    size = found["bytes.tracked"]
-    text = (
-        f"A record takes {number(size)} bytes, {times([size / found['bytes.bare']])}"
-        f" as many as in the bare class. With {items:,} records on three node processes, their snapshots take "
-        f"{number(found['snapshot_s'], 2)} s and a full garbage collection {number(found['collection_ms'], 2)} ms. "
-        f"Meanwhile the slowest write takes {number(found['write_ms'], 2)} ms; elections: {found['elections']}."
-    )
-    return Section(f"{table(head, rows)}\n\n{textwrap.fill(text, 120)}")
-
-
 def objects(smoke: bool) -> Section:
     count = 2_000 if smoke else 1_000_000
     found = script("objects.py", objects=count, rounds=1 if smoke else 7)
@@ -403,32 +261,14 @@ def objects(smoke: bool) -> Section:
     return Section(f"{table(['', 'measured', 'against', 'ratio'], rows)}\n\n{textwrap.fill(text, 120)}")
 
 
-def growth(smoke: bool) -> Section:
-    found = script("growth.py", longest=1000 if smoke else 10**5, groups=1 if smoke else 100, runs=1 if smoke else 3)
-    return Section("![CPU time per entry](growth.svg)", "", [Record(**each) for each in found["records"]])
-
-
 SECTIONS: dict[str, Callable[[bool], Section]] = {
     "core": cores,
     "e2e": end_to_end,
-    "requests": requests,
-    "gateway": gateway,
-    "grpc": grpc,
-    **{name: partial(deployment, name) for name in fleet.LOADS},
+    "etcd": beside_etcd,
     "distance": network,
-    "scale": scaling,
-    "holds": holds,
+    "failover": failover,
     "peers": libraries,
-    "rolling": rolling,
-    "edit": edit,
-    "redundancy": redundancy,
-    "replicated": replicated,
     "objects": objects,
-    "locks": locking,
     "queue": work_queue,
     "sqlite": sql,
-    "memory": memory,
-    "journal": journal,
-    "groups": many_groups,
-    "growth": growth,
 }

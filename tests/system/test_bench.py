@@ -367,14 +367,13 @@ def test_only_measures_only_that_level_and_the_plot_shows_it(tmp_path: Path) -> 
     assert "<!-- Acknowledgements that commit an entry -->" in text and "<!-- Three durable nodes -->" not in text
 
 
-@pytest.mark.parametrize("name", ["bench", "growth"])
 @pytest.mark.slow
-def test_the_pictures_of_the_docs_show_the_recorded_figures(name: str, scripts: Path, tmp_path: Path) -> None:
+def test_the_picture_of_the_docs_shows_the_recorded_figures(scripts: Path, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    plot.main(str(scripts / f"{name}.json"), str(tmp_path / "again.svg"))
+    plot.main(str(scripts / "bench.json"), str(tmp_path / "again.svg"))
     titles = [
         set(re.findall("<!-- (.*) -->", texts_of(file)))
-        for file in (tmp_path / "again.svg", scripts.parent / "docs" / f"{name}.svg")
+        for file in (tmp_path / "again.svg", scripts.parent / "docs" / "bench.svg")
     ]
     assert titles[0] == titles[1] and len(titles[0]) > 10
 
