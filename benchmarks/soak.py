@@ -30,7 +30,7 @@ from raftplug_kv.client import prefix_end
 from raftplug_primitives import Lock
 
 from raftplug import Client
-from raftplug.cli.processes import NodeProcesses
+from raftplug.cli.processes import LocalNodes
 from raftplug.transport.embedded_server import EmbeddedServer
 
 NODES = ("n1", "n2", "n3")
@@ -126,7 +126,7 @@ def disk_bytes(directory: Path) -> int:
     return total
 
 
-def one_minute(nodes: NodeProcesses, server: redis.Redis) -> dict[str, float]:
+def one_minute(nodes: LocalNodes, server: redis.Redis) -> dict[str, float]:
     """The peak of each measure, sampled every second, and the CPU use of all processes."""
     pids = [each.pid for each in nodes.started.values()]
     everyone = [*pids, os.getpid(), server.info("server")["process_id"]]
@@ -163,7 +163,7 @@ def main(minutes: int, memory_mb: int, file: Path | None) -> None:
         limits = ("--maxmemory", "100mb", "--maxmemory-policy", "noeviction")
         url = stack.enter_context(EmbeddedServer(arguments=limits)).url
         server = stack.enter_context(redis.Redis.from_url(url))
-        nodes = stack.enter_context(closing(NodeProcesses("soak")))
+        nodes = stack.enter_context(closing(LocalNodes("soak")))
         groups = ("--group=kv=kv", "--group=primitives=primitives")
         for id in NODES:
             nodes.start(id, [f"--url={url}", f"--peers={','.join(NODES)}", "--bootstrap", *groups], os.environ)
