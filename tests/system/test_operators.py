@@ -492,8 +492,8 @@ PAGES = (
     "docs/operations.md",
     "docs/embedding.md",
     "docs/groups.md",
-    "plugins/raftplug-kv/README.md",
-    "plugins/raftplug-primitives/README.md",
+    "docs/kv.md",
+    "docs/primitives.md",
 )
 
 

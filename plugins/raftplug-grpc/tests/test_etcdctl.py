@@ -5,7 +5,6 @@ import shutil
 import signal
 import subprocess
 from functools import partial
-from pathlib import Path
 
 import pytest
 from etcd_nodes import etcdctl, etcdctl_command, nodes, running
@@ -13,6 +12,7 @@ from etcd_oracle import etcd
 from grpc_oracle import compare_seed
 
 from support.dev import dev
+from support.manual import section
 from support.ports import free_ports
 from support.waiting import wait_until
 
@@ -103,7 +103,7 @@ def test_the_answers_are_etcds():
 @pytest.mark.slow
 def test_the_quick_start_runs_as_printed():
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    script = "".join(re.findall(r"(?s)```sh\n(.*?)```", (Path(__file__).parents[1] / "README.md").read_text()))
+    script = "".join(re.findall(r"(?s)```sh\n(.*?)```", section("grpc.md")))
     script = script.replace("127.0.0.1:2379", address)
     env = {"ETCDCTL_ENDPOINTS": address, "ETCDCTL_COMMAND_TIMEOUT": "60s"}
     with dev(*re.search(r"raftplug dev (.*)", script)[1].split(), env=env) as cluster:

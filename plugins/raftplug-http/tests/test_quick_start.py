@@ -1,4 +1,4 @@
-"""The shell examples of the README and of docs/http.md run, and print what their comments show."""
+"""The shell examples of docs/http.md run, and print what their comments show."""
 
 import re
 import shutil
@@ -8,7 +8,7 @@ import pytest
 
 from support.dev import dev
 
-PACKAGE = Path(__file__).parents[1]
+PAGE = Path(__file__).parents[3] / "docs/http.md"
 
 
 @pytest.mark.process
@@ -17,7 +17,6 @@ PACKAGE = Path(__file__).parents[1]
 @pytest.mark.slow
 def test_the_examples_run_as_printed():
     with dev() as cluster:
-        for page in (PACKAGE / "README.md", PACKAGE.parents[1] / "docs/http.md"):
-            script = "".join(re.findall(r"(?s)```sh\n(.*?)```", page.read_text()))
-            printed, shown = cluster.shell(script), re.findall(r"(?m)^curl .* # (.*)", script)
-            assert shown and all(text in printed for text in shown) and '"error"' not in printed, printed
+        script = "".join(re.findall(r"(?s)```sh\n(.*?)```", PAGE.read_text()))
+        printed, shown = cluster.shell(script), re.findall(r"(?m)^curl .* # (.*)", script)
+        assert shown and all(text in printed for text in shown) and '"error"' not in printed, printed

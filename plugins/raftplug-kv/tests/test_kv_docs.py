@@ -16,7 +16,6 @@ from raftplug_kv import Machine
 
 from raftplug.cli import main
 from raftplug.testing import ThreeNodes
-from support.dev import dev
 
 PAGE = Path(__file__).parents[3] / "docs" / "kv.md"
 
@@ -46,18 +45,3 @@ def test_every_example_prints_what_the_page_says(monkeypatch: pytest.MonkeyPatch
                 printed = output.getvalue()
             assert printed == expected, example
         names["client"].close()
-
-
-@pytest.mark.process
-@pytest.mark.server
-@pytest.mark.slow
-def test_the_readme_runs_as_written(capsys):
-    blocks = re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", (Path(__file__).parents[1] / "README.md").read_text())
-    printed = ""
-    with dev() as cluster:
-        for language, text in blocks:
-            if language == "python":
-                exec(cluster.localized(text), {})  # noqa: S102
-            printed += cluster.shell(text) if language == "sh" else capsys.readouterr().out
-    assert "\ngreen\n{'theme': {'colour': 'green'}, 'visits': 1}\n" in printed
-    assert printed.endswith("""{"colour": "green"}\nb'jobs/7' b'new'\nb'jobs/7' b'taken'\n""")

@@ -1,4 +1,4 @@
-"""The README's first lines work as they are printed, with a real server, and its promise holds for a paused process."""
+"""The manual's first lines work as they are printed, with a real server, and its promise holds for a paused process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from raftplug_primitives import Election, Lock
@@ -15,10 +14,11 @@ from raftplug_primitives import Election, Lock
 from raftplug import Client
 from raftplug.errors import InvalidArgument
 from support.dev import dev
+from support.manual import section
 
 pytestmark = pytest.mark.process
 
-README = (Path(__file__).parents[1] / "README.md").read_text()
+EXAMPLES = section("primitives.md")
 WORKER = """
 import sys
 import threading
@@ -36,7 +36,7 @@ with Client(sys.argv[1], "primitives") as client:
 
 
 def blocks(language):
-    return "".join(re.findall(rf"^```{language}\n(.*?)^```$", README, re.MULTILINE | re.DOTALL))
+    return "".join(re.findall(rf"^```{language}\n(.*?)^```$", EXAMPLES, re.MULTILINE | re.DOTALL))
 
 
 @pytest.fixture(scope="module")

@@ -2,21 +2,21 @@
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
 from support.dev import dev
+from support.manual import section
 from support.ports import free_ports
 from support.processes import invoke, refused, succeeded
 
 pytestmark = pytest.mark.process
-README = (Path(__file__).parents[1] / "README.md").read_text()
+EXAMPLES = section("queue.md") + section("celery.md")
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    text = README.replace("11300", str(*free_ports(1)))
+    text = EXAMPLES.replace("11300", str(*free_ports(1)))
     with dev("--nodes", "1", *re.search("(?m)^raftplug dev (.*)", text)[1].split()) as running:
         assert [url.partition(":")[0] for url in running.services] == ["beanstalkd"]
         running.blocks = re.findall(r"(?ms)^```\w+\n(.*?)^```$", running.localized(text))
@@ -25,7 +25,7 @@ def cluster():
 
 @pytest.mark.slow
 def test_the_quick_starts_run_as_printed(cluster, tmp_path):
-    _, python, tasks, celery, beanstalkd = cluster.blocks
+    _, python, beanstalkd, _, tasks, celery = cluster.blocks
     for name, text in {"first": python, "tasks": tasks, "last": beanstalkd}.items():
         (tmp_path / f"{name}.py").write_text(text)
     output = cluster.shell(f"trap 'kill $!' ERR\npython first.py\npython last.py\n{celery}", tmp_path)

@@ -244,7 +244,7 @@ def test_tokens_are_passwords_with_rights_over_tls(tmp_path):
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 def test_the_examples_run_as_printed(tmp_path):
     (port,), docs = free_ports(1), Path(__file__).parents[3] / "docs"
-    pages = (docs / "rqlite.md", docs / "sql-command.md", Path(__file__).parents[1] / "README.md")
+    pages = (docs / "rqlite.md", docs / "sql-command.md")
     text = "".join(page.read_text() for page in pages).replace("4001", str(port))
     with dev(*re.search(r"(?m)^raftplug dev (.*)", text)[1].split()) as cluster:
         wait_until(lambda: is_ready(port), "it serves")

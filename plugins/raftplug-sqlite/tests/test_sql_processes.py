@@ -1,12 +1,12 @@
 """The quick starts and the bank, on real processes."""
 
 import re
-from pathlib import Path
 
 import pytest
 import sql_bank
 
 from support.dev import dev
+from support.manual import section
 
 pytestmark = pytest.mark.process
 
@@ -14,8 +14,8 @@ pytestmark = pytest.mark.process
 @pytest.mark.slow
 def test_the_quick_start_of_the_driver_runs_as_printed(tmp_path):
     with dev("--nodes", "1") as running:
-        text = running.localized((Path(__file__).parents[1] / "README.md").read_text())
-        blocks = re.findall(r"(?ms)^### DB-API\n\n```python\n(.*?)^```$", text)
+        text = running.localized(section("sqlite.md"))
+        blocks = re.findall(r"(?ms)^```python\n(.*?)^```$", text)
         (tmp_path / "start.py").write_text("\n".join(blocks))
         assert "[(1, 'hello')]\n" in running.shell("python start.py", tmp_path)
 

@@ -1,4 +1,4 @@
-"""The web applications of the README run as printed, through a migration and a killed leader."""
+"""The web applications of the manual run as printed, through a migration and a killed leader."""
 
 import json
 import os
@@ -10,16 +10,16 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import count
-from pathlib import Path
 
 import pytest
 
 from raftplug.testing import NodeProcesses
+from support.manual import section
 from support.ports import free_ports
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server, pytest.mark.slow]
-README = (Path(__file__).parents[1] / "README.md").read_text()
+EXAMPLES = section("sqlite.md", "Web applications")
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -59,12 +59,12 @@ def test_flask_and_fastapi_lose_no_request(tmp_path):
     added, is_over, ports = [], threading.Event(), free_ports(2)
     with NodeProcesses("sqlite") as cluster, ExitStack() as stack:
         run("alembic", "init", "migrations")
-        for text, name in re.findall(r"(?ms)^```python\n(# (\S+\.py).*?)^```$", README):
+        for text, name in re.findall(r"(?ms)^```python\n(# (\S+\.py).*?)^```$", EXAMPLES):
             (tmp_path / name).write_text(
                 text.replace("sqlite?url=redis://127.0.0.1:7379", f"?url={cluster.server.url}")
             )
         migrate()
-        for port, words in zip(ports, re.findall(r"(?m)^# \S+\.py: (.*)", README), strict=True):
+        for port, words in zip(ports, re.findall(r"(?m)^# \S+\.py: (.*)", EXAMPLES), strict=True):
             command = [sys.executable, "-m", *words.split(), "--port", str(port)]
             server = subprocess.Popen(command, cwd=tmp_path, env=os.environ, stdout=subprocess.DEVNULL)
             stack.callback(server.wait)

@@ -16,6 +16,7 @@ import pytest
 from raftplug import Client, Node
 from raftplug.errors import TransportError
 from raftplug.plugins import default
+from support.manual import section
 from support.ports import free_ports
 from support.processes import invoke, server, succeeded  # noqa: F401
 from support.waiting import PATIENCE_S, wait_until
@@ -123,8 +124,8 @@ def test_a_cluster_moves_from_redis_one_node_at_a_time(url, start, server):  # n
 @pytest.mark.slow
 @pytest.mark.process
 def test_the_quick_start_runs_as_written(url, tmp_path):
-    text = re.sub(r"tcp://[0-9.:,]+", url, (PACKAGE / "README.md").read_text())
-    shell, python = re.findall(r"```\w+\n(?:pip .*?\n)?(.*?)```", text, re.DOTALL)
+    text = re.sub(r"tcp://[0-9.:,]+", url, section("tcp.md"))
+    shell, python, _ = re.findall(r"```\w+\n(?:pip .*?\n)?(.*?)```", text, re.DOTALL)
     script = f"trap 'kill $(jobs -p); wait' EXIT\n{shell}python3 - <<'END'\n{python}END"
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     options = {"cwd": tmp_path, "env": environment, "stdout": subprocess.PIPE, "start_new_session": True}

@@ -51,7 +51,7 @@ class Values:
         self.sum = ItemSum(lambda key, default: self._values.get(key, default), lambda: self._values)
 
     def apply(self, transition: dict[str, Any], admit: Admit | None = None) -> Any:
-        """Apply a put, delete, append or cas (see README.md).  Without `admit` no size is limited.
+        """Apply a put, delete, append or cas (see docs/kv.md).  Without `admit` no size is limited.
 
         Raises:
             ValueError: a field is wrong, or does not fit what is stored; nothing was changed.
