@@ -40,6 +40,9 @@ with transaction.atomic():
 with suppress(IntegrityError), transaction.atomic():
     Group.objects.create(name="dangling").user_set.add(99)
 
+large = Group.objects.bulk_create(Group(name=f"large{number}".ljust(100_000)) for number in range(200))
+assert Group.objects.filter(pk__in=[each.pk for each in large]).delete()[0] == 200
+
 def increment(_):
     with transaction.atomic():
         User.objects.update(last_name=int(User.objects.select_for_update().get().last_name) + 1)

@@ -9,7 +9,7 @@ import warnings
 from contextlib import ExitStack, closing
 
 import pytest
-from raftplug_sqlite import connect, libraries, regexp
+from raftplug_sqlite import connect, dumps, libraries, regexp
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.machine import Machine
 from test_sql_machine_guards import Replica
@@ -125,7 +125,7 @@ def test_regexp_agrees_with_re():
         source = chance.choice(["()", "(?i)(a|b)", "(?ms)(.+)", "(?a)(b)?", "^(a*)"]) + pattern(chance.randrange(5))
         for size in range(7):
             text = "".join(chance.choices("aabA é\n", k=size))
-            assert regexp.matches(int, source, text) == bool(re.search(source, text)), (source, text)
+            assert regexp.Matcher(int).matches(source, text) == bool(re.search(source, text)), (source, text)
 
 
 @pytest.mark.parametrize("call", ["gunzip(x'0102')", "django_format_dtdelta('*', 1 << 62, 8)"])
@@ -149,3 +149,61 @@ def test_the_size_of_a_character_class_counts_as_steps(make):
     members = "".join(chr(0x10000 + 2 * each) for each in range(1000))
     insert = f"insert into t values(repeat('a', 20000) regexp '[{members}]')"
     assert make().errors(insert, steps=100_000) == ["InterruptError"]
+
+
+@pytest.mark.parametrize("key", ["(SLUG(a))", "(b)", "(a) where slug(a) = 'A B'"])
+def test_a_new_version_rebuilds_the_indexes_on_its_functions(make, versions, key):
+    versions[2] = [libraries.Function("slug", 1, str.upper)]
+    install(db := make(), 1)
+    table = "create table u(a, b as (slug(a)))" if key == "(b)" else "create table u(a)"
+    assert not any(db.errors(table, f"create index i on u{key}", "insert into u values('a b')"))
+    assert not install(db, 2) and db.query("pragma integrity_check")["rows"] == [["ok"]]
+
+
+def test_a_version_that_breaks_a_unique_index_changes_nothing(make, versions):
+    versions[2] = [libraries.Function("slug", 1, len)]
+    install(db := make(), 1)
+    db("create table u(a)", "create unique index i on u(slug(a))", "insert into u values('a'), ('b')")
+    assert "UNIQUE" in install(db, 2) and db.errors("insert into u values('c')") == [None]
+    assert db.query("pragma integrity_check")["rows"] == [["ok"]]
+
+
+def test_a_snapshot_keeps_its_functions_over_a_restart(make, versions):
+    versions[2] = [libraries.Function("slug", 1, str.upper)]
+    install(db := make(), 1)
+    ticket = db.begin(view=True)
+    install(db, 2)
+    for _ in range(2):
+        db.machine.close()
+        db.machine.__init__(db.directory, "n", {})
+        assert db.query("select slug('a b')", ticket=ticket)["rows"] == [["a-b"]]
+
+
+@pytest.mark.parametrize("value", [[], "\ud800"], ids=["list", "surrogate"])
+def test_an_unsupported_result_fails_only_its_statement(make, versions, value):
+    versions[1].append(libraries.Function("odd", 0, lambda: value))
+    install(db := make(), 1)
+    assert db.errors("insert into t values(odd())", ticket=(ticket := db.begin())) == ["SQLError"]
+    assert db.apply("commit", ticket=ticket) == {}
+
+
+def test_each_statement_pays_once_for_compiling_a_pattern(make):
+    db, update = make(), "update t set a = a where a regexp '([ -\uffff])+'"
+    db("insert into t values(2), (3), (4)")
+    for _ in range(2):
+        assert db.errors(update, steps=100_000) + db.errors(update, steps=200_000) == ["InterruptError", None]
+    assert db.query("select 'a' regexp repeat('(a|', 100) || repeat(')*', 100)")["rows"] == [[1]]
+
+
+def test_a_compact_dump_needs_no_function(versions, tmp_path):
+    with ThreeNodes("sqlite") as three, closing(connect(three.client, autocommit=True)) as db:
+        (database := Database(three.client)).install_functions("shop", 1)
+        db.executescript(
+            "create table t(a check(a regexp 'b'), b as (slug(a)) unique, c as (md5(a)) stored);"
+            "create index i on t(slug(a)) where a regexp 'a'; insert into t values('a b')"
+        )
+        with (tmp_path / "dump").open("w+b") as file:
+            dumps.dump(database, file, as_text=False, vacuum=True)
+            file.seek(0)
+            database.load(file)
+        assert db.execute("select b from t").fetchall() == [("a-b",)]

@@ -304,7 +304,8 @@ class _Calls(Pages):
             return answer
         except TooLarge as error:
             if len(data := msgpack.packb(call)) > MAX_STAGED_BYTES:
-                raise
+                text = f"{len(data)} bytes encoded; at most {MAX_STAGED_BYTES} are accepted: send less at a time"
+                raise TooLarge(text) from None
             return (yield from self._send_in_parts(data, error))
 
     def _send_in_parts(self, data: bytes, refusal: TooLarge) -> Steps[Any]:

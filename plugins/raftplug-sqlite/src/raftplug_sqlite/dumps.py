@@ -56,7 +56,9 @@ def dump(
 
         def convert(copy: apsw.Connection) -> None:
             if not as_text:
-                copy.execute("PRAGMA journal_mode=DELETE" + "; VACUUM" * vacuum).fetchall()
+                copy.execute("PRAGMA journal_mode=DELETE").fetchall()
+                if vacuum:
+                    _vacuum(copy)
             done = 0
             for statement in statements(copy, tables) if as_text else ():
                 done += target.write(f"{terminated(statement)}\n".encode())
@@ -70,6 +72,19 @@ def dump(
         if not as_text:
             with path.open("rb") as source:
                 shutil.copyfileobj(source, target)
+
+
+def _vacuum(copy: apsw.Connection) -> None:
+    """VACUUM copies rows and indexes as they are, so the nodes' functions only have to exist."""
+
+    def absent(*_: Any) -> None:
+        raise apsw.SQLError("VACUUM needs a function of the nodes: dump without it")
+
+    schema = b" ".join(sql for (sql,) in copy.execute("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL"))
+    words = {word.decode() for word in re.findall(rb"\w{1,255}", schema.lower())}
+    for name in words - {name for name, *_ in copy.execute("PRAGMA function_list")}:
+        copy.create_scalar_function(name, absent, deterministic=True)
+    copy.execute("PRAGMA writable_schema=RESET; VACUUM").fetchall()  # Reads the schema again.
 
 
 def terminated(statement: str) -> str:

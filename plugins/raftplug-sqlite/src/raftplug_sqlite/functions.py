@@ -70,6 +70,7 @@ class Functions:
         self._numbers: list[int] = []
         self.needs_priming = False
         self._primed: int | None = None
+        self._regexp: regexp.Matcher | None = None
         define: Any = db.create_scalar_function
         define("random", chain.from_iterable(iter(self._more_numbers, None)).__next__, 0)
         define("randomblob", self._random, 1)
@@ -85,7 +86,8 @@ class Functions:
         self._db.create_scalar_function("rand", lambda *_: (int.from_bytes(self._random(8)) >> 11) / 2**53, 0)
         for version in (4, 7):
             self._db.create_scalar_function(f"uuidv{version}", partial(self._uuid, version), 0)
-        for each in (libraries.Function("regexp", 2, partial(regexp.matches, charge)), *FUNCTIONS, *installed):
+        self._regexp = regexp.Matcher(charge)
+        for each in (libraries.Function("regexp", 2, self._regexp.matches), *FUNCTIONS, *installed):
             libraries.define(self._db, each, charge)
 
     @cached_property
@@ -104,6 +106,8 @@ class Functions:
         """Replace the date functions that could see a time zone, with any of these parameters."""
         self._numbers.clear()
         self._primed = None
+        if self._regexp:
+            self._regexp.begin_statement()
         if calls is not dates.NONE and self._revision > 1:
             self._stored |= calls.stored
             self._replace(calls.computed)

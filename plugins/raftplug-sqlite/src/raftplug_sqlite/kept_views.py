@@ -14,6 +14,8 @@ from typing import Final
 
 import apsw
 
+from raftplug.errors import LocalFailure
+from raftplug_sqlite import libraries
 from raftplug_sqlite.files import ROOM_BYTES, has_room
 from raftplug_sqlite.pool import Pool
 from raftplug_sqlite.views import Snapshot
@@ -38,16 +40,22 @@ def save(directory: Path, snapshots: dict[Snapshot, list[int]]) -> None:
                     with copy.backup("main", engine.db, "main") as backup:
                         backup.step()
                     copy.pragma("journal_mode", "DELETE")
+            if snapshot.versions:
+                (directory / f"view-{len(saved)}.json").write_text(json.dumps(snapshot.versions))
             saved.append(tickets)
     if saved:
         with suppress(OSError):
             (directory / _INDEX).write_text(json.dumps(saved))
 
 
-def load(directory: Path, pool: Pool) -> Iterator[tuple[Snapshot, list[int]]]:
+def load(directory: Path) -> Iterator[tuple[Snapshot, list[int]]]:
     """What `save` wrote.  The files are deleted, and their space is freed with the snapshots."""
-    with suppress(apsw.Error, OSError, TypeError, ValueError):
+    with suppress(apsw.Error, LocalFailure, OSError, TypeError, ValueError):
         for number, tickets in enumerate(json.loads((directory / _INDEX).read_bytes())):
+            pool = Pool()  # Its indexes are of the functions that were installed then.
+            with suppress(FileNotFoundError):
+                pool.versions = dict(json.loads((directory / f"view-{number}.json").read_bytes()))
+            pool.installed = libraries.load(pool.versions)
             yield Snapshot(pool, partial(Path, directory, f"view-{number}.db"), 1), list(map(int, tickets))
     for file in directory.glob("view-*"):
         file.unlink()

@@ -1,5 +1,6 @@
 """SQL functions in Python, and the versioned libraries in which plugins supply them."""
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -9,10 +10,13 @@ from typing import Any, Final
 import apsw
 
 from raftplug.errors import LocalFailure
+from raftplug_sqlite.texts import quoted
 
 ENTRY_POINTS: Final = "raftplug_sqlite.functions"
 Charge = Callable[[int], None]
 _CALL_STEPS: Final = 20
+_VALUES: Final = (str, int, float, type(None), bytes, bytearray)
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
 @dataclass(frozen=True)
@@ -62,12 +66,26 @@ def conflict(before: Sequence[Function], after: Sequence[Function], known: set[s
     return next((f"{name}() exists already" for name in taken), None)
 
 
+def reindexing(rows: Callable[[str], list[Any]], functions: Sequence[Function]) -> list[Any]:
+    """The statements that rebuild each index that may call one of the functions, also through a generated column."""
+    names = {each.name.lower().encode() for each in functions}
+    indexes = rows(
+        "SELECT i.name, CAST(t.sql || ' ' || ifnull(i.sql, '') AS BLOB) FROM sqlite_schema i, sqlite_schema t "
+        "WHERE i.type = 'index' AND t.type = 'table' AND t.name = i.tbl_name COLLATE NOCASE ORDER BY 1"
+    )
+    return [[f"REINDEX main.{quoted(name)}", []] for name, sql in indexes if names & {*re.split(rb"\W", sql.lower())}]
+
+
 def define(db: apsw.Connection, function: Function, charge: Charge) -> None:
     guarded = partial(_guarded, function.name, charge)
 
     def start() -> Any:
-        state = guarded(function.call)
-        return state, partial(guarded, lambda it, *row: it.step(*row)), partial(guarded, lambda it: it.final())
+        made: list[Any] = []
+        guarded(lambda: made.append(function.call()))
+        return made[0], partial(guarded, step), partial(guarded, lambda it: it.final())
+
+    def step(state: Any, *row: Any) -> None:
+        state.step(*row)
 
     if function.aggregate:
         db.create_aggregate_function(function.name, start, function.arguments)
@@ -91,8 +109,10 @@ def _guarded(name: str, charge: Charge, call: Callable[..., Any], *arguments: An
             raise
         # Its text may differ between versions of Python, and a result must not.
         raise apsw.SQLError(f"invalid arguments to function {name}()") from None
-    if type(result) is int and not -(2**63) <= result < 2**63:
+    if isinstance(result, int) and not -(2**63) <= result < 2**63:
         raise apsw.SQLError(f"integer overflow in function {name}()")
+    if not isinstance(result, _VALUES) or (isinstance(result, str) and _SURROGATE.search(result)):
+        raise apsw.SQLError(f"function {name}() must return None, int, float, bytes or valid text")
     size = 0
     for each in (result, *arguments):
         if type(each) is str or type(each) is bytes:

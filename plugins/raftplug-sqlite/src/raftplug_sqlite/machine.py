@@ -22,7 +22,7 @@ from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
 from raftplug_sqlite import kept_views, libraries, operations, wal
-from raftplug_sqlite.engine import REVISION
+from raftplug_sqlite.engine import MAX_STEPS, REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
 from raftplug_sqlite.loaded import fault_of, written
 from raftplug_sqlite.readers import Readers
@@ -63,7 +63,7 @@ class Machine:
         self._libraries: dict[str, int] = {}  # The versions that the log has installed.
         self._installed: list[libraries.Function] = []
         self._readers = Readers(directory, node_id)
-        self._readers.views.adopt(kept_views.load(directory, self._readers.pool))
+        self._readers.views.adopt(kept_views.load(directory))
         self._writer = Writer(new_path(directory), 0, REVISION, self._before_change)
         self._readers.pool.follow(self._writer.path)
         self._turns = Turns()
@@ -154,7 +154,7 @@ class Machine:
         if not has_room(self._directory, needed):
             return False
         self._readers.close()  # Their connections would keep the space of the old file.
-        self._use({})
+        self._use({}, [])
         try:
             self._switch(new_path(self._directory), 0)
         except apsw.Error as error:
@@ -206,7 +206,7 @@ class Machine:
         elif op == "replace":
             result = self._replace()
         elif op == "install":
-            result = self._install(fields["library"], fields["version"])
+            result = self._install(fields["library"], fields["version"], at)
         elif op == "stage":
             self._staged = self._staged or Spool(self._directory)
             self._staged.append(fields["data"])
@@ -268,21 +268,27 @@ class Machine:
         self._switch(path, crc32(self._staged.read(0, 100)))
         return {}
 
-    def _install(self, library: str, version: int) -> Result:
+    def _install(self, library: str, version: int, at: ApplyContext) -> Result:
         versions, writer = self._libraries | {library: version}, self._writer
         writer.install(self._installed, self._revision)  # Its connection may be of an earlier revision.
         known = {name.lower() for name, *_ in writer.engine.rows("PRAGMA function_list")}
-        if fault := libraries.conflict(self._installed, libraries.load(versions), known):
+        fault = libraries.conflict(self._installed, functions := libraries.load(versions), known)
+        if not fault:
+            writer.install(functions, self._revision)
+            statements = libraries.reindexing(writer.engine.rows, libraries.load({library: version}))
+            call = Call(statements, True, False, MAX_STEPS, (0, 0), 0, at.max_state_bytes, bytes, self._revision)
+            fault = writer.alone(call)[-1].get("message") if statements else None
+        if fault:
+            writer.install(self._installed, self._revision)
             return failure("Refused", f"version {version} of {library!r} cannot be installed: {fault}")
         self._before_change(writer.path)
-        self._use(versions)
-        writer.install(self._installed, self._revision)
+        self._use(versions, functions)
         self._readers.pool.renew(writer.path)
         return {}
 
-    def _use(self, versions: dict[str, int]) -> None:
-        self._installed = self._readers.pool.installed = libraries.load(versions)
-        self._libraries = versions
+    def _use(self, versions: dict[str, int], functions: list[libraries.Function]) -> None:
+        self._installed = self._readers.pool.installed = functions
+        self._libraries = self._readers.pool.versions = versions
 
     def _switch(self, path: Path, digest: int) -> None:
         old, self._writer = self._writer, Writer(path, digest, REVISION, self._before_change, self._installed)
@@ -417,7 +423,7 @@ class Machine:
     def _load(self, pieces: Iterable[bytes]) -> None:
         self._revision, records = read_stream(pieces, "sqlite", newest=REVISION)
         digest, since, tickets, *versions = next(records)
-        self._use(dict(versions))
+        self._use(dict(versions), libraries.load(dict(versions)))
         journal, staged = Spool(self._directory), Spool(self._directory)
         for spool in (journal, staged):
             for piece in takewhile(bool, records):

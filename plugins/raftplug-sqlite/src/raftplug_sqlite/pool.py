@@ -24,6 +24,7 @@ class Pool:
     def __init__(self) -> None:
         self._mutex = threading.RLock()  # A finalizer returns connections.
         self.installed: list[Function] = []  # For new connections.
+        self.versions: dict[str, int] = {}  # Of their libraries.
         self._idle: list[Engine] = []
         self._path: Path | None = None
         self._fresh: WeakSet[Engine] = WeakSet()  # Those that have the present statistics.

@@ -19,6 +19,7 @@ MAX_PATTERN: Final = 4000
 MAX_PARENTHESES: Final = 100
 MAX_STATES: Final = 300_000
 _STATE_STEPS: Final = 8
+_CHARACTER_STEPS: Final = 50
 _PLAIN: Final = {"LITERAL", "NOT_LITERAL", "ANY", "IN", "AT", "FAILURE"}
 _parser, _compiler = import_module("re._parser"), import_module("re._compiler")
 
@@ -27,13 +28,29 @@ _States = set[_State]
 _Piece = Callable[["_Search", _States], _States]
 
 
+def _parsed(source: str) -> Any:
+    if len(source) > MAX_PATTERN or source.count("(") > MAX_PARENTHESES:
+        raise apsw.SQLError("REGEXP pattern too complex")
+    # A node's filters must not decide a result, and `catch_warnings` is not thread-safe.
+    warnings.filterwarnings("ignore", "Possible (nested )?set .*at position", FutureWarning)
+    return _parser.parse(source)
+
+
+@lru_cache(64)
+def _range_steps(source: str) -> int:
+    """To compile a range, `re` visits each of its characters up to U+FFFF."""
+    steps, nodes = 0, [_parsed(source)]
+    for node in nodes:
+        if isinstance(node, tuple) and node and node[0] is _parser.RANGE:
+            steps += 2 * len(range(node[1][0], min(node[1][1], 0xFFFF) + 1))
+        elif isinstance(node, tuple | list | _parser.SubPattern):
+            nodes += node
+    return steps
+
+
 class _Pattern:
     def __init__(self, source: str) -> None:
-        if len(source) > MAX_PATTERN or source.count("(") > MAX_PARENTHESES:
-            raise apsw.SQLError("REGEXP pattern too complex")
-        # A node's filters must not decide a result, and `catch_warnings` is not thread-safe.
-        warnings.filterwarnings("ignore", "Possible (nested )?set .*at position", FutureWarning)
-        tree = _parser.parse(source)
+        tree = _parsed(source)
         self.slots: dict[int, int] = {}
         self.pieces = self._sequence(tree, tree.state.flags)
 
@@ -45,7 +62,8 @@ class _Pattern:
                 width = sum(len(value) if kind.name == "IN" else 1 for kind, value in run)
                 pieces.append(partial(_Search.run, plain=_compiler.compile(run, flags), width=width))
             else:
-                pieces += [self._piece(kind.name, value, flags) for kind, value in nodes]
+                for kind, value in nodes:  # With a comprehension's frames, the deepest pattern exceeds the stack.
+                    pieces.append(self._piece(kind.name, value, flags))
         return pieces
 
     def _piece(self, kind: str, value: Any, flags: int) -> _Piece:
@@ -153,9 +171,23 @@ class _Search:
 _compiled = lru_cache(64)(_Pattern)
 
 
-def matches(charge: Charge, pattern: Any, value: Any) -> bool | None:
-    """Whether the pattern occurs in the value."""
-    if pattern is None or value is None:
-        return None
-    text = value.decode(errors="replace") if type(value) is bytes else str(value)
-    return _Search(_compiled(str(pattern)), text, charge).succeeds()
+class Matcher:
+    """A statement pays for compiling its patterns, whether or not this process has them in its cache."""
+
+    def __init__(self, charge: Charge) -> None:
+        self._charge, self._paid = charge, lru_cache(64)(self._compile)
+
+    def begin_statement(self) -> None:
+        self._paid.cache_clear()
+
+    def _compile(self, source: str) -> _Pattern:
+        self._charge(_CHARACTER_STEPS * min(len(source), MAX_PATTERN))
+        self._charge(_range_steps(source))
+        return _compiled(source)
+
+    def matches(self, pattern: Any, value: Any) -> bool | None:
+        """Whether the pattern occurs in the value."""
+        if pattern is None or value is None:
+            return None
+        text = value.decode(errors="replace") if type(value) is bytes else str(value)
+        return _Search(self._paid(str(pattern)), text, self._charge).succeeds()

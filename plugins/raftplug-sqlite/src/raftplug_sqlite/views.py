@@ -34,7 +34,7 @@ class Snapshot:
     """Connections that see one earlier state, for as long as a ticket or a query refers to them."""
 
     def __init__(self, pool: Pool, path: Callable[[], Path], count: int) -> None:
-        self.count = count
+        self.count, self.versions = count, pool.versions
         self._idle: SimpleQueue[Engine] = SimpleQueue()
         engines: list[Engine] = []
         weakref.finalize(self, _put_back, pool, engines).atexit = False

@@ -14,6 +14,7 @@ from django.db.backends.sqlite3 import base as sqlite
 from django.utils.asyncio import async_unsafe
 
 from raftplug_sqlite import dbapi
+from raftplug_sqlite.results import MAX_STAGED_BYTES
 
 _TEST_SUFFIX: Final = ".test-sqlite3"
 
@@ -41,7 +42,23 @@ class DatabaseFeatures(sqlite.DatabaseFeatures):
     max_query_params = 999  # Django 6 would ask the connection.
 
 
+def _size_of(value: Any) -> int:
+    """Roughly the bytes of a field's value.  Preparing it twice could have side effects."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return len(value)
+    if isinstance(value, str):
+        return len(value.encode(errors="replace"))
+    return len(ascii(value)) if isinstance(value, dict | list | tuple) else 0
+
+
 class DatabaseOperations(sqlite.DatabaseOperations):
+    def bulk_batch_size(self, fields: list[Any], objs: list[Any]) -> int:
+        """Also keep a statement within the size of a call."""
+        names = [getattr(field, "attname", field) for field in fields]
+        rows = (getattr(each, "__dict__", {}) for each in objs)  # Loads no deferred field.
+        largest = max((sum(_size_of(row.get(name)) for name in names) for row in rows), default=0)
+        return min(int(super().bulk_batch_size(fields, objs)), MAX_STAGED_BYTES // 4 // (largest + 1) or 1)
+
     def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
         """With DEBUG, Django would send a second query after each, also after one that has ended its transaction."""
         with closing(sqlite3.connect(":memory:")) as local:
