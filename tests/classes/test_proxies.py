@@ -222,3 +222,19 @@ def test_a_class_gets_its_options_and_is_never_closed():
 
     with ThreeNodes(Limited, options={"limit": 5}) as three:
         assert raftplug.proxy(Limited, three.client, 60).get() == 5
+
+
+@dataclass
+class Rejected(Exception):
+    message: dict
+
+
+def test_an_exception_arrives_whose_field_message_is_no_text():
+    class Strict(raftplug.Replicated):
+        @raftplug.replicated
+        def check(self):
+            raise Rejected({"code": 7})
+
+    with ThreeNodes(Strict) as three, pytest.raises(Rejected) as caught:
+        raftplug.proxy(Strict, three.client).check()
+    assert caught.value.message == {"code": 7}

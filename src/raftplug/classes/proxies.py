@@ -162,7 +162,7 @@ class Calls:
             elif self.once is not None and self.key is None and UNKNOWN in str(error) and ONCE in str(error):
                 if not (is_ready := (yield from self._sealing(left))):
                     raise Unavailable(f"idempotency keys work {NEEDS_SEALS}") from None
-            elif self.key is None and error.message.endswith(NEEDS_SEALS):
+            elif self.key is None and str(getattr(error, "message", "")).endswith(NEEDS_SEALS):
                 is_ready = yield from self._sealing(left)
             if not is_ready:
                 raise
