@@ -219,3 +219,21 @@ def test_a_client_that_never_learns_the_cluster_id_is_named_while_it_asks(core):
     assert "release 0.1.0" in world.driver(leader).status()["problems"][0]
     world.run(9_000)
     assert not world.driver(leader).status()["problems"]
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_only_a_member_that_has_run_holds_the_protocol_back_for_ever(core, has_run):
+    world = World(core, machine=Tokens)
+    if has_run:
+        make_old(world.nodes["n3"])
+        world.elect()
+        world.run(1_000)
+    world.cut.add("n3")
+    for id in ("n1", "n2"):
+        world.restart(id)
+    versions = []
+    for _ in range(2):
+        world.run(40 * world.settings.election_timeout_ms)
+        world.result(world.propose("n1", 0))
+        versions.append(world.driver("n1").sessions.protocol.version)
+    assert versions == [1, 1 if has_run else 3]

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from raftplug.constants import CONFIGURATION, LEADER, TICK
+from collections.abc import Iterable
+from typing import Final
+
+from raftplug.constants import CONFIGURATION, LEADER, NEVER, TICK
+from raftplug.ids import Id
 from raftplug.protocol import FENCES, HAS_LIMITS, HAS_SEALS, StateLimits, new_epoch
 from raftplug.replica.applier import Applier
 from raftplug.replica.environment import Context
+
+_PATIENCE: Final = 60
+"""Election timeouts for which a member that has never run holds the group's protocol version back."""
 
 
 class Upgrades:
@@ -23,6 +30,7 @@ class Upgrades:
         self._applier = applier
         self._logged = 0, 0  # The term in which this leader last appended a version, and that version.
         self._epoch_term = 0
+        self._asked_at, self._patience_us = NEVER, _PATIENCE * 1000 * context.settings.election_timeout_ms
         self._limits = StateLimits(context.settings.max_state_bytes, context.settings.history_bytes)
 
     def reach(self, version: int, is_assumed: bool = False) -> bool:
@@ -49,7 +57,15 @@ class Upgrades:
             return True
         if self._applier.abilities.is_keyed and version <= HAS_SEALS:  # No earlier release can run such a machine.
             return not self.is_missing(version)
-        return all(self._protocol_of(member) >= version for member in self._raft.configuration.members())
+        return all(map(self._protocol_of, self._awaited())) and not self.is_missing(version)
+
+    def _awaited(self) -> Iterable[Id]:
+        """The members that must have answered.  One that has never run has nothing to upgrade, as one added later."""
+        raft, have_run = self._raft, self._raft.configuration.directory_ids
+        self._asked_at = min(self._asked_at, raft.now)
+        if raft.id in have_run and raft.now - self._asked_at >= self._patience_us:
+            return have_run.keys() & raft.configuration.members()
+        return raft.configuration.members()
 
     def is_missing(self, version: int) -> bool:
         """Whether this node, or a member that has answered, does not support that protocol version."""
