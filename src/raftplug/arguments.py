@@ -55,7 +55,8 @@ def finite(value: Any, what: str, most_s: float = LONGEST_S) -> float:
     """
     number = _number(value)
     if number is None or not 0 < number <= most_s:
-        raise InvalidArgument(f"{what} must be a number of seconds above 0, not {short(value)}")
+        most = f" and at most {most_s:,.0f}" if number is not None and number > most_s else ""
+        raise InvalidArgument(f"{what} must be a number of seconds above 0{most}, not {short(value)}")
     return number
 
 

@@ -238,3 +238,55 @@ def test_an_exception_arrives_whose_field_message_is_no_text():
     with ThreeNodes(Strict) as three, pytest.raises(Rejected) as caught:
         raftplug.proxy(Strict, three.client).check()
     assert caught.value.message == {"code": 7}
+
+
+class Shelf(raftplug.Replicated):
+    def __init__(self):
+        self.data = {}
+
+    @raftplug.replicated
+    def __setitem__(self, key, value):
+        self.data[key] = value
+
+    @raftplug.replicated
+    def __delitem__(self, key):
+        del self.data[key]
+
+    def __getitem__(self, key):
+        return self.data[key]
+
+    def __contains__(self, key):
+        return key in self.data
+
+    def __len__(self):
+        return len(self.data)
+
+    def __iter__(self):
+        return iter(self.data)
+
+    def items(self):
+        return self.data.items()
+
+    def endless(self):
+        return iter(int, 1)
+
+
+def test_a_proxy_has_the_operators_of_its_class_and_no_others(three):
+    with ThreeNodes(Shelf) as nodes:
+        shelf = raftplug.proxy(Shelf, nodes.client, 60)
+        assert shelf and len(shelf) == 0
+        shelf[1], raftplug.idempotent(shelf, "key")[2, 3] = "a", "b"
+        del shelf[1]
+        assert (len(shelf), 1 in shelf, shelf[2, 3], list(shelf)) == (1, False, "b", [(2, 3)])
+        assert shelf.items() == [((2, 3), "b")] and raftplug.wait(shelf.__len__) == 1
+        assert asyncio.run(raftplug.async_proxy(Shelf, nodes.client, 60)[2, 3]) == "b"
+        with pytest.raises(errors.QueryFailed, match="in pages"):
+            shelf.endless()
+    assert not hasattr(raftplug.proxy(Store, three.client), "__len__")
+
+
+def test_an_invalid_argument_is_named_as_the_caller_wrote_it(store):
+    with pytest.raises(errors.InvalidTransition, match=r"^argument 1 of take: at \[0\]: "):
+        raftplug.idempotent(store, "key").take(["\ud800"])
+    with pytest.raises(errors.InvalidArgument, match="at most 1,000,000,000"):
+        raftplug.idempotent(store, "key", ttl=1e30)

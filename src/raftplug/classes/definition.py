@@ -23,6 +23,8 @@ from raftplug.typed.types import Types, is_implied
 
 MIGRATE: Final = "migrate"
 _HOOKS: Final = (MIGRATE, "example_transition", "example_query", "state_gauges", "state_sizes")
+OPERATORS: Final = ("__getitem__", "__len__", "__contains__", "__iter__")
+"""The special methods that are reads."""
 _OWN: Final = "_raftplug_definition"
 
 
@@ -72,8 +74,10 @@ class Definition:
         scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
         named = [*scan.classes, *filter(is_value_class, annotated(kind))]
         self.properties = [name for name in public if isinstance(inspect.getattr_static(kind, name, None), property)]
-        if self.properties:
+        operators = [name for name in OPERATORS if name not in self.writes and _is_method(kind, name)]
+        if self.properties or operators:
             self.reads.update(dict.fromkeys(self.properties, inspect.Signature()))
+            self.reads.update({name: signature_in(kind, name) for name in operators})
             scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
         self.types = given.extended(named, [*scan.later, *filter(is_implied, annotated(kind))])
         scan = Scan(kind, [*self.writes, MIGRATE], self.types.legacy().classes().values())

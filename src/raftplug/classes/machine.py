@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MappingView
 from contextlib import nullcontext
 from copy import deepcopy
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, Self
 from zlib import crc32
@@ -44,6 +44,8 @@ _FORMS: Final = (CALL, TYPED)
 _TIMERS_AT_ONCE: Final = 1_000
 _POSTPONED_US: Final = 10_000_000
 _SCALARS: Final = frozenset({*ATOMS, int})
+_LAZY: Final = (MappingView, Iterator)
+_MOST_ITEMS: Final = 1_000_000
 _SMALL: Final = (type(None), bool, int, float)
 
 
@@ -262,8 +264,11 @@ class ReplicatedMachine(Adapter):
         try:
             name, args, kwargs = self._call_in(request, "reads")
             if name in state.definition.properties:
-                return self.types.encode(getattr(type(self.subject), name).fget(self.subject, *args, **kwargs))
-            return self.types.encode(_bound(self.subject, name)(*args, **kwargs))
+                answer = getattr(type(self.subject), name).fget(self.subject, *args, **kwargs)
+            else:
+                answer = _bound(self.subject, name)(*args, **kwargs)
+            is_lazy = isinstance(answer, _LAZY) and not self.types.name_of(type(answer))
+            return self.types.encode(_listed(answer) if is_lazy else answer)
         except Exception as raised:
             attach_fields(raised, state.types)
             raise
@@ -437,6 +442,13 @@ def _place(raised: Exception, module: str) -> str:
         if package == module.partition(".")[0] or not is_library(package):
             place = f"{Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name}"
     return place
+
+
+def _listed(items: Iterable[Any]) -> list[Any]:
+    """The items of a dict's view or of an iterator, which may have no end."""
+    if len(found := list(islice(items, _MOST_ITEMS + 1))) > _MOST_ITEMS:
+        raise TooLarge(f"the result has more than {_MOST_ITEMS:,} items: return them in pages")
+    return found
 
 
 def _bound(subject: Any, name: str) -> Any:

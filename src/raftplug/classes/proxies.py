@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import cache, wraps
+from operator import methodcaller
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
@@ -18,7 +19,7 @@ from raftplug.arguments import check_consistency, finite, seconds
 from raftplug.classes import bare
 from raftplug.classes.base import Replicated
 from raftplug.classes.calls import CALL, ONCE, SEALED, TYPED, UNKNOWN, VERSION, WAIT, checked_key, request_of
-from raftplug.classes.definition import definition_of
+from raftplug.classes.definition import OPERATORS, definition_of
 from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.errors import (
     InvalidArgument,
@@ -138,8 +139,15 @@ class Calls:
         signature = self.definition.writes.get(name) or self.definition.reads[name]
         request, encode = request_of(name, signature, args, kwargs), self.client.types.encode
         _, values, keywords = request[CALL] if type(request) is dict else (name, request[1:], {})
-        call = [name, encode(values), {key: encode(each) for key, each in keywords.items()}]
-        return request if _is_plain(request) and call[1:] == [values, keywords] else {TYPED: call}
+        call: list[Any] = [name, encode(values), {key: encode(each) for key, each in keywords.items()}]
+        if _is_plain(request):
+            return request if call[1:] == [values, keywords] else {TYPED: call}
+        for place, each in (*enumerate(call[1], 1), *call[2].items()):
+            try:
+                codec.encode(each)
+            except InvalidTransition as error:
+                raise InvalidTransition(f"argument {place} of {name}: {error}") from None
+        return {TYPED: call}
 
     def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[Any]:
         request = self.request(name, args, kwargs)
@@ -199,11 +207,25 @@ def _runner(form: Callable[..., Any]) -> Any:
     return form(Calls.call)
 
 
+@cache
+def _with_operators(base: type, machine: type) -> type:
+    """The class of a proxy: Python looks for special methods there.  Of the operators, only `[]` can be awaited."""
+    definition = definition_of(machine)
+    wanted = ("__getitem__",) if issubclass(base, AsyncProxy) else (*OPERATORS, "__setitem__", "__delitem__")
+    names = [name for name in wanted if name in definition.reads or name in definition.writes]
+    if not names or hasattr(base, "__bool__"):
+        return base
+    members: dict[str, Any] = {name: property(methodcaller("_method", name)) for name in names}
+    members["__iter__"] = (lambda self: iter(self._method("__iter__")())) if "__iter__" in names else None
+    return type(base.__name__, (base,), {**members, "__bool__": lambda _: True})
+
+
 class Proxy(_NoAttributes):
     """Has the methods and properties of a `Replicated` class."""
 
     def __init__(self, calls: Calls, form: Callable[..., Any]) -> None:
         self._calls, self._form = calls, form
+        self.__class__ = _with_operators(type(self), calls.machine)
 
     def __getattr__(self, name: str) -> Any:
         method = self._method(name)
