@@ -15,6 +15,7 @@ import raftplug
 from raftplug import errors, logged
 from raftplug.adapters import MigrationFailed
 from raftplug.classes import calls
+from raftplug.classes.store import FILE
 from raftplug.testing import VirtualCluster
 from support.carts import Cart, Cart2, Driven, Empty
 
@@ -235,7 +236,7 @@ def test_a_snapshot_has_no_later_change(carts):
 def test_a_damaged_row_stops_the_replica_and_a_restart_repairs_it(carts, tmp_path, use):
     carts.call("a", "add", "tea")
     carts.restart(pieces=(pieces := carts.snapshot()))
-    with closing(sqlite3.connect(tmp_path / "objects.db")) as db, db:
+    with closing(sqlite3.connect(tmp_path / FILE)) as db, db:
         db.execute("UPDATE objects SET body = ?", [b"damaged"])
     with pytest.raises(errors.LocalFailure, match="restart this node"):
         carts.outcome(*use)
@@ -341,3 +342,12 @@ def test_one_instance_and_keyed_objects_refuse_each_other_s_state(carts):
     for one, other in [(single, carts), (carts, single)]:
         with pytest.raises(errors.InvalidArgument, match=r"raftplug\.keyed"):
             one.machine.load_snapshot(1, 1, iter(other.snapshot()))
+
+
+def test_a_start_says_that_it_rebuilds_an_unreadable_file(carts, tmp_path, caplog):
+    carts.call("a", "add", "tea")
+    pieces = carts.snapshot()
+    carts.machine.close()
+    (tmp_path / FILE).write_bytes(b"no database" * 100)
+    carts.restart(pieces=pieces)
+    assert carts.read("a", "count", "tea") == 1 and caplog.text.count("it is rebuilt") == 1

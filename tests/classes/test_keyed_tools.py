@@ -2,12 +2,14 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 
 import raftplug
 from raftplug import plugins
+from raftplug.classes import store
 from raftplug.client.restore import restore
 from raftplug.testing import ThreeNodes
 from raftplug.testing.kits import machine, run
@@ -147,3 +149,26 @@ def test_dev_runs_it_and_the_backup_of_all_its_groups_is_rehearsed(env, tmp_path
     assert (done.returncode, done.stdout.count("passed"), done.stderr) == (0, len(cluster.groups), ""), done
     with raftplug.open_backup(Cart, tmp_path / "b", group="carts") as carts:
         assert carts["alice"].count("tea") == 2
+
+
+@pytest.mark.parametrize("damage", ["row", "page", "cut"])
+def test_verify_finds_damaged_objects_and_its_remedy_repairs_them(tmp_path, damage):
+    def files():
+        return {each: each.read_bytes() for each in tmp_path.glob("*/machines/*/*")}
+
+    groups = {"default": raftplug.keyed(Cart)}
+    with alone(tmp_path / "n", groups, bootstrap=True) as node, raftplug.Client("memory://tools-n") as client:
+        raftplug.objects(Cart, node)["alice"].add("oolong")
+        client.snapshot()
+        shutil.copytree(tmp_path / "n", tmp_path / "killed")
+    before = files()
+    assert invoke("verify", str(tmp_path / "n")).returncode == 0
+    assert store.damage_of(tmp_path / "killed/machines/group-default" / store.FILE) is None and files() == before
+    data = before[file := tmp_path / "n/machines/group-default" / store.FILE]
+    zeroed = data[:-1024] + bytes(1024)
+    file.write_bytes({"row": data.replace(b"oolong", b"oolang"), "page": zeroed, "cut": data[:3000]}[damage])
+    done = invoke("verify", str(tmp_path / "n"))
+    assert done.returncode == 1 and "delete this file" in done.stderr
+    file.unlink()
+    with alone(tmp_path / "n", groups) as node:
+        assert raftplug.objects(Cart, node)["alice"].count("oolong") == 1

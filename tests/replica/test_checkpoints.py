@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 import raftplug
-from raftplug.classes.store import Store
+from raftplug.classes.store import FILE, Store
 from raftplug.constants import NOOP
 from raftplug.errors import MachineFailed
 from raftplug.replica.skips import SKIP
@@ -109,7 +109,7 @@ def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
         each.run(1_000)
     for machine in (other.machines[other.one], fleet.machines[fleet.one]):
         machine.close()
-    shutil.copy(other.root / other.one / "objects.db", fleet.root / fleet.one)
+    shutil.copy(other.root / other.one / FILE, fleet.root / fleet.one)
     assert not fleet.resumes()
 
 

@@ -9,6 +9,7 @@ The rows are compressed, because a start verifies the whole journal, which holds
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cache, cached_property
@@ -24,8 +25,11 @@ from raftplug.errors import LocalFailure, MalformedMessage, OutOfSpace
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
+_logger = logging.getLogger("raftplug")
+
 MAGIC: Final = b"\xc1rows 1\n"
 """No msgpack value begins like it, so no snapshot of a single object does."""
+FILE: Final = "raftplug-objects.db"
 _TABLES: Final = ("objects", "receipts", "messages")
 _SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
     f"CREATE TABLE {each}(key BLOB NOT NULL UNIQUE, due, tag, size, crc, body);"
@@ -156,9 +160,12 @@ class Store:
     def saved(self) -> tuple[bytes | None, bytes | None]:
         """Before the first use: the head and the note of the file's last commit, if they are intact."""
         if self._path is not None and "_db" not in vars(self) and self._path.exists():
-            with suppress(Exception), closing(self._connect()) as db:
-                head, note = db.execute("SELECT head, note FROM saved").fetchone()
-                return _unsealed(head), note and _unsealed(note)
+            try:
+                with closing(self._connect()) as db:
+                    return _saved(db)
+            except Exception as error:
+                _logger.warning("%s: %s; it is rebuilt from the snapshot and the log", self._path, error)
+                self._discard()
         return None, None
 
     def capture(self, head: bytes) -> Iterator[bytes]:
@@ -177,9 +184,7 @@ class Store:
         try:
             for number, table in enumerate(_TABLES):
                 rows, size = [], 0
-                for row in reader.execute(f"SELECT * FROM {table} ORDER BY key"):
-                    if crc32(row[5], crc32(row[0])) != row[4]:
-                        raise ValueError("a row is damaged")
+                for row in _rows(reader, table):
                     rows.append(row)
                     if (size := size + len(row[0]) + len(row[5])) >= _FRAME_BYTES:
                         yield _framed(compress(msgpack.packb([number, rows]), 1))
@@ -205,6 +210,8 @@ class Store:
                 self.close()
                 raise
         else:
+            if self._path is not None:
+                _logger.info("building %s from a snapshot", self._path)
             self.run("SAVEPOINT load")
             try:
                 self._replace(frames)
@@ -293,6 +300,38 @@ def _upsert(table: str, count: int) -> str:
         f"INSERT OR FAIL INTO {table} VALUES {','.join(['(?,?,?,?,?,?)'] * count)} ON CONFLICT(key) DO UPDATE "
         "SET (due, tag, size, crc, body) = (excluded.due, excluded.tag, excluded.size, excluded.crc, excluded.body)"
     )
+
+
+def damage_of(path: Path) -> str | None:
+    """Read the whole file of a store that is not in use, and say what is wrong with it.  Nothing is written."""
+    import sqlite3
+
+    mode = "mode=ro&vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
+    try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as db:
+            db.execute("PRAGMA locking_mode=EXCLUSIVE")  # Then the index of the WAL is kept in memory.
+            if db.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
+                return "a page is damaged"
+            _saved(db)
+            for _ in chain.from_iterable(_rows(db, table) for table in _TABLES):
+                pass
+    except (sqlite3.Error, TypeError, ValueError) as error:
+        return str(error)
+    return None
+
+
+def _rows(db: Connection, table: str) -> Iterator[Any]:
+    for row in db.execute(f"SELECT * FROM {table} ORDER BY key"):
+        if crc32(row[5], crc32(row[0])) != row[4]:
+            raise ValueError("a row is damaged")
+        yield row
+
+
+def _saved(db: Connection) -> tuple[bytes | None, bytes | None]:
+    head, note = db.execute("SELECT head, note FROM saved").fetchone() or (None, None)
+    if any(each is not None and _unsealed(each) is None for each in (head, note)):
+        raise ValueError("its head is damaged")
+    return head and _unsealed(head), note and _unsealed(note)
 
 
 def opening(head: bytes) -> bytes:

@@ -21,7 +21,8 @@ def command(path: str, as_json: bool) -> None:
     """Check a backup, or a stopped node's data directory, for corruption.
 
     PATH is a backup file, - for a backup on standard input, or a data directory. Every byte of a backup is checked. Of
-    a directory it reads what a node reads at startup: the journal, and each group's log and snapshot. Nothing changes.
+    a directory it reads what a node reads at startup: the journal, and each group's log and snapshot; and all keyed
+    objects. Nothing changes.
 
     \b
     Exit codes: 0 intact; 1 corrupt or unreadable; 2 usage error.
@@ -68,6 +69,7 @@ def _of_backup(path: str) -> dict[str, Any]:
 
 def _of_directory(data_dir: Path) -> dict[str, Any]:
     from raftplug import core
+    from raftplug.classes import store
     from raftplug.storage import snapshot_format
     from raftplug.storage.disk import DirectoryStorage
 
@@ -100,4 +102,7 @@ def _of_directory(data_dir: Path) -> dict[str, Any]:
                 groups.append({"group": group, "term": stored.term, "snapshot": log.base_index, "last": log.last_index})
             except (Corrupt, MalformedMessage) as error:
                 problems.append(str(error))
+        for file in sorted(data_dir.glob(f"machines/*/{store.FILE}")):
+            if damage := store.damage_of(file):
+                problems.append(f"{file}: {damage}; delete this file, and the node rebuilds it at its next start")
     return {"node": node, "groups": groups, "problems": problems}

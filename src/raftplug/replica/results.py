@@ -77,9 +77,10 @@ def stopping(group: str, machine: object, error: BaseException) -> BaseException
                 "raise the recursion limit (sys.setrecursionlimit) equally on every node, or reduce the "
                 "machine's recursion, and start this node again"
             )
+        what = "the storage of {} failed" if is_a(error, LocalFailure) else "{} raised it"
         error.add_note(
-            f"group {group}: {type_name(machine)} raised it here, and perhaps not on the other replicas, so this one "
-            f"stops: {advice}"
+            f"group {group}: {what.format(type_name(machine))} here, and perhaps not on the other replicas, so this "
+            f"one stops: {advice}"
         )
         return error
     made = MachineFailed(

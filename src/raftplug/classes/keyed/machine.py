@@ -28,7 +28,7 @@ from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.sizes import UNLIMITED
-from raftplug.classes.store import Frames, Row, Store, Table, opening
+from raftplug.classes.store import FILE, Frames, Row, Store, Table, opening
 from raftplug.errors import InvalidArgument, LocalFailure, QuotaExceeded, TooLarge
 from raftplug.failures import stops
 from raftplug.fingerprint import code_of
@@ -93,7 +93,7 @@ class KeyedMachine(ReplicatedMachine):
         self._begin()
 
     def _begin(self) -> None:
-        self.store = Store(self._directory / "objects.db", self._reset)
+        self.store = Store(self._directory / FILE, self._reset)
         self.ledger, self._table = Ledger(self.store, self._count), Table(self.store, "objects")
         self._editions, self._changes = Editions(self.state), 0
         self._group = _Group(self.state.definition.version, self._code, self._initial())
@@ -490,7 +490,7 @@ def keyed(kind: type[Replicated]) -> Callable[..., Any]:
     """Return the factory of a state machine that keeps one object of a `Replicated` class per key, on disk.
 
     Name it in a plugin, or pass it to a `Node`; callers use `raftplug.objects`.  Its options `cache_objects` (10,000)
-    and `cache_bytes` (16 MiB, as stored) bound the objects in memory.
+    and `cache_bytes` (16 MiB, as the quota counts them) bound the objects in memory.
 
     Raises:
         InvalidArgument: `kind` is no such class.
