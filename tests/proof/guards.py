@@ -62,6 +62,15 @@ AREAS = {
         ["tests/node/test_joining*.py", "tests/replica/test_member*.py", "tests/client/test_member*.py"],
         ("upgrade_protocol", "transfer_leadership", "snapshot", "backup", "_node", "_snapshot_at"),
     ),
+    "classes": Area(["raftplug/classes/*.py", "raftplug/classes/*/*.py"], ["tests/classes/test_*.py"]),
+    "typed": Area(["raftplug/typed/*.py"], ["tests/classes/test_*types.py", "tests/classes/test_versions.py"]),
+    # The record of outcomes, and the agreement on them.
+    "outcomes": Area(
+        ["raftplug/storage/outcome*.py", "raftplug/replica/agreement/*.py"],
+        ["tests/storage/test_outcomes.py", "tests/replica/test_agreement*.py", "tests/replica/test_replay.py"],
+    ),
+    "founding": Area(["raftplug/node/founding.py"], ["tests/node/test_founding*.py"]),
+    "results": Area(["raftplug_queue/celery/backend.py"], ["plugins/raftplug-queue/tests/test_celery_b*.py"]),
 }
 
 
@@ -191,6 +200,8 @@ def main() -> None:
         shutil.rmtree(work, ignore_errors=True)
     tests = stage(area, work)
     os.chdir(work)
+    modules = [str(path.relative_to("src")) for pattern in area.modules for path in sorted(Path("src").glob(pattern))]
+    area = area._replace(modules=modules)
     os.environ["RAFTPLUG_CORE"] = "python"
     cover(area, tests)
     if not arguments.coverage:
