@@ -216,6 +216,21 @@ def test_a_long_wait_ends_when_another_cluster_has_replaced_its_own() -> None:
         world.until(waiting)
 
 
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_long_wait_ends_when_only_another_cluster_renews_its_records(is_renewed) -> None:
+    world = World()
+    world.nodes.append(world.node("n1", founded=UUID.hex()))
+    world.until(world.propose(1))
+    own, other = world.nodes.pop().cluster, world.node("n2", OTHER, founded=OTHER.hex()).cluster
+    records = {each["id"]: each for each in own.directory()}
+    waiting = world.ask(world.loop.wait, codec.encode(None), seconds=10**6)
+    for at in range(3_000, 33_000, 3_000):
+        own.announce({**records["n1"], "at": 1 + at * is_renewed})
+        other.announce({**records["n2"], "at": 10**9 + at})
+        world.run(3_000)
+    assert not waiting.done() if is_renewed else "open a new client" in str(waiting.exception(0))
+
+
 def test_the_directory_names_the_leader() -> None:
     world = World("n1", "n2")
     world.nodes.append(world.node("n3", leader={GROUP: "n3"}))

@@ -51,6 +51,7 @@ class Discovery:
         self._name = name
         self._judged: list[_Judged] = []  # The directory at the last look …
         self._has_found = False  # … and whether it had records of this cluster.
+        self._times: dict[tuple[bytes, Id], float] = {}  # Of each record, when this cluster last renewed one.
 
     def update(self, directory: Iterable[Any], is_complete: Callable[[], bool]) -> bool:
         """Read the directory.
@@ -93,12 +94,18 @@ class Discovery:
         if not self.cluster_id:
             self._choose(clusters)
         found = clusters.get((self.names, self.cluster_id))
+        is_outlived = self._is_outlived(clusters, found != self.nodes)
         if found and self.conflict is None:
             self.nodes, self._has_found = found, True
-            return True
-        if clusters:
+        if is_outlived or (clusters and not self._has_found):
             self.gone = "the cluster that this client knew is gone, and another serves the group: open a new client"
-        return False
+        return self._has_found
+
+    def _is_outlived(self, clusters: Mapping[_Cluster, Mapping[Id, NodeRecord]], is_renewed: bool) -> bool:
+        """Whether only another cluster renews its records; old ones stay for long.  No two clocks are compared."""
+        times = {(id, node.id): node.when_ms for (_, id), nodes in clusters.items() for node in nodes.values() if id}
+        self._times = times if is_renewed else {key: self._times.get(key, each) for key, each in times.items()}
+        return any(each - self._times[key] > _RENEWED_MS for key, each in times.items())
 
     def _drop_other_names(self, clusters: dict[_Cluster, dict[Id, NodeRecord]]) -> set[str]:
         """Take out the clusters that have another name than this client expects, and return those names."""
