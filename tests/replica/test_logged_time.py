@@ -402,3 +402,19 @@ def test_a_group_applies_at_the_lowest_version_of_its_members(core: Any) -> None
     world.machine = Alarms  # Back to the first version: it does not know what may come.
     with pytest.raises(MachineFailed, match=r"applies at version 2, and Alarms here has version 1"):
         world.restart("n2") or world.run(500)  # type: ignore[func-returns-value]
+
+
+@pytest.mark.parametrize("paused", [2, 3])
+@pytest.mark.parametrize("led_ms", [0, 8_000])
+def test_a_leader_does_not_count_a_pause_in_which_a_deadline_would_pass(core, paused, led_ms) -> None:
+    world = World(core, machine=Alarms)
+    leader = world.elect()
+    world.run(led_ms)
+    world.result(world.propose(leader, {"after": 6 * SECOND}))
+    world.run(900)
+    stopped = {id: world.nodes.pop(id) for id in sorted(world.nodes, key=leader.__ne__)[:paused]}
+    world.run(8_000)
+    world.nodes.update(stopped)
+    world.run(4_000)
+    assert not any(map(rang, world.machines.values()))
+    world.until(lambda: all(map(rang, world.machines.values())), 4_000)

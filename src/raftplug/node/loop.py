@@ -158,6 +158,7 @@ class NodeLoop:
         self.registry = parts.make_registry(machines, declared)
         self._outcomes = parts.open_groups(machines, is_watched, self.registry)
         self.joining = parts.make_joining(declared.cluster, self.registry)
+        self._election_us = 1000 * settings.election_timeout_ms
         self._balance = Balance(self.id, settings, self.drivers, self.mark_ready)
         self._balance.begin(clock())
         self.health = Health(settings, parts.commit, executors.commit, wall_ms)
@@ -378,6 +379,14 @@ class NodeLoop:
         return not is_final or any(self.registry.groups.obstacle(name) is None for name in working)
 
     # ----------------------------------------------------------------- peers
+
+    def notice_pause(self, before: int, now: int) -> None:
+        """Let no deadline of a state machine pass between two turns that are far apart: nobody could renew a lease."""
+        if (paused_us := now - before - self._election_us) > 0:
+            for driver in self.drivers.values():
+                if driver.ticks is not None and driver.raft.role == LEADER and driver.idle_until() <= now:
+                    driver.set_time(now)
+                    driver.leadership.leave_out(paused_us)
 
     def check_peers(self, now: int) -> bool:
         """Find the nodes that are lost, and replace them as leaders.  Returns whether a heartbeat is due."""

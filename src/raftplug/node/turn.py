@@ -169,7 +169,10 @@ class Turn:
         """One turn.  Returns whether it was a fast one: it visited a group, and needed no housekeeping."""
         frames = list(self._cluster.receive_messages())
         self._arrived = len(self.calls)
+        before: cython.longlong = self.now
         self.now = self._clock()  # After the input: leases and logged time must not be older than a request.
+        if self.now >= self._timer_at:
+            self._node.notice_pause(before, self.now)
         for data in frames:
             self.receive(data)
         if self._gathering.due() <= self.now:

@@ -111,6 +111,10 @@ class Leadership:
         self._logged_us = max(self._logged_us, self._applier.sessions.now_us - elapsed_us)
         return self._logged_us + elapsed_us
 
+    def leave_out(self, paused_us: int) -> None:
+        """Take a time that has just passed, and in which nothing was logged, out of logged time."""
+        self._logged_us -= paused_us
+
     def transfer(self, target: Any) -> Any:
         """Begin to hand over to `target`; None leaves the choice to the rules.  Returns the target.
 

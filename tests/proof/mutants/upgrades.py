@@ -13,6 +13,16 @@ UNLOADED = (_AGREEMENT + "a_member_that_cannot_load_the_state_of_other_code_vote
 
 MUTANTS = (
     Mutant(
+        "a leader's pause counts as logged time",
+        "replica/leadership.py",
+        "Leadership.leave_out",
+        "-= paused_us",
+        "-= 0",
+        tests=(
+            "tests/replica/test_logged_time.py::test_a_leader_does_not_count_a_pause_in_which_a_deadline_would_pass",
+        ),
+    ),
+    Mutant(
         "protocol raised beside an old member",
         "replica/upgrades.py",
         "Upgrades.is_known",
