@@ -53,6 +53,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | history | 100,000 revisions, unless `history_bytes` is raised; `history_bytes` plus an eighth or one revision | compacted |
 | `KV.range`, `prefix`, watches, commands | none | pages of 1 MiB |
 | response to one `range` request, txn or `prev_kv` | 8 MiB | `TooLarge` |
+| filters of a watch in etcd's API | 10,000 | `InvalidArgument` |
 | entries in each list of a txn | 128; in etcd's API, `txn_ops=` | `InvalidArgument` |
 | keys that one txn scans | the whole store plus 100,000 | `InvalidArgument` |
 | text value that grows by `append` | 6 MiB | refused |

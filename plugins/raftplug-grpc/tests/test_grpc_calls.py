@@ -46,6 +46,12 @@ def watching(etcd, metadata=(), **create):
         requests.put(None)
 
 
+def test_a_watch_with_a_flood_of_filters_is_refused(etcd):
+    request = rpc.WatchRequest(create_request={"key": b"w", "filters": [0] * 100_000})
+    with pytest.raises(grpc.RpcError, match="more than 10,000"):
+        next(etcd.Watch(iter([request]), timeout=60))
+
+
 def test_watches_of_one_stream_have_their_own_ids_filters_and_ends(etcd):
     with watching(etcd, key=b"w", filters=["NOPUT"], prev_kv=True) as stream:
         for more in ({"watch_id": 1}, {}, {"watch_id": 1}, {"range_end": b"a"}):

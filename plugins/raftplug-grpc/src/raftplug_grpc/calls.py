@@ -11,6 +11,7 @@ from typing import Any, Final
 from aetcd.rpc import rpc_pb2
 from raftplug_kv.errors import KVError, ResponseTooLarge
 from raftplug_kv.etcd import (
+    MOST_FILTERS,
     VERSIONS,
     Backend,
     Budget,
@@ -51,6 +52,12 @@ def _nested(value: Any) -> Any:
     if hasattr(value, "ListFields"):
         return plain(value)
     return [each if type(each) in _SCALARS else plain(each) for each in value]
+
+
+def _watch_request(message: Any) -> dict[str, Any]:
+    if len(message.create_request.filters) > MOST_FILTERS:
+        del message.create_request.filters[MOST_FILTERS + 1 :]  # So many are refused, without converting the rest.
+    return read_watch(plain(message))
 
 
 def _check_size(txn: Any, most: int) -> None:
@@ -198,7 +205,7 @@ class Calls:
     async def _watch(self, call: Call) -> None:
         requires_leader = call.headers.get(b"hasleader") == b"true"
         watches, joined = Watches(self._backend, requires_leader=requires_leader, sink=_Events(call)), bytearray()
-        requests = (read_watch(plain(each)) async for batch in call.batches() for each in batch)
+        requests = (_watch_request(each) async for batch in call.batches() for each in batch)
         async with aclosing(watches.responses(requests)) as responses, AsyncExitStack() as joining:
             async for response, is_part in responses:
                 if is_part and not joined:

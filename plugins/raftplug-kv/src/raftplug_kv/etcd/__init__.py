@@ -19,13 +19,14 @@ from raftplug_kv.etcd.buffers import SMALL_BYTES, Budget, TooManyRequests, is_la
 from raftplug_kv.etcd.elections import Elections
 from raftplug_kv.etcd.limits import OPTIONS, Limits, limits_of
 from raftplug_kv.etcd.ranges import Pages, has_pages, small_answer
-from raftplug_kv.etcd.requests import Json, read, read_watch
+from raftplug_kv.etcd.requests import MOST_FILTERS, Json, read, read_watch
 from raftplug_kv.etcd.responses import Responses, code_of, status_of
 from raftplug_kv.etcd.watches import Watches
 from raftplug_kv.machine import QUERIES
 from raftplug_kv.requests import operations_left
 
 __all__ = [
+    "MOST_FILTERS",
     "OPTIONS",
     "QUERIES",
     "SMALL_BYTES",

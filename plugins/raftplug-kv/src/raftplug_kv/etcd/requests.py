@@ -64,10 +64,12 @@ def _enum(names: tuple[str, ...]) -> _Read:
     return read
 
 
-def _list(read: Callable[[Any], Any]) -> _Read:
+def _list(read: Callable[[Any], Any], most: int = sys.maxsize) -> _Read:
     def read_all(value: Any, what: str) -> list[Any]:
         if type(value) is not list:
             raise InvalidRequest(f"{what} must be a list")
+        if len(value) > most:
+            raise InvalidRequest(f"{what} has more than {most:,} items")
         return [read(each) for each in value]
 
     return read_all
@@ -103,6 +105,7 @@ _OPERATIONS: Final = {
     "request_txn": "txn",
 }
 _FILTERS: Final = ("NOPUT", "NODELETE")
+MOST_FILTERS: Final = 10_000
 REVISIONS: Final = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 _LEADER: Final[dict[str, _Read]] = {"name": _bytes, "key": _bytes, "rev": _int, "lease": _int}
 _KNOWN: Final[dict[str, dict[str, _Read]]] = {
@@ -146,7 +149,7 @@ _WATCH: Final[dict[str, _Read]] = {
     "key": _bytes,
     "range_end": _bytes,
     "start_revision": _int,
-    "filters": _list(lambda each: _enum(_FILTERS)(each, "watch.filters")),
+    "filters": _list(lambda each: _enum(_FILTERS)(each, "watch.filters"), MOST_FILTERS),
     "prev_kv": _bool,
     "progress_notify": _bool,
     "watch_id": _int,
