@@ -24,8 +24,10 @@ if TYPE_CHECKING:
     from raftplug.classes.keyed.proxies import async_objects as async_objects
     from raftplug.classes.keyed.proxies import objects as objects
     from raftplug.classes.ledger.workers import AsyncOutbox as AsyncOutbox
+    from raftplug.classes.ledger.workers import FailedTimer as FailedTimer
     from raftplug.classes.ledger.workers import Message as Message
     from raftplug.classes.ledger.workers import Outbox as Outbox
+    from raftplug.classes.ledger.workers import OutboxBacklog as OutboxBacklog
     from raftplug.classes.ledger.workers import outbox as outbox
     from raftplug.classes.proxies import AsyncProxy as AsyncProxy
     from raftplug.classes.proxies import async_proxy as async_proxy
@@ -74,6 +76,8 @@ _HOMES = {
     "Future": "core",
     "Gauge": "gauges",
     "LocalObjects": "rehearsal.opening",
+    "FailedTimer": "classes.ledger.workers",
+    "OutboxBacklog": "classes.ledger.workers",
     "Message": "classes.ledger.workers",
     "MirroredRead": "kit.mirror.reads",
     "Node": "node.node",

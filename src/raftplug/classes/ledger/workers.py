@@ -44,7 +44,7 @@ class Message:
         return self._decode()
 
 
-class Backlog(NamedTuple):
+class OutboxBacklog(NamedTuple):
     """The messages that no worker has acknowledged.
 
     Attributes:
@@ -102,10 +102,10 @@ class _Steps:
         delay = _AT_ONCE_S if delay == 0 else finite(delay, "delay")
         return self._group.propose({calls.DEFER: [_checked(message).id, message.attempt, delay]})
 
-    def _backlog(self) -> Steps[Backlog]:
+    def _backlog(self) -> Steps[OutboxBacklog]:
         """Return the number and the size of the unacknowledged messages, and the oldest one."""
         messages, leased, size, oldest = yield from self._group.read({calls.BACKLOG: None})
-        return Backlog(messages, leased, size, self._message(*oldest[0]) if oldest else None)
+        return OutboxBacklog(messages, leased, size, self._message(*oldest[0]) if oldest else None)
 
     def _failed_timers(self) -> Steps[list[FailedTimer]]:
         """Return the last 100 timers that raised an exception, the oldest first."""
