@@ -4,14 +4,14 @@
 | --- | --- | --- |
 | transition or query | `max_transition_bytes` | `TooLarge` |
 | nesting of [plain data](../plugins/machines.md#rules) | 100 levels; 300 in snapshots | refused |
-| state of kv or primitives | `max_state_bytes` | `QuotaExceeded` for writes that add bytes |
+| state of a `Replicated` class, kv or primitives | `max_state_bytes` | `QuotaExceeded` for writes that add bytes |
 | pending reads per group | `max_pending`, `max_uncommitted_bytes` | `Overloaded` |
 | waiting queries per group | `max_waiting`, `max_uncommitted_bytes` | `Overloaded` |
 | requests held during an election | `max_pending`, `max_uncommitted_bytes` | `NotLeader` or `Overloaded` |
 | calls queued for the event loop | `max_pending`; `max_uncommitted_bytes`, at least 64 MiB | `Overloaded` |
 | events per observer | 10,000, 16 MiB | the oldest are replaced by a `lost` event |
 | one `apply_batch` | 1,024 entries, 4 MiB | another batch |
-| log since the last snapshot | half its size; at least 10,000 entries or 16 MiB | a snapshot begins |
+| log since the last snapshot | see [`snapshot_entries`](settings.md#snapshot_entries) | a snapshot begins |
 | log behind a snapshot | `keep_entries`, 16 MiB | a follower gets the snapshot |
 | log kept for a follower that fetches a snapshot | its size, at least 64 MiB | it fetches the newer one |
 
@@ -50,7 +50,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 
 | limit | value | beyond it |
 | --- | --- | --- |
-| history | 100,000 revisions, unless `history_bytes` is raised; `history_bytes` plus an eighth or one revision | compacted |
+| history | see [Compaction](../kv.md#compaction) | compacted |
 | `KV.range`, `prefix`, watches, commands | none | pages of 1 MiB |
 | response to one `range` request, txn or `prev_kv` | 8 MiB | `TooLarge` |
 | filters of a watch in etcd's API | 10,000 | `InvalidArgument` |
@@ -86,7 +86,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 
 | limit | value | beyond it |
 | --- | --- | --- |
-| connections | 10,000, and half of `ulimit -n` | idle ones make room |
+| connections | twice the sum of `requests=` and `streams=`, and half of `ulimit -n` | idle ones make room |
 | concurrent requests; streams | 1,000; 10,000 (`requests=`, `streams=`) | 429 |
 | request headers | 64 KiB | refused |
 | request body | 2.25 MiB, or 1.44 × `max_transition_bytes`; 1,000 watch or keepalive requests | 400 |
@@ -99,18 +99,17 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 
 ## raftplug-grpc
 
+[Options of the service](../grpc.md#options) limit calls, streams, watches, and the size of a range in key order.
+
 | limit | value | beyond it |
 | --- | --- | --- |
 | connections | `requests=` and `streams=` plus 100, and half of `ulimit -n` | idle ones make room |
-| concurrent calls; streams | 2,000; 10,000 (`requests=`, `streams=`) | `RESOURCE_EXHAUSTED` |
-| watches | 100,000 (`watches=`) | canceled at creation |
 | request message | `max_transition_bytes`; 64 KiB if it is compressed, on a stream | refused |
 | all requests above 64 KiB that are being received | 32 MiB | they wait; senders over 2 s behind 512 KiB/s are refused |
 | request headers | 64 KiB | the connection ends |
 | pings, resets, settings and empty frames of a connection | 20,000, then 1,000 per second and two for each response | the connection ends |
 | all unsent responses | as in raftplug-http | |
-| range in key order; watched revision without `fragment` | 256 MiB (`response_bytes=`) | `RESOURCE_EXHAUSTED` |
-| response to another range, txn or `prev_kv` | 8 MiB | `RESOURCE_EXHAUSTED` |
+| response to a range in another order, a txn or `prev_kv` | 8 MiB | `RESOURCE_EXHAUSTED` |
 
 ## raftplug-sqlite
 
