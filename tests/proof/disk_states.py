@@ -372,7 +372,7 @@ def damaged(moment: Moment, generator: random.Random) -> tuple[str, str, Image] 
     data = image[name]
     kind = generator.choice(KINDS)
     field, start, end = generator.choice(fields(name, data))
-    end = min(end, (start // BLOCK + 1) * BLOCK)  # One block: see the limits in docs/formats.md.
+    end = min(end, (start // BLOCK + 1) * BLOCK)  # One block: see the limits in docs/internals/formats.md.
     block = start // BLOCK * BLOCK
     older = [each[name] for each in moment.earlier if each.get(name, data) != data]
     if kind == "bit":

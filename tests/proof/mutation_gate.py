@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import argparse
 import atexit
+import compileall
 import json
 import os
 import random
@@ -44,6 +45,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from py_compile import PycInvalidationMode
 from typing import Any, NamedTuple
 
 from mutants import AREAS, EQUIVALENT, MUTANTS
@@ -176,10 +178,12 @@ def _runnable(directory: str, core: str) -> Path:
 
 @cache
 def _unchanged(core: str) -> Path:
-    """One copy for all runs that change no file, so that they share its bytecode."""
+    """The copy whose bytecode all runs share."""
     directory = tempfile.mkdtemp()
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    return _runnable(directory, core)
+    tree = _runnable(directory, core)
+    compileall.compile_dir(tree, quiet=1, invalidation_mode=PycInvalidationMode.CHECKED_HASH)
+    return tree
 
 
 @contextmanager
@@ -190,7 +194,7 @@ def _planted(mutant: Mutant | None, core: str = "python") -> Iterator[_Tree]:
             if mutant is None or mutant in COMPILED:
                 tree = _Tree(_unchanged(core), 0 if mutant is None else 1 + COMPILED.index(mutant))
             else:
-                tree = _Tree(_runnable(directory, core))
+                tree = _Tree(shutil.copytree(_unchanged(core), Path(directory).resolve() / "src"))
                 path = tree.path / mutant.file
                 path.write_text(mutant.plant(path.read_text()))
         yield tree
