@@ -124,7 +124,7 @@ def raftplug_transition_state(group: str, node: int | str, transition_id: Any, s
 
 @hookspec
 def raftplug_slow_apply(group: str, node: int | str, index: int, took_ms: int) -> None:
-    """Observe that a state machine was slow, and runs in a thread of its own from now on.
+    """Observe that a state machine was slow, and has moved to a thread of its own.
 
     Args:
         group: name of the group.

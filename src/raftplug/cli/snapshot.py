@@ -24,7 +24,7 @@ def command(id: Id | None, target: options.Target, timeout: float, as_json: bool
     """Take a snapshot and compact the log.
 
     The snapshot covers all applied entries. Nodes take one automatically as their logs grow; use this
-    command before a disk-level backup or before adding a node.
+    command before adding a node.
 
     \b
     Example:

@@ -161,7 +161,7 @@ def one_of(*choices: str) -> Check:
 
 
 def list_of(item: Check) -> Check:
-    """Return a check for a list whose items pass `check`."""
+    """Return a check for a list whose items pass `item`."""
 
     def check(value: Any, what: str) -> None:
         if type(value) is not list:
