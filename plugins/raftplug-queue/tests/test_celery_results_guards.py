@@ -1,0 +1,329 @@
+"""The result backend on the state machine itself, without nodes or workers, on a clock that moves while it waits."""
+
+import copy
+import json
+import queue
+from collections import deque
+from functools import partial
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from celery import Celery
+from celery.app.task import Context
+from celery.exceptions import ChordError, TimeoutError
+from kombu.exceptions import EncodeError
+from raftplug_queue import calls
+from raftplug_queue.celery import backend as results
+from raftplug_queue.celery import broker
+from raftplug_queue.machine.requests import MAX_U32, PAGE_BYTES
+from test_queue_machine import Driven, S
+
+from raftplug import Future, Settings, Wait
+from raftplug.errors import InvalidArgument, Unavailable
+
+
+class Group(Driven):
+    """In the place of the client.  `events` has what happens at a time, and `before` what precedes a request."""
+
+    settings = Settings()
+
+    def __init__(self):
+        super().__init__()
+        self.at.version = 3
+        self.machine.upgraded(self.at)
+        self.now, self.events, self.before, self.ops, self.waits, self.timeouts = 0, {}, {}, [], [], []
+
+    def _note(self, op):
+        self.ops.append(op)
+        assert len(self.ops) < 100, "it polls"
+        self.before.pop(op, bool)()
+
+    def propose_async(self, request, timeout):
+        self._note("write")
+        return done(self.machine.apply_at(request, self.at))
+
+    def read_async(self, request, timeout):
+        self.timeouts.append(timeout)
+        try:
+            self._note(request["op"])
+        except Unavailable as error:
+            (failed := Future()).set_exception(error)
+            return failed
+        answer = self.machine.query(request)
+        return done([] if isinstance(answer, Wait) else answer)
+
+    def wait_async(self, request, timeout):
+        self._note("wait")
+        self.waits.append((request, future := Future()))
+        return future
+
+    def sleep_async(self, seconds):
+        assert seconds >= 0 and self.now < 100, "it waits for ever"
+        self.now += seconds or 0.01
+        for at in [at for at in self.events if at <= self.now]:
+            self.events.pop(at)()
+        for request, future in self.waits:
+            if not future.done() and not isinstance(answer := self.machine.query(request), Wait):
+                future.set_result(answer)
+        return done(None)
+
+    def callbacks(self):
+        """The arguments of the tasks that were published."""
+        return [json.loads(body.partition(b"\n")[2])[0][0] for _, _, body, _ in self.machine.store.capture()]
+
+
+def done(value):
+    (future := Future()).set_result(value)
+    return future
+
+
+def outage():
+    raise Unavailable("no leader")
+
+
+@pytest.fixture
+def group(monkeypatch):
+    group = Group()
+
+    class Answers(deque):
+        put = deque.append
+
+        def get(self, timeout):
+            if not self:
+                group.sleep_async(timeout)
+            if not self:
+                raise queue.Empty
+            return self.popleft()
+
+    monkeypatch.setattr(results, "queue", SimpleNamespace(Queue=Answers, Empty=queue.Empty))
+    monkeypatch.setattr(results, "monotonic", lambda: group.now)
+    monkeypatch.setattr(broker, "Client", lambda *_, **__: group)
+    monkeypatch.setattr(broker, "_brokers", {})
+    monkeypatch.setattr(broker.Broker, "close", lambda _: None)
+    return group
+
+
+@pytest.fixture
+def make(group):
+    def make(url="raftplug://", broker="raftplug+memory://a", **settings):
+        app = Celery(broker=broker, backend=url, set_as_current=False)
+        app.conf.update(settings)
+        return app.backend
+
+    return make
+
+
+@pytest.fixture
+def backend(make):
+    return make()
+
+
+# -- options and values ----------------------------------------------------------------------------------------------
+
+
+def test_the_backend_inherits_the_brokers_options_but_not_its_url_if_it_has_one(make, caplog):
+    settings = {
+        "broker_transport_options": {"group": "g", "prefix": "p", "url": "memory://b"},
+        "result_backend_transport_options": {"prefix": "own", "retry_policy": {}},
+    }
+    assert make(**settings)._options.place[:3] == (("memory://b",), "g", "own")
+    assert make("raftplug+memory://c", **settings)._options.place[:3] == (("memory://c",), "g", "own")
+    assert make("raftplug+memory://c", "memory://", **settings)._options.place[:3] == (("memory://c",), "queue", "own")
+    assert "retry_policy" not in caplog.text
+    several = make("raftplug", "raftplug+memory://a;raftplug+memory://b")
+    assert several._options.place.urls == ("memory://a", "memory://b")
+
+
+def test_with_another_broker_the_backend_needs_a_url(make):
+    with pytest.raises(InvalidArgument, match="with a raftplug broker"):
+        make(broker="memory://")
+    assert make(broker="memory://", result_backend_transport_options={"url": "memory://b"}).as_uri() == "raftplug://"
+
+
+def test_a_copy_keeps_the_url_and_the_expiry(make):
+    backend = make("raftplug+memory://:secret@c", result_expires=7)
+    assert (copy.copy(backend).as_uri(), copy.copy(backend).expires) == ("raftplug+memory://c", 7)
+    assert backend.__reduce__(kwargs={"serializer": "json"})[1][2]["serializer"] == "json"
+
+
+@pytest.mark.parametrize(("expires", "seconds"), [(5, 5), (None, 0), (-1, 0), (1e15, MAX_U32)])
+def test_results_expire_as_configured_within_the_machines_range(group, make, expires, seconds):
+    make(result_expires=expires).set("k", b"v")
+    assert group.machine.values.get("k").until == seconds * S
+
+
+@pytest.mark.parametrize(("key", "is_kept"), [("k" * 199, True), ("k" * 200, False), ("a\nb", False)], ids=range(3))
+def test_only_long_or_unprintable_keys_are_hashed(group, backend, key, is_kept):
+    backend.set(key, b"v")
+    assert backend.get(key) == b"v" and bool(group.ask("part", key=key, number=0)) == is_kept
+
+
+@pytest.mark.parametrize(("size", "writes"), [(0, 1), (PAGE_BYTES, 1), (PAGE_BYTES + 1, 2)])
+def test_a_value_takes_as_few_parts_as_possible(group, backend, size, writes):
+    backend.set("k", bytes(size))
+    assert backend.get("k") == bytes(size) and group.ops.count("write") == writes
+
+
+def test_a_value_above_the_limit_is_an_error_of_encoding(backend, monkeypatch):
+    monkeypatch.setattr(results, "MAX_VALUE", 3)
+    backend.set("k", b"123")
+    with pytest.raises(EncodeError):
+        backend.set("k", b"1234")
+
+
+def test_only_a_success_is_final_until_it_is_forgotten(backend):
+    for value, state in enumerate(("STARTED", "SUCCESS", "STARTED", "SUCCESS")):
+        backend.store_result("t", value, state)
+    assert backend.wait_for("t")["result"] == 1
+    backend.forget("t")
+    assert backend.get_state("t") == "PENDING"
+
+
+# -- waiting ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_wait_reports_each_state_and_outlasts_outages_without_polling(group, backend):
+    def look():
+        looks.append(group.now)
+        outage()
+
+    looks, seen = [], []
+    group.events = {2: lambda: backend.mark_as_started("t"), 4: lambda: backend.mark_as_done("t", 7)}
+    assert backend.wait_for("t", on_message=seen.append, on_interval=look)["result"] == 7
+    assert [each["status"] for each in seen] == ["STARTED", "SUCCESS"] and looks == [1, 2, 3]
+    assert (group.ops.count("changed"), group.ops.count("wait"), max(group.timeouts)) == (1, 2, calls.WAIT_S)
+    group.before["changed"] = outage
+    assert backend.wait_for("t")["result"] == 7
+
+
+def test_a_wait_ends_at_its_timeout(group, backend):
+    with pytest.raises(TimeoutError):
+        backend.wait_for("t", 2.5)
+    assert group.now == group.timeouts[-1] == 2.5
+
+
+def test_a_slow_interval_callback_ends_in_a_timeout(group, backend):
+    with pytest.raises(TimeoutError):
+        backend.wait_for("t", 2, on_interval=lambda: group.sleep_async(5))
+
+
+def test_stored_results_are_returned_however_short_the_timeout(group, backend):
+    for id in "ab":  # An answer has room for one.
+        backend.mark_as_done(id, "x" * PAGE_BYTES)
+    group.before["changed"] = lambda: group.sleep_async(0.5)
+    assert [*dict(backend.get_many("ab", 0.001))] == ["a", "b"] and min(group.timeouts) == 1
+
+
+def test_with_max_iterations_nothing_is_waited_for(group, backend):
+    for id in "ab":
+        backend.mark_as_done(id, "x" * PAGE_BYTES)
+    assert [*dict(backend.get_many("abc", max_iterations=1))] == ["a", "b"] and not (group.now or group.waits)
+    group.before["changed"] = outage
+    with pytest.raises(Unavailable):
+        dict(backend.get_many("a", max_iterations=1))
+
+
+def test_a_result_that_is_forgotten_between_its_parts_is_not_ready(group, backend):
+    backend.mark_as_done("t", "x" * PAGE_BYTES)
+    group.before["part"] = lambda: backend.forget("t")
+    assert not dict(backend.get_many("t", max_iterations=1, on_message=pytest.fail))
+
+
+def test_only_a_failed_task_is_explained_by_its_parents(backend):
+    backend.mark_as_done("good", 1)
+    backend.mark_as_failure("bad", KeyError())
+    assert backend.wait_for_pending(backend.app.AsyncResult("good"), on_interval=outage) == 1
+    for look, error in ((outage, Unavailable), (None, KeyError)):
+        with pytest.raises(error):
+            backend.wait_for_pending(backend.app.AsyncResult("bad"), on_interval=look)
+
+
+# -- chords ----------------------------------------------------------------------------------------------------------
+
+
+class Sending:
+    """Of the chord "g", whose callback is the task "end"."""
+
+    def __init__(self, backend, size, header=()):
+        self.backend, self.body = backend, backend.app.signature("end", task_id="end")
+        backend.apply_chord(("g", header), self.body)
+        backend.set_chord_size("g", size)
+
+    def returns(self, id, index=None, result=None, state="SUCCESS", group="g"):
+        request = Context(id=id, group=group, group_index=index, chord=self.body)
+        self.backend.on_chord_part_return(request, state, result or id)
+
+    def error(self):
+        return self.backend.wait_for("end", 1)["result"]
+
+
+@pytest.mark.parametrize("size", [1, PAGE_BYTES])
+def test_the_callback_gets_all_results_once_in_order_and_added_members_last(group, backend, size):
+    sending = Sending(backend, 2)
+    backend.add_to_chord("g", None)
+    for id, index in [("c", None), ("b", 1), ("b", 1), ("a", 0), ("a", 0)]:
+        sending.returns(id, index, id * size)
+    assert group.callbacks() == [[id * size for id in "abc"]] and len(group.machine.values) == 1
+
+
+def test_a_request_without_an_id_or_a_group_is_no_member(group, backend):
+    sending = Sending(backend, 1)
+    sending.returns(None)
+    sending.returns("a", group=None)
+    assert not group.callbacks()
+
+
+@pytest.mark.parametrize(("version", "called"), [(2, [["a"]]), (3, [["a"], ["b"]])])
+def test_each_sending_has_its_own_callback_once_the_group_supports_it(group, backend, version, called):
+    group.machine, group.at.version = type(group.machine)(), version
+    group.machine.upgraded(group.at)
+    first, second = Sending(backend, 1), Sending(backend, 1)
+    assert first.body.options == {"task_id": "end"}  # Workers of any release find this one.
+    first.returns("a")
+    second.returns("b")
+    assert group.callbacks() == called
+
+
+@pytest.mark.parametrize("op", ["members", "part"])
+def test_a_chord_that_another_worker_finishes_meanwhile_is_left_alone(group, make, op, monkeypatch):
+    sending = Sending(backend := make("raftplug+memory://a", "memory://"), 1)
+    monkeypatch.setattr(backend.app, "send_task", lambda *_, **__: pytest.fail("it was published again"))
+    finish = partial(group, "finish", key=backend.get_key_for_chord("g").decode())
+    group.before["members"] = finish if op == "members" else partial(group.before.update, part=finish)
+    sending.returns("a", 0, "x" * PAGE_BYTES)
+    assert backend.get_state("end") == "PENDING"
+
+
+def test_a_failed_member_fails_the_callback(group, backend):
+    (sending := Sending(backend, 1)).returns("a", 0, KeyError(1), "FAILURE")
+    assert repr(sending.error()) == repr(ChordError("Dependency a raised KeyError(1)")) and not group.callbacks()
+
+
+@pytest.mark.parametrize(("error", "called"), [(InvalidArgument, [["a"]]), (TypeError, [])])
+def test_only_a_callback_that_the_queue_refused_is_published_by_a_second_run(group, backend, error, called):
+    sending = Sending(backend, 1)
+    with mock.patch.object(backend.app, "send_task", side_effect=error("refused")):
+        sending.returns("a")
+    assert "Callback error" in str(sending.error())
+    sending.returns("a")
+    assert group.callbacks() == called
+
+
+def test_a_flat_or_lazy_header_is_not_stored(backend):
+    for header in ([backend.app.AsyncResult("a")], map(pytest.fail, ["it was read"])):
+        Sending(backend, 1, header)
+        assert backend.restore_group("g") is None
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_nested_header_outlasts_an_outage_but_not_a_missing_result(group, make, is_stored):
+    backend = make(result_chord_join_timeout=calls.PAUSE_S / 2)
+    a, b = map(backend.app.AsyncResult, "ab")
+    sending = Sending(backend, 1, [backend.app.GroupResult("inner", [b]), a])
+    backend.mark_as_done("b", 2)
+    if is_stored:
+        backend.mark_as_done("a", 1)
+    group.before["changed"] = outage
+    sending.returns("a")
+    assert group.callbacks() == [[[2], 1]] if is_stored else "Join error: TimeoutError" in str(sending.error())
