@@ -1,6 +1,7 @@
 """Functions in Python give every replica the same results, at a bounded cost."""
 
 import gzip
+import json
 import random
 import re
 import sqlite3
@@ -98,7 +99,7 @@ def test_entries_of_release_0_3_0_have_no_functions(make):
         install(db, 1)
 
 
-@pytest.mark.parametrize("call", ["cot(a - 1)", "a regexp '('", "var_pop('x')", "a regexp '(?:){999999999}'"])
+@pytest.mark.parametrize("call", ["cot(a - 1)", "a regexp '('", "var_pop('x')", "a regexp 'a{99999}'"])
 def test_a_failed_function_undoes_only_its_statement(make, call):
     db = make()
     db("insert into t values(2)", ticket=(ticket := db.begin()))
@@ -113,19 +114,46 @@ def test_a_pattern_that_makes_re_backtrack_takes_few_steps(make):
     assert make().query("select repeat('a', 100) || '!' regexp '^(a+)+$'")["rows"] == [[0]]
 
 
-def test_regexp_agrees_with_re():
-    chance = random.Random(1)
+@pytest.mark.parametrize("rows, words", [(100, 80), (1, 33_000)])
+@pytest.mark.parametrize("source", ["^.*$", r"^(\w+\s?)*$", "^((?!foo).)*$", r"^(?=.*m\b).{8,999999}$"])
+def test_a_pattern_takes_a_few_steps_for_each_character(source, rows, words):
+    steps, text = [], "lorem ipsum " * words
+    matcher = regexp.Matcher(steps.append)
+    assert all(matcher.matches(source, text) for _ in range(rows)) and sum(steps) < 6 * rows * len(text)
+
+
+def test_the_steps_of_a_pattern_do_not_depend_on_earlier_statements():
+    steps, sizes = [], [0, 99, 100, 101, 2047, 2048, 2049]
+    matcher = regexp.Matcher(steps.append)
+    for _ in range(2):
+        assert [size for size in sizes if matcher.matches("^[p-r]{1,100}$|^q{2048}$", "q" * size)] == [99, 100, 2048]
+        matcher.forget()
+    assert steps == 2 * steps[: len(steps) // 2]
+
+
+def test_backtracking_has_a_limit_of_memory(make, monkeypatch):
+    monkeypatch.setattr(regexp, "MAX_CHOICES", 1000)
+    assert "memory" in make().query(r"select repeat('a', 9000) regexp '(a).*\1\d'")["message"]
+
+
+@pytest.mark.parametrize("cache_bytes", [2000, 1 << 20])
+def test_regexp_agrees_with_re(monkeypatch, cache_bytes):
+    monkeypatch.setattr(regexp, "_CACHE_BYTES", cache_bytes)
+    chance = random.Random(cache_bytes)
     atoms = ["a", "b", "A", ".", "[^a]", r"\w", r"\b", "^", "$", "", "(?<=a)", "(?<!b|A)", r"\1", "(?!)"]
     forms = ["@@", "@@", "(?:@|@)", "(@)", "(?:@)*", "(?:@)+?", "(?:@)?", "(?:@){2,3}", "(?=@)", "(?!@)", "(?i:@)"]
+
+    forms += ["(?:@){0,4}?", "(?:@){2,}", "(?:@){1,99}"]
 
     def pattern(depth):
         return re.sub("@", lambda _: pattern(depth - 1), chance.choice(forms if depth else atoms))
 
-    for _ in range(1500):
+    for _ in range(750):
         source = chance.choice(["()", "(?i)(a|b)", "(?ms)(.+)", "(?a)(b)?", "^(a*)"]) + pattern(chance.randrange(5))
+        matcher = regexp.Matcher(int)
         for size in range(7):
             text = "".join(chance.choices("aabA é\n", k=size))
-            assert regexp.Matcher(int).matches(source, text) == bool(re.search(source, text)), (source, text)
+            assert matcher.matches(source, text) == bool(re.search(source, text)), (source, text)
 
 
 @pytest.mark.parametrize("call", ["gunzip(x'0102')", "django_format_dtdelta('*', 1 << 62, 8)"])
@@ -147,7 +175,7 @@ def test_no_result_depends_on_the_warning_filters(make, versions):
 
 def test_the_size_of_a_character_class_counts_as_steps(make):
     members = "".join(chr(0x10000 + 2 * each) for each in range(1000))
-    insert = f"insert into t values(repeat('a', 20000) regexp '[{members}]')"
+    insert = f"insert into t values('{''.join(map(chr, range(0x4E00, 0x5600)))}' regexp '[{members}]')"
     assert make().errors(insert, steps=100_000) == ["InterruptError"]
 
 
@@ -207,3 +235,22 @@ def test_a_compact_dump_needs_no_function(versions, tmp_path):
             file.seek(0)
             database.load(file)
         assert db.execute("select b from t").fetchall() == [("a-b",)]
+
+
+def below(frames, call):
+    return below(frames - 1, call) if frames else call()
+
+
+@pytest.mark.parametrize("opening", ["(a|", "(?=a|", "(?!b|"])
+@pytest.mark.parametrize("end", ["", r"\1"])
+def test_the_deepest_pattern_needs_less_than_half_of_the_stack(opening, end):
+    assert below(500, lambda: regexp.Matcher(int).matches("()" + opening * 99 + ")?" * 99 + end, "a")) is not None
+
+
+def test_deep_input_fails_its_statement_whatever_the_callers_stack(make, versions):
+    versions[1].append(libraries.Function("items", 1, lambda text: len(json.loads(text))))
+    versions[1].append(libraries.Function("descend", 1, lambda frames: below(frames, lambda: None)))
+    install(db := make(), 1)
+    calls = [f"insert into t values({each})" for each in ("descend(900)", "items(repeat('[', 1000000))")]
+    for frames in (0, 500):
+        assert below(frames, lambda: db.errors(*calls, atomic=False)) == [None, "SQLError"]

@@ -107,7 +107,7 @@ class Functions:
         self._numbers.clear()
         self._primed = None
         if self._regexp:
-            self._regexp.begin_statement()
+            self._regexp.forget()
         if calls is not dates.NONE and self._revision > 1:
             self._stored |= calls.stored
             self._replace(calls.computed)
@@ -201,6 +201,8 @@ class Functions:
         return shake_128(self._entropy + self.draws.to_bytes(8)).digest(size)
 
     def close(self) -> None:
+        if self._regexp:
+            self._regexp.forget()
         if "_builtins" in vars(self):
             self._builtins.close()
 

@@ -1,7 +1,9 @@
 """SQL functions in Python, and the versioned libraries in which plugins supply them."""
 
+import errno
 import re
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from importlib.metadata import entry_points
@@ -91,14 +93,31 @@ def define(db: apsw.Connection, function: Function, charge: Charge) -> None:
         db.create_aggregate_function(function.name, start, function.arguments)
     else:
         db.create_scalar_function(
-            function.name, partial(guarded, function.call), function.arguments, deterministic=True
+            function.name,
+            partial(guarded, partial(_with_whole_stack, function.call)),
+            function.arguments,
+            deterministic=True,
         )
+
+
+def _with_whole_stack(call: Callable[..., Any], *arguments: Any) -> Any:
+    """The callers' depth differs between replicas, so only a new thread can tell whether the input is too deep."""
+    try:
+        return call(*arguments)
+    except RecursionError:
+        pass
+    with ThreadPoolExecutor(1, "raftplug-sqlite-deep") as thread:
+        try:
+            future = thread.submit(call, *arguments)
+        except RuntimeError as error:
+            raise OSError(errno.EAGAIN, str(error)) from error
+    return future.result()
 
 
 def _guarded(name: str, charge: Charge, call: Callable[..., Any], *arguments: Any) -> Any:
     try:
         result = call(*arguments)
-    except (apsw.Error, MemoryError, RecursionError):  # `failures` decides whether the node is at fault.
+    except (apsw.Error, MemoryError):  # `failures` decides whether the node is at fault.
         raise
     except ImportError as error:
         raise OSError(f"{name}(): {error}") from error

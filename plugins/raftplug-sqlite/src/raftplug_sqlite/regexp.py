@@ -1,193 +1,262 @@
 """REGEXP, with the syntax of `re` and a bounded cost.
 
-`re` can backtrack for years while it holds the GIL, and a logged statement would do so again after each restart.  So it
-only parses the pattern, and matches the runs that have no choice in them.  The rest maps sets of states to sets.
+`re` can backtrack for years while it holds the GIL, and a logged statement would do so again after each restart.  So a
+lazy DFA reads the text: once for the pattern, and once for each lookaround.  Only backreferences need backtracking.
+
+Each statement builds its own automata, so its steps do not depend on what the process has run before.
 """
 
-import warnings
-from collections.abc import Callable, Iterator
-from functools import lru_cache, partial
-from importlib import import_module
-from itertools import groupby, islice
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import accumulate, chain, islice
+from operator import attrgetter, getitem
 from typing import Any, Final
 
 import apsw
 
 from raftplug_sqlite.libraries import Charge
+from raftplug_sqlite.patterns import Op, Pattern, Program, require_simple
 
-MAX_PATTERN: Final = 4000
-MAX_PARENTHESES: Final = 100
-MAX_STATES: Final = 300_000
-_STATE_STEPS: Final = 8
-_CHARACTER_STEPS: Final = 50
-_PLAIN: Final = {"LITERAL", "NOT_LITERAL", "ANY", "IN", "AT", "FAILURE"}
-_parser, _compiler = import_module("re._parser"), import_module("re._compiler")
+MAX_CHOICES: Final = 1_000_000
+_CACHE_BYTES: Final = 8 << 20
+_ENTRY_BYTES: Final = 100
+_MASK_BITS: Final = 1 << 25
+_ALWAYS_COUNTED: Final = 16
+_CHUNK: Final = 2048
+_PASS_STEPS: Final = 40
+_NEGATED: Final = bytes.maketrans(b"\0\1", b"\1\0")
+_HAS_MATCHED: Final = attrgetter("has_matched")
+_CHARACTER, _FORK, _CONDITION, _MARK = Op.CHARACTER, Op.FORK, Op.CONDITION, Op.MARK
 
-_State = tuple[int, tuple[int, ...]]  # A position, and the bounds of the groups that the pattern refers to.
-_States = set[_State]
-_Piece = Callable[["_Search", _States], _States]
-
-
-def _parsed(source: str) -> Any:
-    if len(source) > MAX_PATTERN or source.count("(") > MAX_PARENTHESES:
-        raise apsw.SQLError("REGEXP pattern too complex")
-    # A node's filters must not decide a result, and `catch_warnings` is not thread-safe.
-    warnings.filterwarnings("ignore", "Possible (nested )?set .*at position", FutureWarning)
-    return _parser.parse(source)
+_Slots = tuple[int, ...]
 
 
-@lru_cache(64)
-def _range_steps(source: str) -> int:
-    """To compile a range, `re` visits each of its characters up to U+FFFF."""
-    steps, nodes = 0, [_parsed(source)]
-    for node in nodes:
-        if isinstance(node, tuple) and node and node[0] is _parser.RANGE:
-            steps += 2 * len(range(node[1][0], min(node[1][1], 0xFFFF) + 1))
-        elif isinstance(node, tuple | list | _parser.SubPattern):
-            nodes += node
-    return steps
+class _Cache(dict[Any, Any]):
+    """A statement's patterns, automata and states.  It begins again when it is full."""
+
+    size = 0
+
+    def reserve(self, size: int) -> None:
+        if self.size > _CACHE_BYTES:
+            self.clear()
+        self.size += _ENTRY_BYTES + size
+
+    def keep(self, key: Any, value: Any, size: int) -> Any:
+        self.reserve(size)
+        self[key] = value
+        return value
+
+    def clear(self) -> None:
+        for each in self.values():
+            if type(each) is _State:
+                each.clear()  # They form cycles.
+        super().clear()
+        self.size = 0
 
 
-class _Pattern:
-    def __init__(self, source: str) -> None:
-        tree = _parsed(source)
-        self.slots: dict[int, int] = {}
-        self.pieces = self._sequence(tree, tree.state.flags)
+class _State(dict[Any, "_State"]):
+    """Maps a symbol to the next state.  A symbol is a character, and the values of the conditions before it."""
 
-    def _sequence(self, tree: Any, flags: int) -> list[Any]:
-        pieces: list[Any] = []
-        for is_plain, nodes in groupby(tree, lambda node: node[0].name in _PLAIN):
-            if is_plain:
-                run = _parser.SubPattern(_parser.State(), list(nodes))
-                width = sum(len(value) if kind.name == "IN" else 1 for kind, value in run)
-                pieces.append(partial(_Search.run, plain=_compiler.compile(run, flags), width=width))
+    __slots__ = ("active", "automaton", "has_matched")
+
+    def __init__(self, automaton: _Automaton, active: int, has_matched: int) -> None:
+        self.automaton, self.active, self.has_matched = automaton, active, has_matched
+
+    def __missing__(self, symbol: Any) -> _State:
+        following = self[symbol] = self.automaton.follow(self.active, symbol)
+        return following
+
+
+class _Automaton:
+    """A program's DFA.  A set of instructions is an integer with one bit for each."""
+
+    def __init__(self, program: Program, widest: int, cache: _Cache, charge: Charge) -> None:
+        self._program, self._cache, self._charge, self._end = program, cache, charge, len(program.code)
+        self._steps = 4 + self._end // 1000  # Of a few operations on a set.
+        self._tests: dict[Any, int] = {}
+        self._others = 0
+        self._columns = {condition: column for column, condition in enumerate(program.conditions, 1)}
+        charge(self._end * self._steps // 2)
+        for place, (op, value) in enumerate(program.code):
+            if op is _CHARACTER:
+                self._tests[value] = self._tests.get(value, 0) | 1 << place
             else:
-                for kind, value in nodes:  # With a comprehension's frames, the deepest pattern exceeds the stack.
-                    pieces.append(self._piece(kind.name, value, flags))
-        return pieces
+                self._others |= 1 << place
+        require_simple(len(self._tests) * self._end <= _MASK_BITS)
+        self._test_steps = len(self._tests) * (self._steps + widest // 16)
+        cache.keep(program, self, len(self._tests) * self._end // 8)
 
-    def _piece(self, kind: str, value: Any, flags: int) -> _Piece:
-        if kind == "BRANCH":
-            return partial(_Search.branch, choices=[self._sequence(each, flags) for each in value[1]])
-        if kind in ("MAX_REPEAT", "MIN_REPEAT"):
-            return partial(_Search.repeat, least=value[0], most=value[1], body=self._sequence(value[2], flags))
-        if kind == "SUBPATTERN":
-            body = self._sequence(value[3], _compiler._combine_flags(flags, value[1], value[2]))
-            return partial(_Search.group, number=value[0], body=body)
-        if kind == "GROUPREF":
-            slot = self.slots.setdefault(value, 2 * len(self.slots))
-            return partial(_Search.reference, slot=slot, fold=str.lower if flags & _parser.FLAGS["i"] else str)
-        if kind in ("ASSERT", "ASSERT_NOT"):
-            back, most = value[1].getwidth() if value[0] < 0 else (0, 0)
-            if back != most:
-                raise ValueError("a lookbehind needs a fixed width")
-            return partial(_Search.look, back=back, wanted=kind == "ASSERT", body=self._sequence(value[1], flags))
-        raise apsw.SQLError("REGEXP has no atomic groups, possessive quantifiers or conditions")
+    def scan(self, text: str, truths: list[bytearray]) -> Iterator[bytes]:
+        """Whether a match ends at each position, in the order of reading."""
+        order = -1 if self._program.is_reversed else 1
+        columns = [truths[each][::order] for each in self._columns]
+        characters = chain(text[::order], "\0")  # A state tells of the position before its character.
+        symbols: Iterator[Any] = zip(characters, *columns, strict=True) if columns else characters
+        states = islice(accumulate(symbols, getitem, initial=self._state(0)), 1, None)
+        for left in range(len(text) + 1, 0, -_CHUNK):
+            self._charge(_PASS_STEPS + min(left, _CHUNK) * (4 + len(columns)) // 4)
+            yield bytes(map(_HAS_MATCHED, islice(states, _CHUNK)))
+
+    def follow(self, active: int, symbol: Any) -> _State:
+        active |= 1  # A match may begin anywhere.
+        code, unseen, work = self._program.code, self._others, 4
+        while pending := active & unseen:
+            place = pending.bit_length() - 1
+            unseen ^= 1 << place
+            op, value = code[place]
+            work += 1
+            if op is _CONDITION:
+                active |= symbol[self._columns[value]] << place + 1
+            elif type(value) is range:
+                active |= (1 << len(value)) - 1 << place + 1
+            else:
+                work += len(value) // 3
+                for distance in value:
+                    active |= 1 << place + distance
+        self._charge(work * self._steps)
+        self._cache.reserve(8 * len(symbol))
+        return self._state((active & self._accepting(symbol[0])) << 1)
+
+    def _accepting(self, character: str) -> int:
+        found: int | None = self._cache.get((self, character))
+        if found is None:
+            self._charge(self._test_steps)
+            found = sum(places for test, places in self._tests.items() if test.match(character)) | 1 << self._end
+            self._cache.keep((self, character), found, _ENTRY_BYTES + self._end // 8)
+        return found
+
+    def _state(self, active: int) -> _State:
+        key = active.to_bytes(self._end // 8 + 2), self  # The hashes of such integers collide.
+        state: _State | None = self._cache.get(key)
+        if state is None:
+            state = _State(self, active, active >> self._end + 1)
+            self._cache.keep(key, state, 3 * _ENTRY_BYTES + self._end // 4)
+        return state
 
 
-class _Search:
-    def __init__(self, pattern: _Pattern, text: str, charge: Charge) -> None:
+class _Backtracking:
+    """A search that tries each fork once for a position and the bounds of the groups."""
+
+    def __init__(self, pattern: Pattern, text: str, charge: Charge) -> None:
         self._pattern, self._text, self._charge = pattern, text, charge
+        self._steps = 3 + pattern.widest // 16 + len(pattern.groups) // 4
 
     def succeeds(self) -> bool:
-        starts, unset = self._starts(), (0, -1) * len(self._pattern.slots)
-        while states := {(at, unset) for at in islice(starts, 4096)}:
-            if self._follow(self._pattern.pieces, states):
-                return True
-        return False
+        pattern, text = self._pattern, self._text
+        op, first = next((each for each in pattern.program.code if each[0] is not _MARK), (_MARK, None))
+        first = pattern.conditions[first] if op is _CONDITION else first
+        starts: Iterator[int] = iter(range(len(text) + 1))
+        if hasattr(first, "finditer"):
+            self._charge(len(text) * self._steps // 8)
+            starts = (match.start() for match in first.finditer(text))
+        count = len(pattern.groups)
+        return bool(self._first(pattern.program, starts, (0, -1) * count, MAX_CHOICES // count))
 
-    def _starts(self) -> Iterator[int]:
-        first, at = self._pattern.pieces[0].keywords if self._pattern.pieces else {}, 0
-        if "plain" not in first:
-            yield from range(len(self._text) + 1)
-            return
-        self._charge(first["width"] * len(self._text) // 16)
-        while at <= len(self._text) and (match := first["plain"].search(self._text, at)):
-            yield match.start()
-            at = match.start() + 1
+    def _first(self, program: Program, starts: Iterator[int], given: _Slots, room: int) -> _Slots | None:
+        """The slots of the first match.  `room` is the number of choices that it may keep."""
+        code, text, end, work = program.code, self._text, len(program.code), 4
+        seen: set[tuple[int, int, _Slots]] = set()
+        for start in starts:
+            if len(seen) > room // 8:
+                seen.clear()
+            choices = [(0, start, given)]
+            while choices:
+                place, at, slots = choices.pop()
+                while place < end:
+                    op, value = code[place]
+                    if (work := work + 1) > _CHUNK:
+                        self._charge(work * self._steps)
+                        work = 0
+                        if len(seen) + len(choices) > room:
+                            raise apsw.TooBigError("REGEXP exceeded its limit of memory")
+                    if op is _CHARACTER:
+                        if not value.match(text, at):
+                            break
+                        at += 1
+                    elif op is _FORK:
+                        if (key := (place, at, slots)) in seen:
+                            break
+                        seen.add(key)
+                        work += len(value) // 2
+                        for distance in value[:0:-1]:
+                            choices += [(place + distance, at, slots)]
+                        place += value[0] - 1
+                    elif op is _MARK:
+                        slots = (*slots[:value], at, *slots[value + 1 :])
+                    elif op is _CONDITION:
+                        if not (slots := self._checked(value, at, slots, room - len(seen) - len(choices))):
+                            break
+                    elif (at := self._after_reference(at, slots, *value)) < 0:
+                        break
+                    place += 1
+                else:
+                    self._charge(work * self._steps)
+                    return slots
+        self._charge(work * self._steps)
+        return None
 
-    def _follow(self, pieces: list[_Piece], states: _States) -> _States:
-        for piece in pieces:
-            if not states:
-                break
-            self._charge(_STATE_STEPS * (len(states) + 2))
-            states = piece(self, states)
-        return states
+    def _checked(self, index: int, at: int, slots: _Slots, room: int) -> _Slots:
+        """The slots after a condition; none if it fails."""
+        if not isinstance(condition := self._pattern.conditions[index], Program):
+            return slots if condition.match(self._text, at) else ()
+        found = at >= condition.behind and self._first(condition, iter([at - condition.behind]), slots, room)
+        return () if bool(found) == condition.is_negated else found or slots
 
-    def _add(self, found: _States, more: _States) -> None:
-        found |= more
-        if len(found) * (1 + len(self._pattern.slots)) > MAX_STATES:
-            raise apsw.TooBigError("REGEXP exceeded its limit of memory")
-
-    def run(self, states: _States, plain: Any, width: int) -> _States:
-        self._charge(width * len(states) // 16)
-        return {(match.end(), bounds) for at, bounds in states if (match := plain.match(self._text, at))}
-
-    def branch(self, states: _States, choices: list[list[_Piece]]) -> _States:
-        found: _States = set()
-        self._charge(len(choices) * len(states))
-        for choice in choices:
-            self._add(found, self._follow(choice, states))
-        return found
-
-    def repeat(self, states: _States, least: int, most: int, body: list[_Piece]) -> _States:
-        found: _States = set()
-        for count in range(most + 1):
-            if count >= least:
-                self._add(found, states := states - found)
-            if not states or count == most:
-                break
-            self._charge(_STATE_STEPS)
-            states = self._follow(body, states)
-        return found
-
-    def group(self, states: _States, number: int, body: list[_Piece]) -> _States:
-        def marked(states: _States, slot: int) -> _States:
-            return {(at, (*bounds[:slot], at, *bounds[slot + 1 :])) for at, bounds in states}
-
-        if (slot := self._pattern.slots.get(number)) is None:
-            return self._follow(body, states)
-        return marked(self._follow(body, marked(states, slot)), slot + 1)
-
-    def reference(self, states: _States, slot: int, fold: Callable[[str], str]) -> _States:
-        found: _States = set()
-        for at, bounds in sorted(states):  # The order decides how many steps are left after an error.
-            start, end = bounds[slot : slot + 2]
-            if (size := end - start) >= 0:
-                self._charge(size // 8)
-                if fold(self._text[start:end]) == fold(self._text[at : at + size]):
-                    found.add((at + size, bounds))
-        return found
-
-    def look(self, states: _States, back: int, wanted: bool, body: list[_Piece]) -> _States:
-        found: _States = set()
-        for at, bounds in sorted(states):
-            ends = self._follow(body, {(at - back, bounds)}) if at >= back else set()
-            if bool(ends) == wanted:
-                self._add(found, {(at, inner) for _, inner in ends} or {(at, bounds)})
-        return found
-
-
-_compiled = lru_cache(64)(_Pattern)
+    def _after_reference(self, at: int, slots: _Slots, slot: int, ignores_case: bool) -> int:
+        """The position after a group's text; -1 if that is not at `at`."""
+        start, size = slots[slot], slots[slot + 1] - slots[slot]
+        if not 0 <= size <= len(self._text) - at:
+            return -1
+        self._charge(4 + size // 8)
+        wanted, found = self._text[start : start + size], self._text[at : at + size]
+        return at + size if wanted == found or (ignores_case and wanted.lower() == found.lower()) else -1
 
 
 class Matcher:
-    """A statement pays for compiling its patterns, whether or not this process has them in its cache."""
+    """The function of one connection."""
 
     def __init__(self, charge: Charge) -> None:
-        self._charge, self._paid = charge, lru_cache(64)(self._compile)
+        self._charge, self._cache = charge, _Cache()
 
-    def begin_statement(self) -> None:
-        self._paid.cache_clear()
+    def forget(self) -> None:
+        """Call this between statements."""
+        if self._cache:
+            self._cache.clear()
 
-    def _compile(self, source: str) -> _Pattern:
-        self._charge(_CHARACTER_STEPS * min(len(source), MAX_PATTERN))
-        self._charge(_range_steps(source))
-        return _compiled(source)
-
-    def matches(self, pattern: Any, value: Any) -> bool | None:
+    def matches(self, source: Any, value: Any) -> bool | None:
         """Whether the pattern occurs in the value."""
-        if pattern is None or value is None:
+        if source is None or value is None:
             return None
-        text = value.decode(errors="replace") if type(value) is bytes else str(value)
-        return _Search(self._paid(str(pattern)), text, self._charge).succeeds()
+        source, text = (each.decode(errors="replace") if type(each) is bytes else str(each) for each in (source, value))
+        pattern = self._compiled(source, _ALWAYS_COUNTED)
+        self._charge(len(text) // 8 + len(pattern.uncounted))
+        if reachable := [most for most in pattern.uncounted if most < len(text)]:
+            pattern = self._compiled(source, max(reachable))
+        if not (found := pattern.required.search(text)) or pattern.is_literal:
+            return bool(found)
+        if pattern.groups:
+            return _Backtracking(pattern, text, self._charge).succeeds()
+        truths: list[bytearray] = []
+        for condition in pattern.conditions:
+            if isinstance(condition, Program):
+                truth = bytearray().join(self._scan(pattern, condition, text, truths))
+                truth = truth.translate(_NEGATED) if condition.is_negated else truth
+                truths.append(truth[::-1] if condition.is_reversed else truth)
+            else:
+                truths.append(truth := bytearray(len(text) + 1))
+                for match in condition.finditer(text):
+                    truth[match.start()] = 1
+                self._charge(_PASS_STEPS + len(text) // 4 + 2 * truth.count(1))
+        return any(1 in chunk for chunk in self._scan(pattern, pattern.program, text, truths))
+
+    def _compiled(self, source: str, counted: int) -> Pattern:
+        pattern: Pattern | None = self._cache.get((source, counted))
+        if pattern is None:
+            pattern = Pattern(source, counted, self._charge)
+            self._cache.keep((source, counted), pattern, _ENTRY_BYTES * (10 + pattern.size // 2))
+        return pattern
+
+    def _scan(self, pattern: Pattern, program: Program, text: str, truths: list[bytearray]) -> Iterator[bytes]:
+        automaton = self._cache.get(program) or _Automaton(program, pattern.widest, self._cache, self._charge)
+        return automaton.scan(text, truths)
