@@ -34,6 +34,7 @@ RaftplugError
 │   ├── WrongDirectory          the directory belongs to another node or cluster, or is new, or is not
 │   ├── DiskFull                no space: the write was rolled back
 │   ├── LocalFailure            raised by a state machine whose own storage failed: that replica stops
+│   │   ├── MissingDependency   … or this node lacks a package that the state needs
 │   │   └── OutOfSpace          … because its disk is full: that replica resumes once there is space
 │   └── StorageFailed           a write or a sync failed; never retried
 └── InvariantViolated           a bug of raftplug: the replica stops
@@ -64,6 +65,7 @@ __all__ = [
     "MachineFailed",
     "MalformedBlock",
     "MalformedMessage",
+    "MissingDependency",
     "NotLeader",
     "OutOfSpace",
     "OutcomeUnknown",
@@ -307,6 +309,13 @@ class LocalFailure(StorageError):
 
     Other replicas may have executed the transition, so this is never its result: the replica stops, and applies the
     transition again at its next start.
+    """
+
+
+class MissingDependency(LocalFailure):
+    """For a state machine to raise, before it changes anything, when this node lacks a package that the state needs.
+
+    Unlike other errors of a stored snapshot, it does not refuse the node's start: only this replica stops.
     """
 
 

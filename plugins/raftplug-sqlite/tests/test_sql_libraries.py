@@ -13,10 +13,12 @@ import pytest
 from raftplug_sqlite import connect, dumps, libraries, regexp
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.machine import Machine
+from sql_oracle import execute
 from test_sql_machine_guards import Replica
 
 from raftplug.errors import LocalFailure
 from raftplug.testing import ThreeNodes
+from support.deployment import Deployment, Ledger
 from support.pages import DOCS
 
 
@@ -114,7 +116,7 @@ def test_a_pattern_that_makes_re_backtrack_takes_few_steps(make):
     assert make().query("select repeat('a', 100) || '!' regexp '^(a+)+$'")["rows"] == [[0]]
 
 
-@pytest.mark.parametrize("rows, words", [(100, 80), (1, 33_000)])
+@pytest.mark.parametrize(("rows", "words"), [(100, 80), (1, 33_000)])
 @pytest.mark.parametrize("source", ["^.*$", r"^(\w+\s?)*$", "^((?!foo).)*$", r"^(?=.*m\b).{8,999999}$"])
 def test_a_pattern_takes_a_few_steps_for_each_character(source, rows, words):
     steps, text = [], "lorem ipsum " * words
@@ -254,3 +256,29 @@ def test_deep_input_fails_its_statement_whatever_the_callers_stack(make, version
     calls = [f"insert into t values({each})" for each in ("descend(900)", "items(repeat('[', 1000000))")]
     for frames in (0, 500):
         assert below(frames, lambda: db.errors(*calls, atomic=False)) == [None, "SQLError"]
+
+
+@pytest.mark.parametrize("end", [Deployment.stop, Deployment.kill])
+def test_a_node_that_starts_without_a_library_runs_its_other_groups(tmp_path, versions, end):
+    with Deployment(tmp_path, {"a": "sqlite", "b": Ledger}) as d:
+        d.start().sleep(3)
+        ticket = d.client().propose({"op": "begin"}, 20)["ticket"]
+        d.client().propose({"op": "install", "ticket": ticket, "library": "shop", "version": 1}, 20)
+        d.client().propose(execute("create table t as select slug('a b') a"), 20)
+        d.sleep(1)
+        end(d, "n3")
+        functions = versions.pop(1)
+        d.start("n3").until(lambda: "group_failed" in d.codes("n3"))
+        assert "install its package" in d.nodes["n3"].status("a")["problem_details"][0]["text"]
+        d.nodes["n3"].propose(1, group="b").result(20)
+        d.client().propose(execute("insert into t values(slug('c d'))"), 20)
+        versions[1] = functions
+        d.restart("n3")
+        d.sleep(3)
+        assert rows_at(d, "n3") == [["a-b"], ["c-d"]] and not d.codes("n3")
+
+
+def rows_at(d, id, sql="select * from t"):
+    query = {"op": "query", "sql": sql, "parameters": [], "steps": 10**6}
+    answer = d.nodes[id]._machines["a"].query(query)
+    return (answer if type(answer) is dict else answer.result(60))["rows"]

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from raftplug import core as chosen_core
+from raftplug.errors import MachineFailed, MissingDependency
 from raftplug.fingerprint import code_of
 from raftplug.ids import Id
 from raftplug.replica.agreement.agreement import Agreement
@@ -206,5 +207,11 @@ def make_driver(
     driver.status, driver.inspect = partial(status, driver), partial(inspect, driver)
     driver.notice_configuration()
     reader = recovered.snapshot and (resume(context, checkpoints, replay, membership) or recovered.snapshot)
-    execution.start(reader, replay, skips, failure, healing)
+    try:
+        execution.start(reader, replay, skips, failure, healing)
+    except MachineFailed as error:
+        if not isinstance(error.__cause__, MissingDependency):
+            raise
+        execution.rewind()  # The first job loads it again, when the node knows whether another group works.
+        sealer.start()
     return driver

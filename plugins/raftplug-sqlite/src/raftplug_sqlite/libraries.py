@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import apsw
 
-from raftplug.errors import LocalFailure
+from raftplug.errors import MissingDependency
 from raftplug_sqlite.texts import quoted
 
 ENTRY_POINTS: Final = "raftplug_sqlite.functions"
@@ -45,13 +45,13 @@ class Function:
 
 
 def load(versions: Mapping[str, int]) -> list[Function]:
-    """Return the functions of these libraries.  Raises LocalFailure if this process lacks one."""
+    """Return the functions of these libraries.  Raises MissingDependency if this process lacks one."""
     found: list[Function] = []
     for name, version in versions.items():
         try:
             found += (Function(**vars(each)) for each in entry_points(group=ENTRY_POINTS)[name].load()[version])
         except Exception as error:
-            raise LocalFailure(
+            raise MissingDependency(
                 f"version {version} of the SQL function library {name!r} cannot be loaded ({error!r}): "
                 "install its package on this node, and restart it"
             ) from None
