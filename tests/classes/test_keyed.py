@@ -6,6 +6,7 @@ import tempfile
 from collections import defaultdict
 from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -15,6 +16,7 @@ import raftplug
 from raftplug import errors, logged
 from raftplug.adapters import MigrationFailed
 from raftplug.classes import calls
+from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.store import FILE
 from raftplug.testing import VirtualCluster
 from support.carts import Cart, Cart2, Driven, Empty
@@ -351,3 +353,150 @@ def test_a_start_says_that_it_rebuilds_an_unreadable_file(carts, tmp_path, caplo
     (tmp_path / FILE).write_bytes(b"no database" * 100)
     carts.restart(pieces=pieces)
     assert carts.read("a", "count", "tea") == 1 and caplog.text.count("it is rebuilt") == 1
+
+
+def test_keyed_takes_a_replicated_class_and_whole_options(tmp_path):
+    for kind in (dict, Cart()):
+        with pytest.raises(errors.InvalidArgument, match="needs a subclass"):
+            raftplug.keyed(kind)
+    with pytest.raises(errors.InvalidArgument, match="cache_bytes"):
+        Driven(Cart, tmp_path, cache_bytes="much")
+
+
+def test_a_request_needs_a_key_of_up_to_1000_characters_and_a_call(carts):
+    assert [carts.call(each * 1000, "add", "tea") for each in "xé"] == [1, 1]
+    for request in (7, {"key": "a"}, {"call": ["add", "tea"]}):
+        with pytest.raises(ValueError, match="per key"):
+            carts.apply(request)
+
+
+def test_a_call_that_changes_nothing_makes_no_object(tmp_path):
+    carts = Driven(type("Cart", (Cart,), {"close": lambda self: None}), tmp_path)
+    carts.call("a", "close")
+    assert list(carts.machine.keys()) == []
+
+
+def test_a_deleted_object_starts_afresh(carts):
+    assert [carts.call("a", "add", "tea") for _ in "12"] == [1, 2] and carts.apply({calls.DELETE: "a"})
+    assert carts.call("a", "add", "tea") == 1
+
+
+def test_an_object_with_its_key_fills_the_quota_exactly_and_has_its_own_limit(carts):
+    assert carts.outcome("call", "a", "annotate", "x", 1 << 20)[0] == "TooLarge"
+    carts.call("a", "add", "tea")
+    carts.at.max_state_bytes = 2 * carts.machine.state_sizes()["state"]
+    assert (carts.outcome("call", "bb", "add", "tea")[0], carts.call("b", "add", "tea")) == ("QuotaExceeded", 1)
+
+
+def test_the_cache_keeps_the_objects_used_last_within_its_bytes():
+    cache = Cache(9, 30, written := Mock())
+    for key in "abc":
+        cache.add(key, Loaded((), 0, 0, None, 10))
+    cache.get("a").size += 1
+    cache.change("a", cache.get("a"), 1)
+    assert [key for key in "abc" if cache.get(key)] == ["a", "c"] and not written.called
+    cache.add("d", Loaded((), 0, 0, None, 99))
+    assert [key for key in "abcd" if cache.get(key)] == ["d"] and [*written.call_args.args[0]] == ["a"]
+
+
+@pytest.mark.parametrize(("most", "size"), [(2_000, 1), (4, 1 << 20), (1, 5 << 20)])
+def test_a_snapshot_has_a_bounded_number_of_changed_objects_and_bytes_to_write(most, size):
+    written, loaded = {}, Loaded((), 0, 0, None, size)
+    cache = Cache(10_000, 1 << 30, written.update)
+    for key in (0, *range(most + 1)):
+        assert not written
+        cache.change(str(key), loaded, 0)
+    cache.save("unchanged")
+    assert "0" in written and str(most) not in written
+
+
+def test_a_call_of_a_cached_object_neither_reads_nor_writes_its_row(carts, monkeypatch):
+    carts.call("a", "checkout_in", 5)
+    carts.restart()
+    carts.read("a", "whole")
+    monkeypatch.setattr("raftplug.classes.store.crc32", None)
+    monkeypatch.setattr(carts.machine.state, "dump", None)
+    carts.call("a", "add", "tea")
+    carts.call("a", "checkout_in", 9)
+
+
+def test_a_reset_waits_for_room_on_the_disk(carts, monkeypatch):
+    carts.machine.store.run("PRAGMA max_page_count = 1")
+    with pytest.raises(errors.OutOfSpace) as caught:
+        carts.call("a", "annotate", "x", 100_000)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=1 << 20))
+    assert not caught.value.reset()
+
+
+def test_an_upgrade_and_each_step_of_its_sweep_migrate_a_bounded_number_of_bytes(carts):
+    for key in "abc":
+        carts.call(key, "annotate", *(["bad"] if key == "c" else ["x", 200_000]))
+    carts.restart(Cart2)
+    carts.upgrade()
+    for carts.at.time_us, problems in (99_999, 0), (100_000, 0), (199_999, 0), (200_000, 1):
+        assert carts.machine.due() in (carts.at.time_us, carts.at.time_us + 1)
+        carts.machine.tick(carts.at)
+        assert len(list(carts.machine.state_problems())) == problems
+
+
+def test_an_upgrade_to_the_present_version_starts_no_sweep(carts):
+    carts.upgrade()
+    assert carts.machine.due() is None
+
+
+def test_each_object_passes_each_version_once_and_a_new_one_starts_at_the_group_s(carts):
+    class Cart3(Cart):
+        version = 3
+
+        def migrate(self, old_version):
+            self.ids.append(old_version)
+
+    carts.call("a", "add", "tea")
+    carts.restart(Cart3)
+    carts.at.version = 3  # Another member has version 2.
+    carts.machine.upgraded(carts.at)
+    carts.call("b", "add", "tea")
+    assert [carts.read(key, "whole")["ids"] for key in "ab"] == [[1], [1]]
+    carts.upgrade()
+    assert [carts.read(key, "whole")["ids"] for key in "abc"] == [[1, 2], [1, 2], []]
+
+
+def test_earlier_code_is_refused_for_its_version_even_without_objects(carts):
+    carts.restart(Cart2)
+    carts.upgrade()
+    with pytest.raises(errors.InvalidArgument, match=r"^the state has version 2"):
+        carts.restart(Cart)
+
+
+def test_an_edit_gives_all_objects_its_new_attributes_and_new_objects_its_values(carts):
+    class Edited(Cart):
+        def __init__(self):
+            super().__init__()
+            self.note = self.added = "new"
+
+    for key in "ab":
+        carts.call(key, "add", "tea")
+    carts.restart(Edited)
+    seen = [carts.read(key, "whole") for key in "abc"]
+    assert [(each["note"], each["added"]) for each in seen] == [("", "new"), ("", "new"), ("new", "new")]
+
+
+@pytest.mark.parametrize("damaged", [None, "head", "note"])
+def test_a_checkpoint_outlasts_a_snapshot_of_its_state_and_is_used_only_if_intact(carts, tmp_path, caplog, damaged):
+    carts.call("a", "add", "tea")
+    carts.machine.checkpoint(1, 1, b"note")
+    pieces = carts.snapshot()
+    carts.machine.close()
+    if damaged:
+        with closing(sqlite3.connect(tmp_path / FILE)) as db, db:
+            db.execute(f"UPDATE saved SET {damaged} = ?", [b"damaged"])
+    assert carts.make(Cart).last_checkpoint() == (None if damaged else (b"note", pieces[0]))
+    assert ("is damaged" in caplog.text) == bool(damaged)
+
+
+def test_a_truncated_snapshot_is_refused_and_changes_nothing(carts):
+    data = b"".join(carts.snapshot())
+    carts.call("a", "add", "tea")
+    with pytest.raises(errors.MalformedMessage):
+        carts.machine.load_snapshot(1, 1, iter([data[:-1]]))
+    assert list(carts.machine.keys()) == ["a"]

@@ -157,3 +157,132 @@ def test_a_unit_test_takes_the_messages_of_its_object():
     cart.add("tea")
     cart.checkout()
     assert [emitted(cart), emitted(cart)] == [[{"tea": Line(1)}], []]
+
+
+class Post(raftplug.Replicated):
+    count = 0
+
+    @raftplug.replicated
+    def send(self, *sizes):
+        return [logged.emit(bytes(size)) for size in sizes]
+
+    @raftplug.replicated
+    def note(self, value=1, *, a=0, b=0):
+        self.count += 1
+        if value == "host":
+            raise MemoryError
+        return self.count
+
+
+def test_the_messages_of_one_call_count_together_up_to_the_last_byte():
+    post = Driven(Post)
+    assert post.outcome("call", "", "send", 1 << 20)[0] == "TooLarge"
+    post.call("", "send", 9)
+    size = post.machine.state_sizes()["history"]
+    post.at.history_bytes = 3 * size
+    assert not list(post.machine.state_problems())
+    assert post.outcome("call", "", "send", 9, 10)[0] == "QuotaExceeded"
+    assert not list(post.machine.state_problems())
+    post.call("", "send", 9, 9)
+    assert post.machine.state_sizes()["history"] == 3 * size and list(post.machine.state_problems())
+
+
+def test_the_ids_of_messages_increase_and_follow_the_log():
+    post, later = Driven(Post), Driven(Post)
+    later.at.index = post.at.index = 50
+    ids = [id for _ in range(3) for id in post.call("", "send", 1, 1, 1)]
+    later.at.index = 99
+    ids += later.call("", "send", 1)
+    assert ids == sorted(set(ids))
+
+
+def test_without_seals_workers_are_served_from_the_first_message_on():
+    post = Driven(Post)
+    post.machine.effects_for(False)
+    post.at.history_bytes = 500
+    assert post.outcome("call", "", "send", 500)[0] == "QuotaExceeded"
+    assert post.outcome("apply", {calls.RECEIVE: 1})[0] == "ValueError"
+    (id,) = post.call("", "send", 1)
+    assert post.apply({calls.RECEIVE: 1})[:3] == [id, 1, ""]
+
+
+def test_a_lease_ends_before_later_deadlines_and_cannot_be_deferred_then():
+    post = Driven(Post)
+    (id,) = once(post, "k", "send", 1)
+    post.apply({calls.RECEIVE: 5})
+    assert post.machine.due() == 5e6
+    post.sleep(5)
+    assert [post.apply({calls.DEFER: [each, 1, 9]}) for each in (id, "unknown")] == [False, False]
+    post.apply({calls.RECEIVE: 500})
+    assert post.machine.due() == 70e6
+
+
+def test_receipts_are_removed_in_the_order_of_their_ends():
+    post = Driven(Post)
+    size = post.machine.state_sizes()
+    for ttl in (50, 5, 90):
+        post.apply({calls.ONCE: [str(ttl), ttl, ["note"]]})
+    for post.at.time_us in (15_000_000, 60_000_000, 100_000_000):
+        assert post.machine.due() == post.at.time_us
+        post.machine.tick(post.at)
+    assert (post.machine.due(), post.machine.state_sizes()) == (None, size)
+
+
+def test_a_key_is_free_from_its_last_microsecond_and_then_counts_once():
+    post, sizes = Driven(Post), set()
+    for post.at.time_us, count in (0, 1), (59_999_999, 1), (60_000_000, 2):
+        assert once(post, "k", "note") == count
+        sizes.add(post.machine.state_sizes()["state"])
+    assert len(sizes) == 1
+
+
+def test_no_receipt_keeps_a_refusal_or_a_failure_of_the_host():
+    post = Driven(Post)
+    assert once(post, "k", "send", 1 << 20)[0] == "TooLarge"
+    with pytest.raises(MemoryError):
+        once(post, "k", "note", "host")
+    assert once(post, "k", "note") == 1
+
+
+def test_a_repeated_call_is_known_by_the_values_of_its_arguments():
+    post = Driven(Post)
+    assert once(post, "k", "note") == once(post, "k", "note", 1) == 1
+    assert {once(post, "k", "note", each)[0] for each in (True, 2)} == {"IdempotencyConflict"}
+    assert once(post, "d", "note", [{"a": 1, "b": 2}]) == once(post, "d", "note", [{"b": 2, "a": 1}]) == 2
+
+
+def test_a_receipt_outlasts_renamed_positions_and_reordered_keywords():
+    post, request = Driven(Post), {calls.ONCE: ["k", 60, {calls.CALL: ["note", [5], {"a": 1}]}]}
+    post.apply(request)
+    post.restart(type("Post", (Post,), {"note": lambda self, renamed, *, b=0, a=0: None}))
+    assert post.apply(request) == 1
+
+
+def test_replicas_compare_the_result_in_a_receipt_but_not_the_text_of_an_error():
+    def digest(text):
+        post = Driven(type("Post", (Post,), {"note": lambda self: int(text)}))
+        once(post, "k", "note")
+        return post.machine.digest()
+
+    assert digest("1") != digest("2") and digest("a") == digest("b")
+
+
+def test_workers_share_the_outbox_of_the_group_and_wait_for_a_deferred_message():
+    with VirtualCluster(raftplug.keyed(Post)) as cluster:
+        posts = raftplug.objects(Post, cluster.client)
+        outbox = raftplug.outbox(posts)
+        for function, argument in (raftplug.outbox, posts["a"]), (outbox.ack, None):
+            with pytest.raises(errors.InvalidArgument):
+                function(argument)
+        waiting = [cluster.spawn(outbox.receive, 1) for _ in range(2)]
+        posts["a"].send(1)
+        (message,) = filter(None, (each.result(5) for each in waiting))
+        assert outbox.defer(message, 2) and outbox.receive(1) is None and outbox.receive(3).attempt == 2
+
+
+def test_a_snapshot_without_receipts_removes_those_of_the_replica():
+    post = Driven(Post)
+    pieces = post.snapshot()
+    once(post, "k", "send", 1)
+    post.machine.load_snapshot(1, 1, iter(pieces))
+    assert once(post, "k", "note") == 1

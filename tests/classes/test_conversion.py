@@ -1,0 +1,282 @@
+"""The edges of `Types`: which classes are declared, their plain forms, and how exceptions and batches pass."""
+
+import enum
+import uuid
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, datetime, time, timedelta, timezone
+from decimal import Decimal
+from fractions import Fraction
+from functools import cached_property
+from ipaddress import ip_address
+from pathlib import PurePosixPath
+from unittest.mock import Mock
+from zoneinfo import ZoneInfo
+
+import attrs
+import pydantic
+import pydantic_core
+import pytest
+
+import raftplug
+from raftplug import StoredAs, Types, codec, errors
+from raftplug.adapters import driven
+from raftplug.apply_context import ApplyContext
+from raftplug.failures import FIELDS
+from raftplug.typed.exceptions import as_declared, attach_fields
+from raftplug.typed.sets import SortedSet, in_order, sorted_key
+from raftplug.typed.types import Undeclared
+from support.plain_classes import CLASSES, Color, Item, Model, Pair, Plain, Point, Slotted, graph
+
+UNKNOWN = {"~object": ["Unknown", {}]}
+
+
+def sent(types, value):
+    return types.decode(codec.decode(codec.encode(types.encode(value))), types.known())
+
+
+def test_plain_forms_are_fixed():
+    types, least, end = Types(*CLASSES), -(1 << 63), 1 << 64
+    for value, plain in [
+        ({least: least, end - 1: end - 1},) * 2,
+        ({end: least - 1}, {"~dict": [[{"~int": hex(end)}, {"~int": hex(least - 1)}]]}),
+        ({"~set": 1}, {"~dict": [["~set", 1]]}),
+        ({"~set": 1, "a": [{}]},) * 2,
+        ({10, 9}, {"~set": [9, 10]}),
+        (time(1, tzinfo=UTC), {"~time": "01:00:00+00:00"}),
+        (time(1, fold=1), {"~time": ["01:00:00", 1, None, None]}),
+        (time(1, tzinfo=timezone(timedelta(), "Z")), {"~time": ["01:00:00+00:00", 0, None, "Z"]}),
+        (datetime(2030, 1, 1, tzinfo=ZoneInfo("UTC")), {"~datetime": ["2030-01-01T00:00:00+00:00", 0, "UTC", None]}),
+        (defaultdict(), {"~defaultdict": [None, []]}),
+        (defaultdict(list), {"~defaultdict": ["list", []]}),
+        (defaultdict(Slotted), {"~defaultdict": ["Slotted", []]}),
+        (Pair(1, 2), {"~object": ["Pair", {"left": 1, "right": 2}]}),
+        (Point(1, Color.RED), {"~object": ["Point", {"x": 1, "y": {"~enum": ["Color", "RED"]}}]}),
+        (Plain(1), {"~object": ["Plain", {"~extra": {"parts": 1}}]}),
+        (pydantic.SecretStr("s"), {"~object": ["pydantic.SecretStr", {"~secret": "s"}]}),
+        (pydantic_core.Url("a:b"), {"~object": ["pydantic.Url", {"~value": "a:b"}]}),
+    ]:
+        assert (types.encode(value), graph(sent(types, value))) == (plain, graph(value))
+
+
+def test_a_name_in_a_message_reaches_no_exception_library_class_or_file():
+    types = Types(KeyError)
+    for name in ("KeyError", "pydantic.Strict", "pydantic.Fraction", "SecretStr", 7):
+        with pytest.raises(Undeclared):
+            types.decode({"~object": [name, {"~value": "a"}]})
+    with pytest.raises(errors.InvalidTransition, match="time zone"):
+        types.decode({"~time": ["01:00:00", 0, "x" * 5_000, None]})
+
+
+def test_a_failure_of_the_host_is_no_invalid_value(monkeypatch):
+    monkeypatch.setattr("raftplug.typed.scalars.ZoneInfo", Mock(side_effect=PermissionError))
+    with pytest.raises(PermissionError):
+        Types().decode({"~time": ["01:00:00", 0, "UTC", None]})
+    with pytest.raises(MemoryError):
+        Types(StoredAs(complex, str, Mock(side_effect=MemoryError))).decode({"~object": ["complex", {"~value": ""}]})
+
+
+def test_a_refusal_says_what_to_do_with_the_value():
+    types, token = Types(KeyError, Plain), type("Token", (pydantic.SecretStr,), {})
+    for value, advice in [
+        *((each, "declare it") for each in (Pair(1), type("Own", (), {})(), type("Text", (str,), {})(), token(""))),
+        *((each, "StoredAs") for each in (KeyError(), Future(), Plain(1j))),
+        (range(1), "built-in container"),
+    ]:
+        for each in (types, types.legacy()):
+            with pytest.raises(errors.InvalidTransition, match=advice):
+                each.encode(value)
+
+
+def test_an_invalid_declaration_is_refused():
+    stored, other = StoredAs(PurePosixPath, str, PurePosixPath), make_dataclass("PurePosixPath", [])
+    for function, *arguments in [
+        *((Types, each) for each in (Item("a"), object, str, type("Own", (dict,), {}))),
+        (Types, stored, other),
+        (Types, other, stored),
+        (StoredAs, complex, None, complex),
+        (StoredAs, complex, str, None),
+        (raftplug.TypedClient, None, Mock()),
+        (raftplug.TypedClient, Types(), None),
+        (lambda: raftplug.TypedClient(Types(), Mock(), group="a"),),
+    ]:
+        with pytest.raises(errors.InvalidArgument):
+            function(*arguments)
+
+
+def test_a_class_is_written_under_its_first_name_and_read_under_each():
+    types = Types(Point, Fraction, First=Point, Second=Point)
+    assert types.encode(Point(1))["~object"][0] == "First" and [*types.known()] == ["First", "Second"]
+    assert types.decode({"~object": ["Second", {"x": 1}]}) == Point(1)
+
+
+def test_annotations_and_subclasses_in_the_same_package_are_declared():
+    text, homonym = type("Text", (str,), {}), type("Point", (str,), {})
+    fields = {"a": Callable[[Point], enum.Enum], "b": "Color | Missing", "c": text | homonym, "d": Plain}
+    base = dataclass(type("Base", (), {"__annotations__": fields}))
+    near, _ = type("Near", (base,), {}), type("Far", (base,), {"__module__": "elsewhere"})
+    types, earlier = Types(base), {"Base": base, "Point": Point, "Color": Color, "Near": near}
+    assert (types.classes(), types.legacy().classes()) == (earlier | {"Text": text}, earlier)
+
+
+def test_of_two_exceptions_with_one_name_the_first_is_declared_and_other_classes_conflict():
+    first, second = (type("Error", (Exception,), {}) for _ in range(2))
+    assert Types().extended([first, second]).classes() == {"Error": first}
+    with pytest.raises(errors.InvalidArgument, match="two declared classes"):
+        Types(first).extended([make_dataclass("Error", [])])
+
+
+def test_only_a_default_that_is_equal_on_all_replicas_completes_a_message():
+    def row(factory):
+        return make_dataclass("Row", [("value", object, field(default_factory=factory))])
+
+    def completed(factory):
+        return (types := Types(row(factory))).decode({"~object": ["Row", {}]}, types.known()).value
+
+    for factory in (list, lambda: Decimal(1), Slotted):
+        assert completed(factory) == factory()
+    for factory in (uuid.uuid4, lambda: row, datetime.now, Future, Color, row(uuid.uuid4)):
+        with pytest.raises(errors.InvalidTransition, match="lacks its field"):
+            completed(factory)
+
+
+def test_a_model_keeps_its_unset_extra_and_private_fields_and_gets_its_defaults():
+    class Own(Model):
+        id: int
+        more: list = pydantic.Field(default_factory=list)
+        cached = cached_property(lambda self: object())
+
+    types, model = Types(Own), Own(id=1, other=2)
+    assert model.cached and graph(sent(types, model).model_dump(exclude_unset=True)) == graph({"id": 1, "other": 2})
+    assert sent(types, model)._note == "none"
+    made = types.decode({"~object": ["Own", {"id": 1}]}, types.known())
+    assert (made.model_dump(), made.model_fields_set, made.model_extra) == (Own(id=1).model_dump(), {"id"}, {})
+    with pytest.raises(errors.InvalidTransition, match="lacks its field id"):
+        types.decode({"~object": ["Own", {}]}, types.known())
+
+
+@pytest.mark.parametrize("slots", [False, True])
+def test_a_frozen_attrs_object_gets_its_defaults_and_sends_no_cache(slots):
+    @attrs.frozen(slots=slots, cache_hash=slots)
+    class Own:
+        own: list = attrs.Factory(lambda self: [], takes_self=True)
+        parts: tuple = attrs.Factory(tuple)
+        cached = cached_property(lambda self: object())
+
+    types, value = Types().extended([], [Own]), Own(1)
+    made = types.decode({"~object": ["Own", {"own": 1}]}, types.known())
+    assert value.cached and {sent(types, value)} == {made} and types.encode(made) == types.encode(value)
+    with pytest.raises(errors.InvalidTransition, match="lacks its field own"):
+        types.decode({"~object": ["Own", {}]}, types.known())
+
+
+def test_subclasses_of_str_and_of_secrets_can_be_declared():
+    text, token = type("Text", (str,), {}), type("Token", (pydantic.SecretStr,), {})
+    types = Types(text, token)
+    for value in (text("a"), token("a")):
+        assert (made := sent(types, value)) == value and (type(made), vars(made)) == (type(value), vars(value))
+    for plain, advice in (types.encode(text("a")), "or later"), (UNKNOWN, "is declared"):
+        with pytest.raises(Undeclared, match=advice):
+            types.legacy().decode(plain)
+
+
+def test_a_stored_class_must_come_back_with_its_class_and_its_form():
+    kind = make_dataclass("Own", ["text"], frozen=True, eq=False)
+    Types(StoredAs(kind, lambda each: each.text, kind)).check_stored(kind("a"))
+    for load, text in (str, "returned str"), (lambda _: kind("b"), "another value"), (int, "invalid literal"):
+        with pytest.raises(errors.InvalidTransition, match=text):
+            Types(StoredAs(kind, lambda each: each.text, load)).check_stored(kind("a"))
+
+
+def test_the_order_of_a_set_depends_on_no_address_hash_or_python_version():
+    stored = type("Stored", (Plain,), {"__repr__": lambda self: f"<Stored at 0x{9 - self.parts}>"})
+    StoredAs(stored, lambda each: {"parts": each.parts}, stored)
+    masked, frozen = type("Masked", (str,), {"__repr__": lambda _: "*"}), attrs.make_class("A", ["a"], frozen=True)
+    sets = [frozenset([8, 1]), frozenset([2])]  # The first iterates as 8, 1.
+    for items in (
+        *([*map(wrap, sets)] for wrap in (frozenset, Pair, Point, frozen)),
+        [*map(stored, range(9))],
+        [*map(masked, "abcdefghi")],
+        [*map(ip_address, ["::ffff:1.2.3.4", "::1"])],
+    ):
+        assert list(in_order(set(items))) == items
+
+
+def test_sorted_sets_behave_as_sets_also_inside_a_key():
+    assert (repr(SortedSet([8, 1])), repr(SortedSet()), SortedSet([1]) | {2: 0}.keys()) == ("{1, 8}", "set()", {1, 2})
+    made = sorted_key(key := (frozenset([(frozenset([8, 1]),)]),))
+    (((inner,),),) = made
+    assert made == key and list(inner) == [1, 8] and sorted_key(made) is made
+
+
+def arrived(raised, *declared, failure=errors.TransitionFailed):
+    attach_fields(raised, types := Types(*declared))
+    error = failure(type(raised).__name__, str(raised))
+    error.fields = vars(raised).get(FIELDS)
+    return as_declared(error, types)
+
+
+def test_an_exception_arrives_with_the_fields_that_fit():
+    raised = ValueError("text")
+    vars(raised).update(opaque=object(), first=bytes(40_000), second=bytes(40_000), last=Decimal(1), __notes__=["a"])
+    assert arrived(raised).fields is None
+    made = arrived(raised, ValueError, failure=errors.QueryFailed)
+    assert isinstance(made, ValueError) and (made.args, made.last) == (("text",), 1)
+    assert [*vars(raised)[FIELDS]] == ["first", "last"]
+    slotted = type("Slotted", (Exception,), {"__slots__": ("code", "unset")})("text")
+    slotted.code = 7
+    assert arrived(slotted, type(slotted)).code == 7
+    for raised in (KeyError("a"), ValueError(1), ValueError("a", "b")):
+        assert arrived(raised, type(raised)).args == raised.args
+
+
+def test_a_failure_takes_no_class_that_would_end_a_loop_or_is_no_exception():
+    assert type(arrived(StopIteration(), StopIteration)) is errors.TransitionFailed
+    assert type(arrived(KeyError(), make_dataclass("KeyError", []))) is errors.TransitionFailed
+    assert as_declared(error := errors.Unavailable("no leader"), Types()) is error
+
+
+def machine(**methods):
+    return driven(type("Machine", (raftplug.StateMachine,), {"types": Types(), **methods})())
+
+
+def test_a_batch_hides_invalid_transitions_with_their_indexes_from_the_machine():
+    def applied(method, *transitions):
+        at = ApplyContext()
+        at.index, at.indexes, at.clients = 3, [1, 2, 3], [*"abc"]
+        return machine(apply_batch_at=method).apply_batch_at([*transitions], at)
+
+    first, seen, last = applied(lambda _, batch, at: [[batch, at.index, at.indexes, at.clients]], UNKNOWN, 7, UNKNOWN)
+    assert (type(first), seen, type(last)) == (Undeclared, [[7], 2, [2], ["b"]], Undeclared)
+    assert [*map(type, applied(lambda *_: 1 / 0, UNKNOWN))] == [Undeclared]
+    assert applied(lambda *_: (1,), 7) is applied(lambda *_: [], 7) is None
+
+
+def test_types_hide_no_missing_or_invalid_method_from_the_replica():
+    async def query(self, request):
+        pass
+
+    def generate(self):
+        yield Decimal(1)
+
+    typed = machine(query=query, apply_at=generate, get_pending_transitions=generate, get_id=None)
+    for name in ("query", "apply_at", "get_id", "apply_batch"):
+        assert getattr(typed, name) == getattr(typed.subject, name)
+    assert typed.get_pending_transitions() == [{"~decimal": "1"}]
+    assert machine(get_snapshot=lambda _: None).get_snapshot() is None
+
+
+def test_a_later_answer_is_converted_or_cancelled_quietly(caplog):
+    answers = [Future(), Future()]
+    done, cancelled = map(machine(query=lambda _, number: answers[number]).query, range(2))
+    answers[0].set_result(Decimal(1))
+    assert done.result(0) == {"~decimal": "1"} and cancelled.cancel() and answers[1].cancelled() and not caplog.text
+
+
+def test_a_typed_client_passes_the_sequence_and_the_group_on():
+    (done := Future()).set_result(None)
+    node = Mock(["propose", "read_async"], **{"propose.return_value": done})
+    raftplug.TypedClient(Types(), node, group="a").propose(1, 5, sequence=2)
+    node.propose.assert_called_once_with(1, timeout=5, group="a", sequence=2)
