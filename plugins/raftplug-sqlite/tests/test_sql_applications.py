@@ -3,7 +3,7 @@
 import asyncio
 import datetime
 import sqlite3
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import front_ends_oracle
 import pytest
@@ -18,25 +18,6 @@ from support.waiting import wait_until
 
 ALL = "select a from t order by a"
 MANY = "with r(n) as (select 1 union all select n + 1 from r limit 900) select n, zeroblob(1000), random() from r, t"
-
-
-@pytest.fixture(scope="module")
-def three():
-    with ThreeNodes("sqlite") as nodes:
-        yield nodes
-
-
-@pytest.fixture
-def open_one(three):
-    with ExitStack() as stack:
-
-        def open_one(**options):
-            return stack.enter_context(closing(connect(three.client, **options)))
-
-        open_one().executescript(
-            "drop table if exists c; drop table if exists t; create table t(a unique); insert into t values(1)"
-        )
-        yield open_one
 
 
 @pytest.fixture

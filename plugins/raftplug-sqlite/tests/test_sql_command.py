@@ -28,12 +28,6 @@ insert into child values(1, 1), (9, 2); delete from child where id = 9;
 VALUES = [None, -(2**63), 0.1 + 0.2, 1.0, float("-inf"), "", "it's;\n-- é", "a\r\nb\0c", b"", b"\0\xff" * 350_000]
 
 
-@pytest.fixture(scope="module")
-def three():
-    with ThreeNodes("sqlite") as nodes:
-        yield nodes
-
-
 @pytest.fixture
 def sql(three, tmp_path, monkeypatch):
     def run(*arguments, input=None, fails=False):

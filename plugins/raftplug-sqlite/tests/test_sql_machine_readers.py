@@ -2,10 +2,10 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
-from raftplug_sqlite import connect, session, wal
+from raftplug_sqlite import session, wal
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.engine import Engine
 from raftplug_sqlite.machine import Machine
@@ -13,7 +13,6 @@ from test_sql_machine_guards import Replica
 
 from raftplug.errors import Unavailable
 from raftplug.facade import sync
-from raftplug.testing import ThreeNodes
 from support.waiting import wait_until
 
 ALL, SLOW = "select a from t", "update t set a = 2 -- slow"
@@ -72,25 +71,6 @@ def test_queries_use_the_latest_statistics(db):
     for varied, equal in ("ab", "ba"):
         db(f"update u set {varied} = n, {equal} = 1", "analyze", steps=10**7)
         assert f"by_{varied}" in db.query("explain query plan select * from u where a = 1 and b = 1")["rows"][0][3]
-
-
-@pytest.fixture(scope="module")
-def three():
-    with ThreeNodes("sqlite") as nodes:
-        yield nodes
-
-
-@pytest.fixture
-def open_one(three):
-    with ExitStack() as stack:
-
-        def open_one(**options):
-            return stack.enter_context(closing(connect(three.client, **options)))
-
-        open_one().executescript("drop table if exists t; create table t as select 1 a")
-        for node in three.nodes.values():
-            node.read(lambda _: None, timeout=30)
-        yield open_one
 
 
 @pytest.fixture

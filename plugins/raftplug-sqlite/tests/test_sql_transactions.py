@@ -20,12 +20,6 @@ from raftplug.testing import ThreeNodes
 from support.waiting import wait_until
 
 
-@pytest.fixture(scope="module")
-def three():
-    with ThreeNodes("sqlite") as nodes:
-        yield nodes
-
-
 @pytest.fixture
 def db(three):
     with closing(connect(three.client)) as connection:
