@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from raftplug.replica.little_raft import Replica as Replica
     from raftplug.replicated_class import replicated as replicated
     from raftplug.settings import Settings as Settings
-    from raftplug.state_machine import Backlog as Backlog
     from raftplug.state_machine import Snapshot as Snapshot
     from raftplug.state_machine import StateMachine as StateMachine
     from raftplug.state_machine import TransitionAbandonedReason as TransitionAbandonedReason
@@ -65,7 +64,6 @@ if TYPE_CHECKING:
 
 _HOMES = {
     "ApplyContext": "apply_context",
-    "Backlog": "state_machine",
     "AsyncObjects": "classes.keyed.proxies",
     "AsyncOutbox": "classes.ledger.workers",
     "AsyncProxy": "classes.proxies",

@@ -136,20 +136,6 @@ class Wait:
         return f"Wait({topics}prefixes={list(self.prefixes)!r}, answer={short(self.answer)})"
 
 
-@dataclass(frozen=True, slots=True)
-class Backlog:
-    """The committed transitions that a read waits for, as `query_while_busy` receives them.
-
-    Attributes:
-        transitions: the index and the transition of each; None if they are unknown or too many.  The running call may
-            have applied the first ones, and another replica may have shown the effects of all.
-        may_be_acknowledged: whether the proposer of any of them may have its result.
-    """
-
-    transitions: Sequence[tuple[int, Any]] | None
-    may_be_acknowledged: bool
-
-
 class StateMachine:
     """Base class of a deterministic state machine.  Only `apply_transition` or `apply_at` is required.
 
@@ -164,9 +150,11 @@ class StateMachine:
     which yields `raftplug.Gauge`s for the metrics and the status page, and is called like `query`.
 
     A machine that can read while it writes may define `query_while_busy(request, backlog)`, and then always has its own
-    thread.  The event loop calls it with a `Backlog` for each query that waits behind a call of more than 10 ms.  It
-    must not block, and returns what `query` would, or `NotImplemented` to leave the query waiting.  If it also
-    defines `progress_while_busy()`, a long call costs no leadership for as long as that value keeps changing.
+    thread.  The event loop calls it for each query that waits behind a call of more than 10 ms.  `backlog` has the
+    index and the transition of each entry that the answer must reflect, or is None if they are unknown; the optional
+    attribute `last_change_query` shortens it.  The method must not block, and returns what `query` would, or
+    `NotImplemented` to leave the query waiting.  If the machine also defines `progress_while_busy()`, a long call costs
+    no leadership for as long as that value keeps changing.
 
     Replicas compare a fingerprint of the machine's code: its module, the application's modules that this imports, the
     versions of the distributions that those import, and Python's minor version.  Two optional attributes adjust it:

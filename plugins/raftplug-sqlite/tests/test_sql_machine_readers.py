@@ -1,5 +1,6 @@
 """Readers see one state, use SQLite's indexes, and wait for no running statement."""
 
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -9,6 +10,7 @@ from raftplug_sqlite import session, wal
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.engine import Engine
 from raftplug_sqlite.machine import Machine
+from sql_oracle import execute
 from test_sql_machine_guards import Replica
 
 from raftplug.errors import Unavailable
@@ -74,15 +76,16 @@ def test_queries_use_the_latest_statistics(db):
 
 
 @pytest.fixture
-def running(monkeypatch):
-    """Keeps a connection's statement running on all replicas."""
-    begun, may_end, run = [], threading.Event(), Engine.run
+def running(three, monkeypatch):
+    """Keeps a connection's statement running on all replicas.  Yields a function that lets one of them finish."""
+    begun, freed, may_end, run = [], set(), threading.Event(), Engine.run
+    directories = {id: node.read(lambda machine: machine._directory) for id, node in three.nodes.items()}
 
     def held(engine, sql, *rest, **named):
         result = run(engine, sql, *rest, **named)
         if sql == SLOW:
             begun.append(engine)
-            while not may_end.wait(0.01):
+            while engine.path.parent not in freed and not may_end.wait(0.01):
                 engine.steps += 1
         return result
 
@@ -92,7 +95,7 @@ def running(monkeypatch):
             write = pool.submit(writer.execute, SLOW)
             try:
                 wait_until(lambda: len(begun) == 3, "the statement runs")
-                yield
+                yield lambda id: freed.add(directories[id])
             finally:
                 may_end.set()
         write.result()
@@ -127,14 +130,40 @@ def test_the_queries_of_one_request_see_one_state_beside_a_writer(three, open_on
     assert together(database, [large], 1000) is None
 
 
-def test_a_statement_that_commits_is_passed_only_where_it_cannot_be_acknowledged(three, open_one, running):
-    with running(open_one(autocommit=True)):
-        leader = three.client.status()["leader"]
-        for id, node in three.nodes.items():
-            strict, connection = Database(node, timeout=0.1), Database(node, timeout=30 if id == leader else 0.1)
-            connection.last = [0, 0]
-            assert Database(node).query(ALL, consistency="stale")["rows"] == [[1]]
-            for waiting in [strict] if id == leader else [strict, connection]:
-                with pytest.raises(Unavailable):
-                    waiting.query(ALL)
-            assert id != leader or connection.query(ALL)["rows"] == [[1]]
+@pytest.mark.parametrize("stays_busy", [False, True])
+def test_a_read_passes_a_statement_only_until_a_replica_has_shown_it(three, open_one, running, monkeypatch, stays_busy):
+    reader, impatient = open_one(autocommit=True), open_one(autocommit=True, timeout=0.5)
+    with running(open_one(autocommit=True)) as finish:
+        assert reader.execute(ALL).fetchall() == [(1,)]
+        follower = min(three.nodes.keys() - {three.client.status()["leader"]})
+        with pytest.raises(Unavailable):
+            Database(three.nodes[follower], timeout=0.1).query(ALL)
+        may_end = threading.Event()
+        if stays_busy:
+            monkeypatch.setattr(Machine, "_after_change", lambda _: may_end.wait())
+        finish(follower)
+        try:
+            shown = Database(three.nodes[follower])
+            wait_until(lambda: shown.query(ALL, consistency="stale")["rows"] == [[2]], "the follower shows it")
+            with pytest.raises(sqlite3.OperationalError):
+                impatient.execute(ALL)
+        finally:
+            may_end.set()
+    assert reader.execute(ALL).fetchall() == [(2,)]
+
+
+def test_within_a_batch_the_last_change_is_that_of_the_last_commit(db, monkeypatch):
+    first, seen, run = execute("create table u(a)"), [], Engine.run
+    index, ask = db.at.index + 1, db.machine.query_while_busy
+
+    def watched(engine, sql, *rest, **named):
+        if sql == SLOW:
+            passes = [ask({"op": "export"}, [(at, first)]) is not NotImplemented for at in (index, index + 1)]
+            seen.append((ask(Machine.last_change_query, ()), passes))
+        return run(engine, sql, *rest, **named)
+
+    monkeypatch.setattr(Engine, "run", watched)
+    db.batch(first, execute(SLOW))
+    assert seen == [(index, [True, False])]
+    db.batch(execute("update t set a = 3"), execute("update t set a = 4"))
+    assert ask(Machine.last_change_query, ()) == db.at.index

@@ -126,7 +126,7 @@ def make_driver(
     proposals = driver.proposals = core.Proposals(context, states, lambda: driver.execution.is_behind(), ticks)
     concurrent = None
     if hasattr(type(applier.machine), "query_while_busy"):
-        concurrent = ConcurrentReads(context, applier.machine, lambda: (driver.execution.applied, job.since))
+        concurrent = ConcurrentReads(context, requester, applier.machine, lambda: (driver.execution.applied, job.since))
         job.pace.is_pinned = True
     reads = driver.reads = core.Reads(context, requester, replay, concurrent)
     waits = driver.waits = Waits(context, reads, lambda: applier.applied)

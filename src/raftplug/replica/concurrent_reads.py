@@ -1,17 +1,25 @@
-"""Offers waiting queries to a state machine that is in a long job: see `query_while_busy` in `StateMachine`."""
+"""Offers waiting queries to a state machine that is in a long job: see `query_while_busy` in `StateMachine`.
+
+A linearizable read may pass a committed entry whose effect no replica had shown when the read began.  To find that out,
+the leader asks every other replica for the index of its last change.  If one does not tell, the read waits.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from raftplug.codec import decode
-from raftplug.constants import LEADER, SESSION_TRANSITION, TRANSITION
+from raftplug.codec import decode, encode
+from raftplug.constants import LEADER, SESSION_TRANSITION, STALE, TRANSITION
+from raftplug.ids import Id
+from raftplug.operations import Ask
 from raftplug.replica.environment import Context
-from raftplug.state_machine import Backlog
 
+Backlog = Sequence[tuple[int, Any]] | None
 _LONG_US: Final = 10_000
+_AGAIN_US: Final = 100_000  # Between two offers of a read that was declined.
 _MOST_ENTRIES: Final = 2000
 _MOST_BYTES: Final = 4 << 20
 
@@ -32,18 +40,33 @@ class _Busy(NamedTuple):
         return answer
 
 
+class _Poll(NamedTuple):
+    """The futures of the other replicas' last changes, and the reads that began before these were asked for."""
+
+    reads: set[Any]
+    answers: dict[Id, Any]
+
+
 class ConcurrentReads:
     """The loop's thread calls all of it.
 
     Args:
         context: see `Context`.
+        requester: asks the other replicas.
         machine: has the method `query_while_busy`.
         progress: gives the last index that finished jobs have applied, and when the present job began, if any.
     """
 
-    def __init__(self, context: Context, machine: Any, progress: Callable[[], tuple[int, int | None]]) -> None:
+    def __init__(
+        self, context: Context, requester: Any, machine: Any, progress: Callable[[], tuple[int, int | None]]
+    ) -> None:
         self._raft, self._standing, self._core = context.raft, context.standing, context.core
-        self._machine, self._progress = machine, progress
+        self._requester, self._machine, self._progress = requester, machine, progress
+        self._election_us = 1000 * context.settings.election_timeout_ms
+        self._stored = context.raft.log.last_index  # Before a crash, an unfinished job may have shown these entries.
+        self._poll: _Poll | None = None
+        self._declined: set[Any] = set()  # Those for the next poll.
+        self._again_at = 0
         self._job: tuple[int, int | None] = (0, None)  # The following belong to it.
         self._offered: set[Any] = set()
         self._transitions: list[tuple[int, Any]] = []
@@ -72,28 +95,60 @@ class ConcurrentReads:
             self._job, self._offered, self._transitions, self._decoded = job, set(), [], applied
         if since is None or self._raft.now - since < _LONG_US or not self._standing.may_answer:
             return
-        offered, self._offered = self._offered, {read for read in reads if read.index <= self._raft.commit}
+        if applied < self._stored:
+            return
+        if self._raft.now >= self._again_at:
+            self._offered, self._again_at = set(), self._raft.now + _AGAIN_US
+        reads = [read for read in reads if read.is_plain and read.is_open() and read.index <= self._raft.commit]
+        peers = self._peers(applied)
+        polled, shown = (set(reads) - self._offered, 0) if peers == set() else self._end_poll(peers)
+        offered, self._offered = self._offered, set(reads)
         for read in reads:
-            if read.is_plain and read.is_open() and read in self._offered and read not in offered:
-                with suppress(Exception):  # `query` reports an error in its turn.
-                    yield read, read.look(_Busy(self._machine, self._backlog(applied, read.index)))
+            if read in polled or read not in offered:
+                index = min(read.index, shown) if read in polled else read.index
+                try:
+                    yield read, read.look(_Busy(self._machine, self._backlog(applied, index)))
+                except Exception:  # `query` reports an error in its turn.
+                    if read not in polled and index > applied:
+                        self._declined.add(read)
+        self._declined &= self._offered
+        if peers and self._declined and self._poll is None and hasattr(self._machine, "last_change_query"):
+            self._begin_poll(peers)
+
+    def _peers(self, applied: int) -> set[Id] | None:
+        """The other replicas that may have applied a later entry; None if they are not known."""
+        raft, configuration = self._raft, self._raft.configuration
+        if raft.role != LEADER or applied < raft.log.base_index or raft.configuration_at(applied) != configuration:
+            return None
+        return set(raft.progress) - {raft.id, *configuration.witnesses}
+
+    def _begin_poll(self, peers: set[Id]) -> None:
+        self._poll, self._declined = _Poll(self._declined, {id: self._core.Future() for id in peers}), set()
+        ask = Ask(encode(self._machine.last_change_query), STALE)
+        for id, answer in self._poll.answers.items():
+            self._requester.ask(ask, answer, self._raft.now + self._election_us, id)
+
+    def _end_poll(self, peers: set[Id] | None) -> tuple[set[Any], int]:
+        """The reads of a poll that all have answered, and the last index that any replica may have shown before it."""
+        if (poll := self._poll) and all(each.done() for each in poll.answers.values()):
+            self._poll = None
+            with suppress(Exception):
+                if peers == set(poll.answers):
+                    return poll.reads, max(int(decode(each.result(0))) for each in poll.answers.values())
+        return set(), 0
 
     def _backlog(self, applied: int, index: int) -> Backlog:
-        raft, log = self._raft, self._raft.log
+        log = self._raft.log
         if index <= applied:
-            return Backlog((), False)
+            return ()
         if applied < log.base_index:
-            return Backlog(None, True)
-        # Only the leader that appended an entry acknowledges it within its term, and only after applying it.
-        is_own = raft.role == LEADER and log.term_at(applied) == raft.term
-        if is_own and raft.configuration_at(applied) == raft.configuration and set(raft.progress) <= {raft.id}:
-            return Backlog((), False)
+            return None
         if index - applied > _MOST_ENTRIES or log.bytes_between(applied + 1, index + 1) > _MOST_BYTES:
-            return Backlog(None, not is_own)
+            return None
         if index > self._decoded:
             self._transitions += list(self._decode(range(self._decoded + 1, index + 1)))
             self._decoded = index
-        return Backlog([each for each in self._transitions if each[0] <= index], not is_own)
+        return self._transitions[: bisect_right(self._transitions, index, key=lambda each: each[0])]
 
     def _decode(self, indexes: Iterable[int]) -> Iterator[tuple[int, Any]]:
         log = self._raft.log

@@ -852,4 +852,24 @@ MUTANTS = (
             "tests/replica/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
         ),
     ),
+    Mutant(
+        "a concurrent read misses what one follower has shown",
+        "replica/concurrent_reads.py",
+        "ConcurrentReads._end_poll",
+        "max(",
+        "min(",
+        tests=(
+            "plugins/raftplug-sqlite/tests/test_sql_machine_readers.py::test_a_read_passes_a_statement_only_until_a_replica_has_shown_it",
+        ),
+    ),
+    Mutant(
+        "a concurrent read takes a failed poll for no change",
+        "replica/concurrent_reads.py",
+        "ConcurrentReads._end_poll",
+        "decode(each.result(0))",
+        "decode(each.result(0)) or 0",
+        tests=(
+            "plugins/raftplug-sqlite/tests/test_sql_machine_readers.py::test_a_read_passes_a_statement_only_until_a_replica_has_shown_it",
+        ),
+    ),
 )

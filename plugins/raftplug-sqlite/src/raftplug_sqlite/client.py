@@ -48,7 +48,6 @@ class _Calls(Pages):
 
     Attributes:
     last: set to [0, 0], it carries last_insert_rowid() and changes() from call to call, as a connection does.
-        Its queries then also pass a running statement that the leader has not acknowledged.
     """
 
     def __init__(
@@ -331,8 +330,7 @@ class _Calls(Pages):
 
     def _query_together(self, statements: Iterable[Any], room: int) -> Steps[list[Result] | None]:
         """Read one state of a node, up to the first error.  None if it is lost, or the answers exceed `room` bytes."""
-        view = {"op": "view", "always": True} | ({"last": self.last} if self.last else {})
-        if not (ticket := (yield self._read(view, "linearizable"))["ticket"]):
+        if not (ticket := (yield self._read({"op": "view", "always": True}, "linearizable"))["ticket"]):
             return None
         self._enter(ticket, self._setting, False)
         results: list[Result] = []

@@ -6,18 +6,18 @@ survives a failover.  A snapshot has the committed pages and the calls of the op
 
 import errno
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import astuple
 from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 from zlib import crc32
 
 import apsw
 
-from raftplug import ApplyContext, Backlog, Wait
+from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
@@ -45,6 +45,7 @@ class Machine:
     """An SQLite database.  The option `accept_sqlite` names another SQLite whose log entries this node may apply."""
 
     stable_transitions = True
+    last_change_query: ClassVar = {"op": "changed"}
     version = apsw.SQLITE_VERSION_NUMBER * 100 + REVISION  # So the log records the group's SQLite, too.
 
     @staticmethod
@@ -72,6 +73,7 @@ class Machine:
         self._is_halted = False  # The disk was full: only the committed pages are whole.
         self._engine = self._writer.engine  # At the last commit.
         self._reached = 0  # The running batch has applied the entries before this index.
+        self._running = self._changed = 0  # The last entry that was begun, and the last whose change may be visible.
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
         (result,) = self._apply_all([(None, transition)], at)
@@ -89,7 +91,7 @@ class Machine:
                 f"to upgrade, start it with the machine option accept_sqlite={theirs}"
             )
         results: list[Any] = []
-        calls: list[Call] = []
+        calls: dict[int, Call] = {}  # By index.
         revision = self._revision = max(self._revision, min(at.version % 100, REVISION))
         try:
             self._recover()
@@ -100,14 +102,14 @@ class Machine:
                 except ValueError as error:
                     results += [*self._flush(calls), error]
                     continue
-                op = transition["op"]
+                op, index = transition["op"], at.index if position is None else at.indexes[position]
                 if op == "execute" and not fields["ticket"] and not fields.get("begin") and self._turns.is_free():
-                    if calls and calls[0].foreign_keys != fields["foreign_keys"]:
+                    if calls and next(iter(calls.values())).foreign_keys != fields["foreign_keys"]:
                         results += self._flush(calls)
-                    calls.append(self._call(fields, at, position))
+                    calls[index] = self._call(fields, at, position)
                 else:
                     results += self._flush(calls)
-                    self._reached = at.index if position is None else at.indexes[position]
+                    self._reached = self._running = index
                     results.append(self._apply(op, fields, at, position))
                     self._after_change()
             return results + self._flush(calls)
@@ -121,6 +123,7 @@ class Machine:
             self._readers.pool.follow(self._writer.path)
 
     def _before_change(self, path: Path) -> None:
+        self._changed = max(self._changed, self._running)
         self._readers.views.before_change(path)
 
     def _after_change(self) -> None:
@@ -173,10 +176,14 @@ class Machine:
         seed = partial(_seed, at, position)
         return Call(fields["statements"], *settings, at.wall_us, at.max_state_bytes, seed, *newer)
 
-    def _flush(self, calls: list[Call]) -> list[Any]:
+    def _flush(self, calls: dict[int, Call]) -> list[Any]:
         if not calls:
             return []
-        results = self._writer.together(calls) or [self._writer.alone(call) for call in calls]
+        self._reached, self._running = min(calls), max(calls)
+        if not (results := self._writer.together([*calls.values()]) or []):
+            for index, call in calls.items():
+                self._reached = self._running = index
+                results.append(self._writer.alone(call))
         calls.clear()
         self._after_change()
         return results
@@ -216,7 +223,7 @@ class Machine:
         elif fields.get("staged") and not (fields := self._staged_call()):
             result = failure("TooBigError", f"the call is invalid, or exceeds {MAX_STAGED_BYTES} bytes")
         elif turns.tickets[id].single:
-            (result,) = self._flush([self._call(fields, at, position)])
+            (result,) = self._flush({self._running: self._call(fields, at, position)})
         else:
             result = self._writer.inside(self._call(fields, at, position))
             if self._writer.journal is not None:
@@ -325,6 +332,8 @@ class Machine:
         self._readers.discard(fields["cursor"] if op == "discard" else None)
         if op == "discard":
             return {}
+        if op == "changed":
+            return None
         if op == "fetch":
             return self._readers.fetch(fields["cursor"], fields["offset"])
         if op == "export":
@@ -358,20 +367,20 @@ class Machine:
             self._lost = None
         return result
 
-    def query_while_busy(self, request: Any, backlog: Backlog) -> Any:
+    def query_while_busy(self, request: Any, backlog: Sequence[tuple[int, Any]] | None) -> Any:
         """Answer from the committed state while a statement runs.  Called in the event loop."""
         fields, op, readers = operations.QUERIES.parse(request), request["op"], self._readers
         if op in ("fetch", "discard"):
             return self.query(request)
+        if op == "changed":
+            return self._changed
         if self._is_halted or op not in ("query", "view", "export"):
             return NotImplemented
         if ticket := fields.get("ticket"):
             is_ready = ticket >= FIRST_LOCAL or readers.views.has(ticket)
-        elif "last" in request and not backlog.may_be_acknowledged:
-            is_ready = True  # For a connection, as in SQLite, a statement that still runs has not committed.
         else:
-            is_ready = backlog.transitions is not None and not any(
-                self._turns.may_commit(each) for index, each in backlog.transitions if index >= self._reached
+            is_ready = backlog is not None and not any(
+                self._turns.may_commit(each) for index, each in backlog if index >= self._reached
             )
         if not is_ready:
             return NotImplemented
@@ -414,6 +423,7 @@ class Machine:
         return parts()
 
     def load_snapshot(self, index: int, term: int, pieces: Iterable[bytes]) -> None:
+        self._running = index
         try:
             self._load(pieces)
         except (apsw.Error, LocalFailure, OSError) as error:

@@ -152,7 +152,7 @@ class Session(_Calls):
 
     def _local_view(self) -> Steps[Result | None]:
         with suppress(QueryFailed, Unavailable):  # An earlier release, or an outage: the log entry decides.
-            answer: Result = yield self._read({"op": "view", "last": self.last}, "linearizable")
+            answer: Result = yield self._read({"op": "view"}, "linearizable")
             return answer if answer["ticket"] else None
         return None
 

@@ -90,8 +90,6 @@ class Statements:
     async def _read(self, items: list[list[Statement]], options: Options) -> Response:
         statements = list(chain.from_iterable(items))
         database = self._database(options.read_timeout)
-        if options.level not in _LEVELS:
-            database.last = [0, 0]  # Like a connection, it waits for no running statement.
         if "transaction" in options and len(statements) > 1:
             if not _are_selects(items):
                 raise InvalidArgument("a transaction of queries can have only SELECT statements")
