@@ -2,11 +2,11 @@
 
 import sqlite3
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 
 import pytest
-from raftplug_sqlite import session, wal
+from raftplug_sqlite import libraries, session, wal
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.engine import Engine
 from raftplug_sqlite.machine import Machine
@@ -167,3 +167,45 @@ def test_within_a_batch_the_last_change_is_that_of_the_last_commit(db, monkeypat
     assert seen == [(index, [True, False])]
     db.batch(execute("update t set a = 3"), execute("update t set a = 4"))
     assert ask(Machine.last_change_query, ()) == db.at.index
+
+
+@pytest.mark.parametrize("change", ["install", "snapshot"])
+def test_a_query_gets_the_functions_that_built_its_indexes(db, monkeypatch, change):
+    functions = {1: libraries.Function("f", 1, abs), 2: libraries.Function("f", 1, lambda a: -a)}
+    monkeypatch.setattr(libraries, "load", lambda versions: [functions[each] for each in versions.values()])
+    monkeypatch.setattr("raftplug_sqlite.pool._MOST_IDLE", 0)
+    agrees, control, use = "select count(*) from t indexed by i where f(a) = f(1)", Engine.control, Machine._use
+
+    def install(version):
+        assert not db.apply("install", ticket=db.begin(), library="l", version=version)
+
+    install(2)
+    db("create index i on t(f(a))")
+    snapshot, answers = list(db.machine.stream_snapshot(1, 1)), []
+    install(1)
+    begun, may_go = threading.Event(), threading.Event()
+
+    def ask():
+        answers.append(db.machine.query({"op": "query", "sql": agrees, "parameters": [], "steps": 10**6}))
+
+    def late(engine, sql):
+        if sql == "BEGIN" and not begun.is_set():
+            begun.set()
+            may_go.wait()
+        return control(engine, sql)
+
+    def interleaved(*arguments):
+        for step in (lambda: None, lambda: use(*arguments)):
+            step()
+            ask()
+            wait(answers[-1:], 0.1)
+
+    monkeypatch.setattr(Engine, "control", late)
+    monkeypatch.setattr(Machine, "_use", interleaved)
+    ask()
+    begun.wait()
+    try:
+        install(2) if change == "install" else db.machine.load_snapshot(1, 1, snapshot)
+    finally:
+        may_go.set()
+    assert [each.result()["rows"] for each in answers] == [[[1]]] * 3

@@ -284,14 +284,15 @@ class Machine:
             writer.install(functions, self._revision)
             statements = libraries.reindexing(writer.engine.rows, libraries.load({library: version}))
             call = Call(statements, True, False, MAX_STEPS, (0, 0), 0, at.max_state_bytes, bytes, self._revision)
-            fault = writer.alone(call)[-1].get("message") if statements else None
-        if fault:
-            writer.install(self._installed, self._revision)
-            return failure("Refused", f"version {version} of {library!r} cannot be installed: {fault}")
-        self._before_change(writer.path)
-        self._use(versions, functions)
-        self._readers.pool.renew(writer.path)
-        return {}
+            fault = writer.inside(call)[-1].get("message") if statements else None
+        with self._readers.views.paused():
+            if not (fault := fault or writer.end(True).get("message")):
+                self._before_change(writer.path)
+                self._use(versions, functions)
+                self._readers.pool.renew(writer.path)
+                return {}
+        writer.install(self._installed, self._revision)
+        return failure("Refused", f"version {version} of {library!r} cannot be installed: {fault}")
 
     def _use(self, versions: dict[str, int], functions: list[libraries.Function]) -> None:
         self._installed = self._readers.pool.installed = functions
@@ -433,7 +434,7 @@ class Machine:
     def _load(self, pieces: Iterable[bytes]) -> None:
         self._revision, records = read_stream(pieces, "sqlite", newest=REVISION)
         digest, since, tickets, *versions = next(records)
-        self._use(dict(versions), libraries.load(dict(versions)))
+        functions = libraries.load(dict(versions))
         journal, staged = Spool(self._directory), Spool(self._directory)
         for spool in (journal, staged):
             for piece in takewhile(bool, records):
@@ -442,7 +443,9 @@ class Machine:
         self._before_change(self._writer.path)
         self._readers.views.note_gap()
         self._turns, self._staged, self._lost = Turns(), staged, None
-        self._switch(path, digest)
+        with self._readers.views.paused():
+            self._use(dict(versions), functions)
+            self._switch(path, digest)
         for id, *ticket in tickets:
             self._turns.add(id, Ticket(*ticket), since)
         self._after_change()

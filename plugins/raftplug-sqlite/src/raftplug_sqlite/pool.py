@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Final
 from weakref import WeakSet
@@ -35,17 +35,25 @@ class Pool:
 
     def _take(self, path: Path) -> Engine:
         with self._mutex:
-            fresh = self._fresh
+            fresh, installed = self._fresh, self.installed
             idle = self._idle.pop() if self._idle and path == self._path else None
-        engine = idle or Engine(path, writes=False, installed=self.installed)
+        engine = idle or Engine(path, writes=False, installed=installed)
         try:
             engine.control("BEGIN")
             engine.study_schema()
         except BaseException:
             engine.close()
             raise
-        fresh.add(engine)
-        return engine
+        with self._mutex:
+            if installed is self.installed:
+                fresh.add(engine)
+                return engine
+        engine.close()  # It may see indexes that other functions have built.
+        return self._take(path)
+
+    def paused(self) -> AbstractContextManager[object]:
+        """Within it, no other thread gets a connection."""
+        return self._mutex
 
     def put(self, engine: Engine) -> None:
         with suppress(apsw.Error):

@@ -143,6 +143,12 @@ class Views:
                 if sum(each.count for each in kept) > MAX_CONNECTIONS:
                     self._earlier = {ticket: each for ticket, each in self._earlier.items() if each is not kept[0]}
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Begin no query meanwhile, so that the committed state and its functions can change together."""
+        with self._mutex, self._pool.paused():
+            yield
+
     def retire(self) -> None:
         """The write-ahead log is at its limit: drop the snapshots that were kept when it last was."""
         with self._mutex:
