@@ -116,7 +116,10 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | limit | value | beyond it |
 | --- | --- | --- |
 | database, or a file to load | `max_state_bytes` | an error |
-| value or stored row; LIKE pattern | 2 MiB; 1,000 bytes | an error |
+| value or stored row; LIKE or GLOB pattern | 2 MiB; 50,000 bytes | an error |
+| pattern that can use an index | 1,000 bytes | until the transaction ends, patterns scan and their work counts as steps |
+| parameters of a statement | 32,766; 250,000 with the `?` in lists after `IN` or `VALUES` | "too many SQL variables" |
+| query, with its parameters | `max_transition_bytes` | `DataError` |
 | value in a result with N > 32 computed or repeated columns | 64 MiB / N | `DataError` |
 | steps of a call | `steps`, at most 2,000,000,000 | it is stopped and undone |
 | memory of a statement, with those that run beside it | 1 GiB | `DataError`; its transaction is rolled back |

@@ -108,7 +108,7 @@ def limits():
     return [
         [f"select length(zeroblob({(2 << 20) + more}))" for more in (0, 1)],
         [f"select length(randomblob({(2 << 20) + more}))" for more in (0, 1)],
-        [f"select 'a' like '{'%' * (1000 + more)}'" for more in (0, 1)],
+        [f"select 'a' like '{'%' * (50_000 + more)}'" for more in (0, 1)],
         [f"select max({listed('1', 127 + more)})" for more in (0, 1)],
         [f"select count(*) from (select {listed('1', 2000 + more)})" for more in (0, 1)],
         [f"select count(*) from ({listed('select 1', 500 + more, ' union all ')})" for more in (0, 1)],

@@ -42,6 +42,9 @@ with suppress(IntegrityError), transaction.atomic():
 
 large = Group.objects.bulk_create(Group(name=f"large{number}".ljust(100_000)) for number in range(200))
 assert Group.objects.filter(pk__in=[each.pk for each in large]).delete()[0] == 200
+assert browser.get("/admin/auth/group/", {"q": "x" * 1200}).status_code == 200
+assert User.objects.filter(pk__in=range(40_000)).update(first_name="x" * 1300) == 1
+assert User.objects.get(pk__in=range(40_000), first_name__icontains="X" * 1200)
 
 def increment(_):
     with transaction.atomic():

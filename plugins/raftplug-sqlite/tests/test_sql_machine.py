@@ -77,7 +77,7 @@ def test_replicas_agree_with_a_local_sqlite(seed):
         "select date('now', 'local' || 'time')",
         "select randomblob(1e9)",
         "insert into t values(zeroblob(1e9))",
-        "select 'a' like hex(zeroblob(600))",
+        "select 'a' like hex(zeroblob(25001))",
         "delete from t returning cast(x'ff' as text)",
         COUNT.format(10**12) + "insert into t select n from r",
         "create index i on t(date('now'))",

@@ -22,6 +22,7 @@ from raftplug_sqlite.foreign_keys import plan
 from raftplug_sqlite.leases import LEASE_S, Lease
 from raftplug_sqlite.pages import Pages, Progress, is_too_new
 from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, failure, last_after, nothing
+from raftplug_sqlite.values import inlined
 
 __all__ = ["AsyncDatabase", "Database", "TransactionEnded"]
 
@@ -250,6 +251,7 @@ class _Calls(Pages):
         begins: whether the call is the first of a transaction.
         """
         setting = self._inner_setting if self._ticket else self._setting if foreign_keys is None else foreign_keys
+        statements = statements if more else [inlined(*each) for each in statements]
         values, after = plan(statements, setting)
         wanted = {each for each in values if each is not None}
         self._unsaved, enforced = None, self._enforced if self._ticket else set()
@@ -362,7 +364,8 @@ class _Calls(Pages):
         return nothing() | table | {"changes": 0, "rowid": 0}
 
     def _select(self, sql: str, parameters: Any, consistency: Consistency, moment: Any = None) -> Steps[Result]:
-        query = {"op": "query", "sql": sql, "parameters": _plain(parameters), "steps": self.steps}
+        sql, parameters = inlined(sql, _plain(parameters))
+        query = {"op": "query", "sql": sql, "parameters": parameters, "steps": self.steps}
         if own := isinstance(sql, str) and self._own_answer(sql):
             return own
         if isinstance(sql, str) and "foreign_keys" in sql.lower():

@@ -15,7 +15,7 @@ import apsw
 import msgpack
 
 from raftplug.errors import LocalFailure
-from raftplug_sqlite import dates, failures, memory, stacks, texts
+from raftplug_sqlite import dates, failures, likes, memory, stacks, texts
 from raftplug_sqlite.files import Host
 from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
 from raftplug_sqlite.libraries import Function
@@ -88,6 +88,7 @@ class Engine:
     digest: a running checksum of the changed rows.
     altered: whether a statement may have changed the schema, statistics, settings or functions that it caches.
     starved: whether a statement of the present call ran out of memory.
+    has_long_patterns: see `likes`.
     virtual: the number of virtual tables.
     weight: the characters of the schema that a statement may expand: see `stacks`.
     """
@@ -97,7 +98,7 @@ class Engine:
     ) -> None:
         self.path, self.revision, self.host = path, revision, Host()
         self.steps = self.room = self.digest = self.virtual = self.weight = self._preparing = self._runs = 0
-        self.altered = self.starved = self._exhausted = False
+        self.altered = self.has_long_patterns = self.starved = self._exhausted = False
         self.given_up: Callable[[], bool] = bool
         self._mode = _OWN
         self._result: Result = {}
@@ -114,10 +115,11 @@ class Engine:
         memory.reserve(self._cache_bytes)
         db.set_busy_timeout(10_000)
         db.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # No plan depends on the parameters of an earlier run.
+        # Without it, SQLite plans again at each run whose plan can depend on its parameters: the cache has no effect.
+        db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, int(revision < 3))
         db.drop_modules(_MODULES[min(revision, 2)])
         self._limit_values(MAX_ROW_BYTES)
-        db.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 1000)
+        db.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, likes.SHORT_BYTES)
         db.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, MAX_ARGUMENTS)
         self.functions = Functions(db, self.host.name, revision, self._spend)
         if revision > 2:
@@ -134,10 +136,8 @@ class Engine:
 
     def _charge(self, steps: int) -> None:
         """Spend steps, and stop the statement at once if none are left."""
-        if self._mode is not _OWN:
-            self.steps -= steps
-            if self.steps < 0 or self.given_up():
-                raise apsw.InterruptError
+        if self._progress(steps):
+            raise apsw.InterruptError
 
     def _changed(self, change: Any) -> None:
         rowid = change.rowid_new
@@ -160,13 +160,13 @@ class Engine:
                 self._created = first
         return apsw.SQLITE_OK
 
-    def _progress(self) -> bool:
+    def _progress(self, steps: int = STRIDE) -> bool:
         if self._mode is _OWN:
             return False
         if not self._result:  # Counted apart, since a cached statement is not prepared.
-            self._preparing += STRIDE
+            self._preparing += steps
             return self._preparing > _PREPARE_STEPS
-        self.steps -= STRIDE
+        self.steps -= steps
         return self.steps < 0 or self.given_up()
 
     def _prepared(self, cursor: apsw.Cursor, sql: str, parameters: Any) -> bool:
@@ -229,6 +229,15 @@ class Engine:
     def _learn(self, definition: str) -> None:
         self.functions.learn(definition)
         self.weight += stacks.weight(definition)
+
+    def needs_long_patterns(self, results: list[Result]) -> bool:
+        return self.revision > 2 and not self.has_long_patterns and any(map(likes.is_too_long, results))
+
+    def allow_long_patterns(self) -> None:
+        """This cannot be undone."""
+        if not self.has_long_patterns:
+            self.altered = self.has_long_patterns = True
+            likes.replace(self.db, self.functions.builtins, self._charge)
 
     def is_near_limit(self) -> bool:
         """Whether the connection's past may have decided if the call had enough steps."""
@@ -299,6 +308,10 @@ class Engine:
         except Exception as error:
             started = self._result
             result = self._failed(error, mode)
+            if mode is _READ and self.needs_long_patterns([result]):  # A write is repeated with its transaction.
+                self.room = room
+                self.allow_long_patterns()
+                return self.run(sql, parameters, mode, collect)
             is_select = started.get("readonly") and verb in _SELECTING and not texts.has_tags(sql)
             if isinstance(error, UnicodeDecodeError) and mode is _READ and is_select:
                 self.room = room

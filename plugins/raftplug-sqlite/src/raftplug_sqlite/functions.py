@@ -91,7 +91,7 @@ class Functions:
             libraries.define(self._db, each, charge)
 
     @cached_property
-    def _builtins(self) -> apsw.Connection:
+    def builtins(self) -> apsw.Connection:
         return apsw.Connection(":memory:", vfs=self._vfs)
 
     def begin_call(self, seed: Callable[[], bytes], draws: int) -> None:
@@ -165,7 +165,7 @@ class Functions:
             # Unlike SQLite's own function, this one cannot tell whether its result is stored.
             unsupported(f"'now' in {name}(), which has both a computed modifier and a place in an index or column,")
         self._spend(100 if self._revision == 1 else 10)
-        return self._builtins.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).get
+        return self.builtins.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).get
 
     def _more_numbers(self) -> list[int]:
         """The next values of random(), which then needs no call of Python code."""
@@ -178,7 +178,7 @@ class Functions:
 
     def _random(self, size: Any) -> bytes:
         if type(size) is not int:
-            size = self._builtins.execute("SELECT CAST(? AS INTEGER)", (size,)).get or 1
+            size = self.builtins.execute("SELECT CAST(? AS INTEGER)", (size,)).get or 1
         if size > self._db.limit(apsw.SQLITE_LIMIT_LENGTH):
             raise apsw.TooBigError("string or blob too big")
         size = max(size, 1)
@@ -189,7 +189,7 @@ class Functions:
         """RFC 9562, as 32 digits.  Version 7 has a counter after its time, which stands still during a call."""
         data = bytearray(self._random(16))
         if version == 7:
-            now_ms = round(1000 * self._builtins.execute("SELECT unixepoch('subsec')").get)
+            now_ms = round(1000 * self.builtins.execute("SELECT unixepoch('subsec')").get)
             high, low = divmod(self.draws % (1 << 26), 1 << 14)
             data[:10] = now_ms.to_bytes(6) + high.to_bytes(2) + low.to_bytes(2)
         data[6], data[8] = version << 4 | data[6] & 0x0F, 0x80 | data[8] & 0x3F
@@ -203,8 +203,8 @@ class Functions:
     def close(self) -> None:
         if self._regexp:
             self._regexp.forget()
-        if "_builtins" in vars(self):
-            self._builtins.close()
+        if "builtins" in vars(self):
+            self.builtins.close()
 
 
 def _is_now(value: Any) -> bool:

@@ -86,7 +86,6 @@ class Readers:
         engine.resume(fields["last"])
         engine.given_up = given_up
         engine.db.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(fields["foreign_keys"]))
-        engine.db.config(_STABLE_PLANS, 0)
         return self._read(engine, fields)
 
     def read(self, engine: Engine, fields: Result) -> Result:

@@ -1,13 +1,20 @@
 """Parameters and results, with the adapters and converters of `sqlite3`."""
 
+import math
 import re
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
 from sqlite3 import ProgrammingError
 from typing import Any
 
+from raftplug_sqlite.syntax import tokens
+
 Converter = Callable[[bytes], Any] | None
 _PLAIN = {type(None), str, int, float, bytes}
+_MAX_VARIABLES = 32_766  # Compiled into apsw.
+_MAX_PARAMETERS = 250_000  # As in Debian's SQLite.
+_SHAPES = {"in": "i", "values": "v", **{each: each for each in "(?,)"}}
+_LISTS = re.compile(r"i\(\?(?:,\?)*+\)|v(?:\(\?(?:,\?)*+\),?)++")
 
 
 def _value(value: Any) -> Any:
@@ -34,6 +41,42 @@ def adapted(parameters: Any) -> Any:
     if not hasattr(parameters, "__getitem__"):
         raise ProgrammingError("parameters must be a sequence or a mapping")
     return [_value(parameters[index]) for index in range(len(parameters))]
+
+
+def _literal(value: Any) -> str | None:
+    if isinstance(value, int) and -(2**63) <= value < 2**63:
+        return str(int(value))
+    if type(value) is float and math.isfinite(value):
+        return repr(value)
+    if type(value) is str and "\0" not in value:
+        return "'" + value.replace("'", "''") + "'"
+    if type(value) is bytes:
+        return f"x'{value.hex()}'"
+    return "NULL" if value is None else None
+
+
+def inlined(sql: str, parameters: Any) -> list[Any]:
+    """The statement and its parameters.  If SQLite cannot bind so many, those of IN and VALUES become literals."""
+    if type(parameters) is not list or not _MAX_VARIABLES < len(parameters) <= _MAX_PARAMETERS:
+        return [sql, parameters]
+    shape, marks = [], {}
+    for place, token in enumerate(tokens(sql)):
+        shape.append(_SHAPES.get(token[0].lower(), " "))
+        if token[0] == "?":
+            marks[place] = token.start()
+        elif token[0][0] in "?:@$#":  # Its number would change.
+            return [sql, parameters]
+    if len(marks) != len(parameters):
+        return [sql, parameters]
+    listed = {place for match in _LISTS.finditer("".join(shape)) for place in range(*match.span())}
+    parts, kept, start = [], [], 0
+    for (place, at), value in zip(marks.items(), parameters, strict=True):
+        if place in listed and (literal := _literal(value)):
+            parts += [sql[start:at], literal]
+            start = at + 1
+        else:
+            kept.append(value)
+    return ["".join([*parts, sql[start:]]), kept]
 
 
 def detected(name: str, declared: str | None, detect_types: int) -> tuple[str, Converter]:

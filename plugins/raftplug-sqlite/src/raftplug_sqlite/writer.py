@@ -29,6 +29,7 @@ class Call(NamedTuple):
     """Attributes:
     keys: for each statement, whether foreign keys are enforced; if empty, the transaction's first call decides.
     more: further parameters for the only statement.
+    long_patterns: whether it has turned out to need `likes`.
     """
 
     statements: list[Any]
@@ -42,9 +43,11 @@ class Call(NamedTuple):
     revision: int = 1
     keys: Sequence[bool] = ()
     more: Sequence[Any] = ()
+    long_patterns: bool = False
 
     def packed(self) -> bytes:
-        return bytes(msgpack.packb([*self[:7], self.seed(), *(self[8:] if self.revision > 1 else ())]))
+        newer = self[8 : 12 if self.long_patterns else 11] if self.revision > 1 else ()
+        return bytes(msgpack.packb([*self[:7], self.seed(), *newer]))
 
 
 class Writer:
@@ -153,7 +156,7 @@ class Writer:
             return stacks.call(size, partial(self.together, calls))  # One thread for all of them.
         self._begin(calls[0])
         engine, outcomes, mode = self.engine, [], Mode.ROWS
-        for statements, _, _, steps, last, wall_us, _, seed, _, _, _ in calls:
+        for statements, _, _, steps, last, wall_us, _, seed, _, _, _, _ in calls:
             # A cached statement's count of steps is off by up to one stride.
             engine.allow(min(steps - 2 * STRIDE * len(statements), _SHARED_STEPS), wall_us, seed)
             engine.resume(last)
@@ -179,8 +182,12 @@ class Writer:
             if call.revision > 1 and len(piece.statements) == 1 and is_vacuum(piece.statements[0][0]):
                 results.append(self._vacuum(piece))
                 continue
-            attempt = partial(self._attempt, piece, self.engine.budget())
-            results += self._settled(attempt(), attempt)
+            attempt = partial(self._attempt, piece, budget := self.engine.budget())
+            if self.engine.needs_long_patterns(found := self._settled(attempt(), attempt)):
+                self._reopen()
+                attempt = partial(self._attempt, piece._replace(long_patterns=True), budget)
+                found = self._settled(attempt(), attempt)
+            results += found
             if error := self._end(bool(results) and "error" not in results[-1]):
                 rowid = last_after(results[-len(piece.statements) :], last)[0]
                 results[-1] = error | {"last": [rowid, 0]} if call.revision > 1 else error
@@ -226,11 +233,18 @@ class Writer:
         """Run a call in the transaction, and begin that if necessary.  `journal` is None if an error has ended it."""
         is_first = self.journal is None
         journal = self.journal = self.journal or Spool(self.path.parent)
+        earlier = journal.size
         journal.append(call.packed())
         if journal.size > MAX_JOURNAL_BYTES:
             self.end(False)
             return [failure("TooBigError", f"the transaction's statements exceed {MAX_JOURNAL_BYTES} bytes")]
         results = self._settled(self._continue(call, is_first), partial(self._replayed, journal))
+        if self.engine.needs_long_patterns(results):  # At most once in a transaction.
+            amended = Spool(self.path.parent)
+            for piece in journal.pieces():
+                amended.append(piece[: earlier - amended.size])
+            amended.append(call._replace(long_patterns=True).packed())
+            results = self.replay(amended)
         if not self.engine.db.in_transaction:
             self.end(False)
         return results
@@ -252,6 +266,8 @@ class Writer:
         return results
 
     def _run(self, call: Call, stop: bool, mode: Mode) -> list[Result]:
+        if call.long_patterns:
+            self.engine.allow_long_patterns()
         results = []
         for place, (sql, parameters) in enumerate(call.statements):
             if call.keys:
@@ -272,19 +288,21 @@ class Writer:
                 break
         return results
 
-    def replay(self, journal: Spool) -> None:
-        """Rebuild a transaction."""
+    def replay(self, journal: Spool) -> list[Result]:
+        """Rebuild a transaction.  Returns the results of its last call."""
         self._reopen()
         self.journal = None
-        self._settled(self._replayed(journal), partial(self._replayed, journal))
+        results = self._settled(self._replayed(journal), partial(self._replayed, journal))
         self.journal = journal if self.engine.db.in_transaction else None
+        return results
 
     def lend(self, read: Callable[[Engine], Result]) -> tuple[Result, bool]:
         """Let a query use the open transaction.  Also returns whether that is still what the journal makes."""
         engine, self._is_fresh = self.engine, False
-        before = engine.digest, len(engine.functions.replaced)
+        before = engine.digest, len(engine.functions.replaced), engine.has_long_patterns
         result = read(engine)
-        return result, engine.db.in_transaction and before == (engine.digest, len(engine.functions.replaced))
+        after = engine.digest, len(engine.functions.replaced), engine.has_long_patterns
+        return result, engine.db.in_transaction and before == after
 
     def close(self) -> None:
         self.engine.db.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)

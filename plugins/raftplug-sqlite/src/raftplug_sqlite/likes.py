@@ -1,0 +1,74 @@
+"""LIKE and GLOB for long patterns.
+
+SQLite's own functions take one step, but time up to the product of both lengths, so their patterns must be short.  A
+statement that meets a longer one runs again with these functions, which charge steps and cannot use an index.
+"""
+
+import re
+from functools import lru_cache, partial
+from typing import Any, Final
+
+import apsw
+
+from raftplug_sqlite import stacks
+from raftplug_sqlite.libraries import Charge
+from raftplug_sqlite.results import Result
+
+SHORT_BYTES: Final = 1000
+_MAX_BYTES: Final = 50_000  # SQLite's default.
+_CALL_STEPS: Final = 50
+_BYTES_PER_STEP: Final = 16
+_ESCAPES: Final = [[], *([each] for each in "\\/!^#|~")]
+_ODD: Final = re.compile("[\0\ufffd-\uffff]")  # SQLite ends a text at the first, and takes the others for equal.
+
+
+def is_too_long(result: Result) -> bool:
+    """Whether a statement has failed at the limit of patterns."""
+    return result.get("message") == "LIKE or GLOB pattern too complex" and result["error"] == "SQLError"
+
+
+def replace(db: apsw.Connection, builtins: apsw.Connection, charge: Charge) -> None:
+    """Define the functions in `db`.  `builtins` has SQLite's own, with its default limit."""
+    for name in ("like", "glob"):
+        db.create_scalar_function(name, partial(_matches, builtins, charge, name), deterministic=True)
+
+
+@lru_cache(32)
+def _literals(pattern: str, escape: str = "") -> tuple[list[bytes], int] | None:
+    """The folded texts between the `%` of a LIKE pattern, and the number of its tokens; None if it has more to it."""
+    if _ODD.search(pattern) or len(pattern.encode()) > _MAX_BYTES:
+        return None
+    mark = re.escape(escape)
+    tokens = re.findall((mark and f"{mark}.?|") + f"[%_]|[^%_{mark}]+", pattern, re.DOTALL)
+    if "_" in tokens or escape in tokens:
+        return None
+    parts = "".join("\0" if each == "%" else each.removeprefix(escape) for each in tokens)
+    return parts.encode().lower().split(b"\0"), len(tokens)
+
+
+def _has(text: bytes, literals: list[bytes]) -> bool:
+    if len(literals) == 1:
+        return text == literals[0]
+    at = len(literals[0])
+    for each in literals[1:-1]:
+        if (at := text.find(each, at)) < 0:
+            return False
+        at += len(each)
+    return text.startswith(literals[0]) and text.endswith(literals[-1], at)
+
+
+def _matches(builtins: apsw.Connection, charge: Charge, name: str, *arguments: Any) -> Any:
+    size, length, *_ = *(len(each) if isinstance(each, str | bytes) else 32 for each in arguments), 0, 0
+    charge(_CALL_STEPS + (size + length) // _BYTES_PER_STEP)
+    if size <= _MAX_BYTES:
+        match name, *arguments:
+            case ["like", str(), None, *escape] if escape in _ESCAPES:
+                return None
+            case ["like", str(pattern), str() | int() as text, *escape] if escape in _ESCAPES:
+                if found := _literals(pattern, *escape):  # What ORMs send takes linear time.
+                    charge(4 * found[1])
+                    return _has(str(text).partition("\0")[0].encode().lower(), found[0])
+        charge(size * length // _BYTES_PER_STEP)
+    return stacks.call(
+        size, lambda: builtins.execute(f"SELECT {name}({','.join('?' * len(arguments))})", arguments).get
+    )
