@@ -119,7 +119,7 @@ A message takes one unit per 64 KiB, rounded up, so an inbox holds at most about
 | value or stored row; LIKE or GLOB pattern | 2 MiB; 50,000 bytes | an error |
 | pattern that can use an index | 1,000 bytes | until the transaction ends, patterns scan and their work counts as steps |
 | parameters of a statement | 32,766; 250,000 with the `?` in lists after `IN` or `VALUES` | "too many SQL variables" |
-| query, with its parameters | `max_transition_bytes` | `DataError` |
+| query, with its parameters | `max_transition_bytes` | DB-API runs it through the log, like a write; otherwise refused |
 | value in a result with N > 32 computed or repeated columns | 64 MiB / N | `DataError` |
 | steps of a call | `steps`, at most 2,000,000,000 | it is stopped and undone |
 | memory of a statement, with those that run beside it | 1 GiB | `DataError`; its transaction is rolled back |

@@ -90,6 +90,8 @@ def test_a_list_has_more_values_than_sqlite_has_variables(open_one):
     connection.execute(f"insert into t values {','.join(['(?)'] * len(many))}", many)
     where = f"where a > ? and '?' in ('?') and a IN ({', '.join('?' * len(many))}) and a < ?"
     assert connection.execute(f"select count(*) from t {where} order by ?", [2, *many, 9, 5]).fetchall() == [(6,)]
+    wide = [f"{each:060}" for each in many[1:]]
+    assert connection.execute(f"select a from t {where}", [2, *wide, 3, 9]).fetchall() == [(3,)]
     with pytest.raises(sqlite3.Error):
         connection.execute(f"select 1 from t {where}", many)
 

@@ -276,9 +276,10 @@ class Connection:
         if verb in _QUERIES:
             if (self.serializable or session.snapshot) and not self._autocommit and not session.is_open:
                 yield from session.begin()
-            result = yield from session.query(sql, parameters)
-            if result.get("error") != "NotReadOnly":
-                return checked(result)
+            with suppress(TooLarge):  # The log takes it in parts.
+                result = yield from session.query(sql, parameters)
+                if result.get("error") != "NotReadOnly":
+                    return checked(result)
         return (yield from self._write(sql, [parameters], verb in CHANGING))[0]
 
     def _write(self, sql: str, rows: list[Any], changes_rows: bool = True) -> Steps[list[Result]]:
