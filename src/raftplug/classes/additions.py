@@ -14,7 +14,7 @@ from raftplug.classes.current import here, warn
 from raftplug.classes.records import Record
 from raftplug.classes.scan import Scan
 from raftplug.typed.scalars import SCALARS
-from raftplug.typed.shapes import EXTRA, PRIVATE, Shape, is_constant, shape_of
+from raftplug.typed.shapes import EXTRA, PRIVATE, Shape, is_constant, needs_arguments, shape_of
 from raftplug.typed.types import ATOMS, Types
 
 
@@ -135,8 +135,7 @@ def is_pure(factory: Any) -> bool:
 
 def _is_deterministic(factory: Any) -> bool:
     """Whether a replicated method could call a factory, without arguments."""
-    code = getattr(factory, "__code__", None)
-    if code and not hasattr(factory, "__self__") and code.co_argcount > len(factory.__defaults__ or ()):
+    if needs_arguments(factory):
         return False
     members = {"make": staticmethod(factory), "__module__": getattr(factory, "__module__", None) or __name__}
     return not Scan(type("Default", (), members), ["make"]).thorough().findings

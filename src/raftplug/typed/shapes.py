@@ -335,14 +335,24 @@ def rejoined(fields: dict[str, Any], whole: dict[str, Any], names: frozenset[str
     return {name: value for name, value in whole.items() if name in names or name in fields} | fields
 
 
+def needs_arguments(factory: Any) -> bool:
+    """Whether a default factory has a required parameter, to which pydantic passes the other fields."""
+    code = getattr(factory, "__code__", None)
+    return bool(code and not hasattr(factory, "__self__") and code.co_argcount > len(factory.__defaults__ or ()))
+
+
 def is_constant(factory: Any) -> bool:
-    """Whether a default factory can reach neither a clock nor a random source."""
+    """Whether a default factory needs no argument, and can reach neither a clock nor a random source."""
+    return not needs_arguments(factory) and _uses_only_constants(factory)
+
+
+def _uses_only_constants(factory: Any) -> bool:
     if type(factory) is FunctionType:
         return set(factory.__code__.co_names) <= _CONSTANT and not factory.__closure__
     if not isinstance(factory, type):
         return False
     if is_value_class(factory) and not issubclass(factory, enum.Enum):
-        return all(map(is_constant, shape_of(factory).factories.values()))
+        return all(map(_uses_only_constants, shape_of(factory).factories.values()))
     return factory.__name__ in _CONSTANT
 
 
