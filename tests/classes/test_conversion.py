@@ -135,7 +135,7 @@ def test_only_a_default_that_is_equal_on_all_replicas_completes_a_message():
     def completed(factory):
         return (types := Types(row(factory))).decode({"~object": ["Row", {}]}, types.known()).value
 
-    for factory in (list, lambda: Decimal(1), Slotted):
+    for factory in (list, lambda start=1: Decimal(start), Slotted):
         assert completed(factory) == factory()
     for factory in (uuid.uuid4, lambda: row, datetime.now, Future, Color, row(uuid.uuid4)):
         with pytest.raises(errors.InvalidTransition, match="lacks its field"):

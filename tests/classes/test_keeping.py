@@ -10,6 +10,7 @@ import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, make_dataclass
+from decimal import Decimal
 from functools import partial
 from random import Random
 
@@ -277,3 +278,64 @@ def test_threads_may_use_a_class_and_its_types_first_together():
                 assert list(pool.map(use, [kind] * 6, [types] * 6)) == [(["add"], ["Row", "Token"])] * 6
     finally:
         sys.setswitchinterval(interval)
+
+
+@pytest.mark.parametrize("factory", [lambda start: partial(dict, a=[start]), lambda start: [start].copy])
+def test_a_default_factory_is_stored_only_if_it_is_bound_to_the_initial_values(factory):
+    class Counts(raftplug.Replicated):
+        def __init__(self):
+            self.reset(int)
+
+        def reset(self, start):
+            inner = factory(start)
+            self.counts = defaultdict(lambda: inner())
+
+        @raftplug.replicated
+        def change(self, is_same):
+            self.reset(int if is_same else str)
+
+    (counts := Counts()).change(True)
+    assert restored(Counts, snapshot_of(counts)).counts.default_factory() == factory(int)()
+    counts.change(False)
+    with pytest.raises(errors.InvalidTransition, match="an equal factory"):
+        snapshot_of(counts)
+
+
+@pytest.mark.parametrize("edited", [Decimal("1.0"), Decimal("1.00"), 1, 2], ids=repr)
+def test_a_stored_constant_keeps_its_value_when_the_code_s_changes(edited):
+    def shop(amount):
+        price = make_dataclass("Price", ["amount"], frozen=True)
+
+        class Shop(raftplug.Replicated):
+            types, PRICES = raftplug.Types(price), {"a": price(amount)}
+
+            def __init__(self):
+                self.price = self.PRICES["a"]
+
+        return Shop
+
+    made = restored(shop(edited), snapshot_of(shop(Decimal("1.0"))()))
+    assert str(made.price.amount) == "1.0" and (made.price is made.PRICES["a"]) == (str(edited) == "1.0")
+
+
+@pytest.mark.skipif(not hasattr(pydantic.Field(), "default_factory_takes_validated_data"), reason="an earlier pydantic")
+def test_a_model_may_compute_a_default_from_its_other_fields():
+    class User(pydantic.BaseModel):
+        email: str
+        name: str = pydantic.Field(default_factory=lambda data: data["email"])
+
+    class Users(raftplug.Replicated):
+        @raftplug.replicated
+        def add(self, email):
+            self.last = User(email=email)
+
+    (users := Users()).add("a")
+    assert restored(Users, snapshot_of(users)).last.name == "a"
+
+
+def test_a_deleted_field_stays_deleted_and_an_undone_one_is_gone():
+    (subject := Tracked()).run("del s.slotted.count, s.item.parts")
+    with pytest.raises(ZeroDivisionError):
+        subject.run("s.slotted.count = s.item.parts = 1; 1 / 0")
+    made = restored(Tracked, snapshot_of(subject))
+    assert not hasattr(made.slotted, "count") and not hasattr(made.item, "parts")

@@ -360,3 +360,95 @@ def test_earlier_code_does_not_merge_keys_that_differ_in_a_new_field(holder):
     with pytest.raises(errors.InvalidTransition, match="differ only in a new field"):
         sealed(subject, old)
     assert len(upgrade(subject).rows) == 2
+
+
+@pytest.mark.parametrize("arguments", ["1", "what=1"])
+def test_a_rollback_withdraws_no_timer_with_arguments(arguments):
+    kind = type("App", (edition(f"logged.call_later(5, s._new, {arguments})"),), {"_new": lambda s, what: None})
+    with pytest.raises(errors.InvalidArgument, match="pending timers call"):
+        deployed(kind(), edition())
+
+
+def test_a_rollback_keeps_the_timers_of_methods_that_remain():
+    (subject := edition("logged.call_later(1, s._new)", methods=["_new", "_old"])()).run("logged.call_later(2, s._old)")
+    advance(subject := deployed(subject, edition(methods=["_old"])), 9)
+    assert subject.rows == ["_old"]
+
+
+def test_a_timer_of_the_constructor_that_may_be_a_renamed_one_is_reported_and_not_set(caplog):
+    old, new = (edition(f"logged.call_later(1, s.{name})", methods="ab") for name in "ab")
+    advance(subject := deployed(old(), new), 9)
+    assert subject.rows == ["a"] and "App.b, which the group may have had" in caplog.text
+    with pytest.raises(errors.InvalidArgument, match="pending timers call"):
+        deployed(old(), edition("logged.call_later(1, s.b)", methods="b"))
+
+
+def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
+    subject = sealed(edition("logged.call_later(1, s.a)", methods="a")(), edition(methods="a", number=2))
+    subject.run("")
+    with pytest.raises(errors.InvalidArgument, match="pending timers call"):
+        sealed(subject, edition(number=2))
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+@pytest.mark.parametrize("by_timer", [False, True])
+def test_a_change_of_a_new_attribute_outlasts_the_upgrade_only_with_seals(has_seals, by_timer):
+    (old := edition()()).run("logged.call_later(1, s.run, 's.seq += 1')")
+    driven(subject := sealed(old, edition("s.seq = 0", number=2))).effects_for(has_seals)
+    advance(subject, 1) if by_timer else subject.run("s.seq += 1")
+    assert (subject.seq, upgrade(subject).seq) == (1, has_seals)
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_seals):
+    kinds = enum.Enum("Kind", {"RENAMED": 1, "A": 1, "B": 2}), row_class("eq")
+    subject = sealed(edition("", enum.Enum("Kind", "A"))(), edition("", *kinds, number=2))
+    driven(subject).effects_for(has_seals)
+    subject.run("s.rows += [Kind.RENAMED, Point(1), Item('a')]")
+    for value in ("Kind.B", "Row(1)", "[(Row(1),)]"):
+        with pytest.raises(errors.UpgradePending) if has_seals else nullcontext():
+            subject.run(f"s.rows.append({value})")
+    upgrade(subject).run("s.rows += [Kind.B, Row(1)]")
+
+
+@pytest.mark.parametrize(("frozen", "migration"), [(False, None), (True, "")])
+def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migration):
+    old, new = (make_dataclass("Row", fields, frozen=frozen) for fields in (["id"], ["id", "more"]))
+    with pytest.raises(errors.InvalidArgument, match="lack the new field"):
+        deployed(with_row(old), edition("", new, number=2, migration=migration))
+
+
+@pytest.mark.parametrize("factory", [lambda: [uuid.uuid4()], logged.now, lambda data: 1])
+def test_an_edit_calls_no_default_factory_that_replicas_may_differ_in(factory):
+    row = make_dataclass("Row", ["id", ("more", object, field(default_factory=factory))])
+    with pytest.raises(errors.InvalidArgument, match="lack the new field"):
+        deployed(with_row(row_class("eq")), edition("", row))
+
+
+def test_a_later_version_may_drop_a_required_field_and_an_unused_class():
+    old = edition("", make_dataclass("Row", ["id", "gone"]), make_dataclass("Unused", []))()
+    old.run("s.rows.append(Row(1, 2))")
+    assert deployed(old, edition("", row_class("eq"), number=2)).rows[0].id == 1
+
+
+def test_stored_values_need_their_class_frozen_and_their_default_factory():
+    with pytest.raises(errors.InvalidTransition, match="must stay frozen"):
+        deployed(with_row(row_class("frozen")), edition("", row_class("eq")))
+    for kind in (edition("s.counts = {}"), edition(number=2)):
+        with pytest.raises(errors.InvalidArgument, match="must still create"):
+            deployed(edition("s.counts = defaultdict(lambda: 7)")(), kind)
+
+
+def test_a_new_attribute_shares_only_what_is_still_at_its_initial_place():
+    initial = "s.old = {'gone': [], 'other': [], 'frozen': Point([]), 'set': {1}, 'pair': (1,), 'text': 'a'}"
+    (old := edition(initial)()).run("del s.old['gone']; s.old.update(other={}, pair=(2,), text='b')")
+    subject = deployed(old, edition(f"{initial}; s.new = [*s.old.values()]; s.old['cycle'] = s.old"))
+    subject.run("s.old['frozen'].x.append(1); s.old['set'].add(2)")
+    assert subject.new == [[], [], Point([1]), {1, 2}, (1,), "a"]
+
+
+def test_a_model_that_begins_to_allow_extra_fields_tracks_them():
+    subject = deployed(with_row(row_class("forbid")), edition("", row_class("allow")))
+    with pytest.raises(ZeroDivisionError):
+        subject.run("s.rows[0].other = 1; 1 / 0")
+    assert subject.rows[0].model_extra == {}

@@ -3,6 +3,7 @@
 import tempfile
 from collections import deque
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
@@ -19,6 +20,8 @@ from raftplug import logged
 from raftplug.classes import sizes
 from raftplug.errors import QuotaExceeded
 from support.carts import Cart, Cart2, Driven
+from support.plain_classes import Color, Item, Point
+from support.statements import Tracked
 
 
 @dataclass(eq=False)
@@ -228,3 +231,56 @@ def test_own_sizes_of_a_class_are_shown():
             return {"state": 5, "index": 6}
 
     assert Driven(Own).machine.state_sizes() == {"state": 5, "index": 6, "history": 0}
+
+
+class Scripted(raftplug.Replicated):
+    types = raftplug.Types(Item, Point, Color)
+    run = Tracked.run
+
+
+def test_each_kind_of_value_counts_the_same_in_every_release():
+    """Replicas that weighed one differently would differ in their refusals."""
+    one = Driven(Graph)
+    one.call("", "put", 0, None)
+    empty = shown(one)
+    for value, size in [
+        *(((1 << 64) - 1, 0), (1 << 64, 16), (1, 0), ("ab", 2), ("éé", 4), ("a", 1), (b"abc", 3), (b"", 0), (1.5, 0)),
+        *((date.min, 24), (Decimal(10**70), 64), (Fraction(1, 3), 0), ((1, "a"), 17), (Frozen("a"), 45)),
+        *(([1], 32), ({1: "a"}, 41), ({1}, 32), (Link(), 58)),
+    ]:
+        one.call("", "put", 0, one.machine.types.encode(value))
+        assert shown(one) - empty == size, value
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        "s.a = 'x' | s.a = 'xyz' | s.a = 'y'; s.b = Color.RED | s.a = [1]; s.a = 'abc' | del s.a",
+        "s.a = {1} | s.a.add('a') | s.a.remove(1) | s.a = {1: 'a'} | s.a[2] = s.a[3] = [] | del s.a[2] | del s.a[3]",
+        "s.a = [] | s.a += [[1], [2]]; s.a.pop() | s.a[0].append(s.a) | s.b = [s.a[0]]; s.a = 0 | s.b = 0",
+        "s.a = Item(1) | s.a.name = 1 << 64 | s.a.name = 2 | s.a.name = s.a.price = 'ab' | s.a.new = 1 | del s.a.name",
+        "s.a = [[]] | ring = [s.a[0]]; ring.append(ring); s.b = ring | s.b = 0 | s.b = 'x' * 20 | s.a = 0",
+    ],
+    ids=["attributes", "keys", "items", "fields", "cycles"],
+)
+def test_a_call_may_fill_the_quota_to_its_last_byte(calls):
+    one, free = Driven(Scripted), Driven(Scripted)
+    for code in calls.split(" | "):
+        before = shown(free)
+        free.call("", "run", code)
+        free.restart()
+        one.at.max_state_bytes = shown(free) - 1
+        if shown(free) > before:
+            assert (one.outcome("call", "", "run", code)[0], shown(one)) == ("QuotaExceeded", before), code
+            one.at.max_state_bytes += 1
+        one.call("", "run", code)
+    assert one.machine.state.size.settle() == shown(free)
+
+
+def test_a_new_receipt_needs_a_free_byte_and_garbage_takes_none():
+    one = Driven(Graph)
+    one.call("", "ring", 0, 1)
+    one.call("", "put", 0, None)
+    one.at.max_state_bytes = shown(full := reloaded(one)) + 1
+    full.at.max_state_bytes, request = shown(full), {"raftplug.once": ["k", 9, ["put", 0, None]]}
+    assert (one.apply(request), full.outcome("apply", request)[0]) == (None, "QuotaExceeded")

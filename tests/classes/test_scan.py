@@ -100,3 +100,47 @@ def test_a_change_of_a_constant_through_an_alias_fails_the_call_and_is_undone(lo
 def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
     with pytest.raises(errors.ReadOnlyState, match=r"Shop\.count belongs to the class"):
         load("type(self).count = 1").change()
+
+
+@pytest.mark.parametrize(
+    ("setup", "body", "advice"),
+    [
+        ("", "import locale as late; late.getlocale()", "as an argument"),
+        ("X = pathlib.Path('a')", "X", "as an argument"),
+        ("X = functools.partialmethod(time.time)", "X", "logged.now"),
+        ("X = {1: {'a'}}", "list(X[key])", "over a set"),
+        ("", "names = set(); list(key | names)", "over a set"),
+        ("", "list(key & key.keys())", "over a set"),
+        ("def f(n):\n def g(): nonlocal n; n = 1\n return g\nX = f(0)", "X()", "the variable n"),
+        ("class X(pydantic.BaseModel):\n @pydantic.model_validator(mode='after')\n def f(s): id(s)", "X()", "differs"),
+        ("X = library('time.time()')", "X()", "X, which uses time.time"),
+        ("X = library('uuid.uuid4()')", "X()", "X, which uses uuid.uuid4"),
+        ("X = library('(open, list({time}))')", "X()", None),
+        ("X, Y = 0.5, float(int(time.time()))", "X, Y", None),
+        ("X, Y = datetime.datetime.max, datetime.datetime(2030, 1, 1)", "X, Y", None),
+        ("X, Y, Z = {}.get, pathlib.PurePath('a'), {}", "X(Y), list(Z[key])", None),
+        ("", "print(*set(key)), max(set(key), set(), key=len)", None),
+        ("class X:\n a = []\n def __init__(s): s.a = []", "X().a.append(1)", None),
+        ("class X(enum.Enum):\n A = 1\n b = functools.cached_property(lambda s: 1)", "X.A", None),
+    ],
+)
+def test_a_finding_depends_on_what_a_global_is(load, caplog, setup, body, advice):
+    head = f"""import datetime, enum, functools, pathlib, time, uuid, pydantic, raftplug
+def library(code): return eval('lambda: ' + code, dict(__name__='pydantic.other', time=time, uuid=uuid))
+{setup}
+class Shop(raftplug.Replicated):
+    @raftplug.replicated
+    def change(self, key):
+"""
+    try:
+        load(body, head)
+        found = caplog.text
+    except errors.UnsafeCode as error:
+        found = str(error)
+    assert advice in found if advice else not found
+
+
+def test_a_call_is_not_blamed_for_a_change_of_a_constant_by_other_code(load):
+    shop = load("return RATES['EUR']")
+    sys.modules["scanned_shop"].RATES["EUR"] = 2
+    assert shop.change() == 2

@@ -4,10 +4,14 @@ import bisect
 import copy
 import dataclasses
 import gc
+import re
 import threading
+from collections import deque
 from datetime import tzinfo
 from decimal import Decimal
 from random import Random
+from unittest.mock import Mock
+from zlib import crc32
 
 import pytest
 from hypothesis import given, settings
@@ -17,7 +21,7 @@ import raftplug
 from raftplug import errors, heaps
 from raftplug.adapters import driven
 from raftplug.classes import collector
-from support.plain_classes import Item, restored, snapshot_of
+from support.plain_classes import Color, Item, Pair, Point, Right, Slotted, restored, snapshot_of
 from support.statements import NAMES, STATEMENTS, Tracked, Untracked, execute, outcome, state, statement
 
 
@@ -201,3 +205,116 @@ def test_records_pass_for_their_class():
     assert type(copy.deepcopy(subject.slotted).parts) is list
     with pytest.raises(TypeError):
         vars(subject.item)["name"] = "b"
+
+
+class Holder(raftplug.Replicated):
+    types = raftplug.Types(Item, Slotted, Point, Pair, Color, Right, KeyError)
+    run = Tracked.run
+
+
+EDGES = {
+    "dict(a=1, b=2)": "del @[0], @.pop('a'), @.pop(0, 1), @.setdefault('a'), @.popitem(), @[1] = @.pop('a')",
+    "dict.fromkeys(range(70))": "del @[5]; @[5] = 1, del @[6], @[99] = 1; del @[99]; del @[0], @.popitem()",
+    "defaultdict()": "@[0], @.popitem(), @[frozenset([8, 1])] = 1, @ = {(frozenset([8, 1]),): 1}",
+    "Counter('ab')": "del @[0], del @['a']",
+    "OrderedDict(a=1, b=2)": "@.move_to_end('b', False), @.move_to_end('b'), @.popitem(), @.popitem(0), @.popitem()",
+    "{1, frozenset()}": "@.discard(2), @ |= [3], @.remove(set()), @ ^= {1, 2}, @.discard(2), @.pop()",
+    "[1, 2, 3]": "@[3] = 0, @[-3] = [], del @[-4], @[2:0] = [[]], del @[::2], @[::-1] = @, del @[0:], @.pop()",
+    "deque([1, 2, 3], 3)": "@.insert(0, 1), @.appendleft(0), @.append(4), @.rotate(), @.rotate(2), @.popleft()",
+    "deque([], 0)": "@.append(1), @.rotate(), @.pop()",
+    "Slotted()": "del @.count; @.count = [], @.parts += [1], @ = type(@)(), del s.absent",
+    "Item('a')": "@.other = [], del @.name, @ = Point([], Pair([], Right(3))), @.y.left.append(@.x)",
+}
+
+
+@pytest.mark.parametrize("initial", EDGES)
+def test_at_its_edges_a_tracked_value_equals_an_ordinary_one_in_result_rollback_and_snapshot(initial):
+    tracked, plain = Holder(), object.__new__(Untracked)
+    for code in [f"@ = {initial}", *re.split(", (?=@|del)", EDGES[initial])]:
+        code, before, pending = (
+            code.replace("@", "s.value"),
+            snapshot_of(tracked),
+            driven(tracked).stream_snapshot(1, 1),
+        )
+        outcome(tracked, f"{code}; 1 / 0")
+        assert snapshot_of(tracked) == before, code
+        assert outcome(tracked, code) == outcome(plain, code), code
+        assert state(restored(Holder, snapshot_of(tracked))) == state(plain) and b"".join(pending) == before, code
+
+
+def test_a_key_or_a_value_that_could_change_or_would_not_load_is_refused():
+    subject = Holder()
+    for code, text in [
+        ("s.value = KeyError()", "cannot be stored"),
+        ("s.value = {s}", "is mutable"),
+        ("s.value = frozenset([(Point(object()),)])", "cannot be stored"),
+        ("s.value = {enum.Enum('Other', 'A').A}", "declare it"),
+        ("key = ()\nfor _ in range(200): key = (key,)\ns.value = {key}", "nested too deep"),
+    ]:
+        with pytest.raises(errors.InvalidTransition, match=text):
+            subject.run(code)
+    subject.run("s.value = defaultdict(int)")
+    assert outcome(subject, "s.value.default_factory = list") is AttributeError
+
+
+def test_a_stored_key_has_the_order_that_it_has_after_a_snapshot():
+    (subject := Holder()).run("key = frozenset([8, 1]); s.a, s.b, s.c, s.d = {key}, {key: 1}, {}, [key]")
+    subject.run("s.c[frozenset([8, 1])] = 1")
+    assert [list(key) for each in vars(subject).values() for key in each] == [[1, 8]] * 4
+
+
+def test_values_that_bypassed_the_tracking_are_loaded_as_ordinary_ones():
+    (subject := Holder()).run("s.items, s.tags = [], {1}")
+    subject.run("list.extend(s.items, [{1}, deque([2]), {3: [4]}, Item('a')]); set.add(s.tags, 2)")
+    made = restored(Holder, snapshot_of(subject))
+    assert (made.items, made.tags) == (subject.items, {1, 2})
+    assert [*map(type, made.items[1:])] == [deque, dict, Item]
+
+
+def test_a_large_snapshot_comes_in_parts_and_only_a_whole_one_loads():
+    (subject := Holder()).run("s.value = ['x' * 9] * 5_000")
+    parts = list(driven(subject).stream_snapshot(1, 1))
+    assert len(parts) == 4
+    for pieces in (parts[:-1], [b"other"]):
+        with pytest.raises(errors.MalformedMessage):
+            driven(subject).load_snapshot(1, 1, iter(pieces))
+
+
+def test_a_snapshot_that_is_under_way_keeps_what_it_has_not_written_yet():
+    (subject := Holder()).run("s.value, s.next = 'x' * 20_000, {1: {}}")
+    before, parts = snapshot_of(subject), driven(subject).stream_snapshot(1, 1)
+    first = next(parts)
+    subject.run("s.next[1][2] = s.next[2] = s.next[3] = logged.call_later(1, s.run, None)")
+    assert first + b"".join(parts) == before
+
+
+def test_only_a_slow_full_collection_beside_a_large_state_freezes(monkeypatch):
+    watcher, machine, freeze = collector._Collector(), Holder(), Mock()
+    monkeypatch.setattr(collector, "gc", Mock(callbacks=[], freeze=freeze))
+    for is_large, generation, seconds in (True, 1, 1), (True, 2, 0.01), (False, 2, 1), (True, 2, 1):
+        assert not freeze.called
+        monkeypatch.setattr(collector, "time", Mock(thread_time=iter([5, 5 + seconds]).__next__))
+        watcher.note(machine, collector.LARGE * is_large, False)
+        (callback,) = collector.gc.callbacks
+        for phase in ("start", "stop"):
+            callback(phase, {"generation": generation})
+    watcher.note(machine, 0, True)
+    assert freeze.called and collector.gc.unfreeze.called
+
+
+@pytest.mark.parametrize(("has_seals", "expected"), [(False, 262731562), (True, 1181430654)])
+def test_the_checksums_of_changes_are_those_of_every_release(has_seals, expected):
+    """Members of two releases compare them.  The value without seals was taken from release 0.3.0."""
+    take, sums = driven(subject := Holder()).effects_for(has_seals), []
+    for code in (
+        "s.a, s.b, s.c = [[], (1,)], {'k': Item([]), (1,): {2}}, (deque([1], 2), defaultdict(list), Point([]))",
+        "s.a += [{}]; s.c = s.c; s.a[0].append(s.b); s.a.append([s.a[0], s])",
+        "item = s.b['k']; item.parts += [1]; item.name = s.a; item.price = item.price",
+        "del s.b['k'].price, s.b[1,]; s.b['k'].new = []; s.b[2] = 1; s.b[3] = s.b[4] = []",
+        "s.c = s.b",
+        "s.a.append([])",
+        "s.a[-1].append(1)",
+    ):
+        subject.run(code)
+        sums.append(take())
+    assert crc32(repr(sums).encode()) == expected

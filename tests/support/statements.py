@@ -11,7 +11,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import raftplug
-from raftplug import heaps
+from raftplug import heaps, logged
 from raftplug.adapters import driven
 from support import plain_classes
 from support.plain_classes import CLASSES, Item, Model, Slotted, graph, restored, snapshot_of
@@ -19,7 +19,7 @@ from support.plain_classes import CLASSES, Item, Model, Slotted, graph, restored
 NAMES = {
     **vars(plain_classes),
     **{each.__name__: each for each in (Counter, OrderedDict, UUID, date, datetime, timedelta, ZoneInfo)},
-    **{each.__name__.rpartition(".")[2]: each for each in (bisect, copy, dataclasses, heapq, heaps, json)},
+    **{each.__name__.rpartition(".")[2]: each for each in (bisect, copy, dataclasses, heapq, heaps, json, logged)},
     "UTC": UTC,
 }
 KEYS = ["0", "1", "2", "50", "99", "'a'", "'b'", "(1, 'a')", "Color.RED", "Point(1)", "Decimal('1.5')", "1 << 70"]
