@@ -107,7 +107,7 @@ def test_values_in_the_text_are_exact(monkeypatch):
 
 def test_functions_that_the_planner_calls_cost_the_same_with_a_cached_statement(db):
     db(f"create table u as {NUMBERS} select 'u' || n s from r limit 60", "create index i on u(s)", "analyze")
-    delete = "delete from u where s = md5(printf('%.80000c', 'x'))"
+    delete = "delete from u where s = repeat('x', 80000)"
     for steps in range(40_000, 0, -5000):
         db(delete, steps=10**6)
         assert db.errors(delete, steps=steps) == db.errors(delete, steps=steps, keys=[True])
