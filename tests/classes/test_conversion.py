@@ -2,7 +2,7 @@
 
 import enum
 import uuid
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field, make_dataclass
@@ -28,7 +28,7 @@ from raftplug.failures import FIELDS
 from raftplug.typed.exceptions import as_declared, attach_fields
 from raftplug.typed.sets import SortedSet, in_order, sorted_key
 from raftplug.typed.types import Undeclared
-from support.plain_classes import CLASSES, Color, Item, Model, Pair, Plain, Point, Slotted, graph
+from support.plain_classes import CLASSES, Color, Item, Model, Pair, Plain, Point, Right, Slotted, graph
 
 UNKNOWN = {"~object": ["Unknown", {}]}
 
@@ -49,6 +49,9 @@ def test_plain_forms_are_fixed():
         (time(1, fold=1), {"~time": ["01:00:00", 1, None, None]}),
         (time(1, tzinfo=timezone(timedelta(), "Z")), {"~time": ["01:00:00+00:00", 0, None, "Z"]}),
         (datetime(2030, 1, 1, tzinfo=ZoneInfo("UTC")), {"~datetime": ["2030-01-01T00:00:00+00:00", 0, "UTC", None]}),
+        ({1: 2, "a": 3},) * 2,
+        (deque([1], 2), {"~deque": [2, [1]]}),
+        (Right(3), {"~enum": ["Right", 3]}),
         (defaultdict(), {"~defaultdict": [None, []]}),
         (defaultdict(list), {"~defaultdict": ["list", []]}),
         (defaultdict(Slotted), {"~defaultdict": ["Slotted", []]}),
@@ -81,7 +84,7 @@ def test_a_failure_of_the_host_is_no_invalid_value(monkeypatch):
 def test_a_refusal_says_what_to_do_with_the_value():
     types, token = Types(KeyError, Plain), type("Token", (pydantic.SecretStr,), {})
     for value, advice in [
-        *((each, "declare it") for each in (Pair(1), type("Own", (), {})(), type("Text", (str,), {})(), token(""))),
+        *((each, "declare it,") for each in (Pair(1), type("Own", (), {})(), type("Text", (str,), {})(), token(""))),
         *((each, "StoredAs") for each in (KeyError(), Future(), Plain(1j))),
         (range(1), "built-in container"),
     ]:
@@ -280,3 +283,36 @@ def test_a_typed_client_passes_the_sequence_and_the_group_on():
     node = Mock(["propose", "read_async"], **{"propose.return_value": done})
     raftplug.TypedClient(Types(), node, group="a").propose(1, 5, sequence=2)
     node.propose.assert_called_once_with(1, timeout=5, group="a", sequence=2)
+
+
+def test_a_machine_gets_sorted_sets_and_no_text_in_place_of_a_list():
+    assert list(Types().decode({"~set": [8, 1]}, {})) == [1, 8]
+    with pytest.raises(errors.InvalidTransition, match="expected a list"):
+        Types().decode({"~tuple": "ab"})
+
+
+def test_the_first_value_may_be_of_a_class_that_only_an_annotation_names():
+    token = type("Token", (pydantic.SecretStr,), {})
+    owner = make_dataclass("Owner", [("token", token), ("point", Point)])
+    assert Types(owner).name_of(Point) == "Point" and Types(owner).stored_name(token) == "Token"
+    assert Types().encode(defaultdict(Point)) == {"~defaultdict": [None, []]}
+
+
+def test_a_class_that_waits_for_seals_is_refused_with_that_reason():
+    text = type("Text", (str,), {})
+    for value in (text(), Fraction(1)):
+        with pytest.raises(errors.InvalidTransition, match="or later"):
+            Types(text).legacy().encode(value)
+
+
+def test_without_seals_a_declared_attrs_class_takes_no_fields_by_name():
+    types = Types(kind := attrs.make_class("Own", ["a"], frozen=True)).legacy()
+    plain = {"~object": ["Own", {"a": 1}]}
+    assert types.decode(plain) == sent(types, kind(1)) == kind(1)
+    with pytest.raises(Undeclared):
+        types.decode(plain, types.known())
+
+
+def test_a_class_that_only_resembles_a_value_class_is_not_declared_by_an_annotation():
+    kinds = [attrs.make_class("Mutable", []), *(type("Own", (), {name: ()}) for name in ("model_fields", "_fields"))]
+    assert [*Types(make_dataclass("Owner", zip("abc", kinds, strict=True))).classes()] == ["Owner"]

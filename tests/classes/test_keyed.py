@@ -500,3 +500,35 @@ def test_a_truncated_snapshot_is_refused_and_changes_nothing(carts):
     with pytest.raises(errors.MalformedMessage):
         carts.machine.load_snapshot(1, 1, iter([data[:-1]]))
     assert list(carts.machine.keys()) == ["a"]
+
+
+def test_timers_run_on_time_beside_a_sweep_which_reaches_every_object(carts, monkeypatch):
+    monkeypatch.setattr("raftplug.classes.keyed.machine._SWEPT_AT_ONCE", 1)
+    carts.call("a", "checkout_in", 0.15)
+    carts.call("b", "annotate", "bad")
+    carts.restart(Cart2)
+    carts.upgrade()
+    for carts.at.time_us in (100_000, 150_000, 200_000):
+        assert carts.machine.due() == carts.at.time_us
+        carts.machine.tick(carts.at)
+    assert "migration_failed" in [each.code for each in carts.machine.state_problems()]
+
+
+def test_a_new_object_counts_whole_even_if_its_first_call_adds_nothing(carts):
+    carts.at.max_state_bytes = 1
+    assert carts.outcome("call", "a", "annotate", "")[0] == "QuotaExceeded" and not carts.apply({calls.DELETE: "a"})
+
+
+def test_code_that_lacks_the_class_of_one_cold_object_is_refused_at_the_start(carts):
+    for key, method in zip("abc", ["annotate", "add", "annotate"], strict=True):
+        carts.call(key, method, "tea")
+    with pytest.raises(errors.InvalidArgument, match=r"object 'b'.*no class"):
+        carts.restart(type("Cart", (raftplug.Replicated,), {"__init__": Cart.__init__}))
+
+
+def test_objects_share_one_edition_and_a_snapshot_alone_is_no_checkpoint(carts):
+    for key in "abc":
+        carts.call(key, "add", "tea")
+    assert carts.snapshot()[0].count(b"interface") == 1
+    carts.machine.close()
+    assert carts.make(Cart).last_checkpoint() is None

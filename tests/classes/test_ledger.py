@@ -286,3 +286,12 @@ def test_a_snapshot_without_receipts_removes_those_of_the_replica():
     once(post, "k", "send", 1)
     post.machine.load_snapshot(1, 1, iter(pieces))
     assert once(post, "k", "note") == 1
+
+
+def test_a_worker_waits_while_all_messages_are_leased_and_only_the_holder_defers():
+    post = Driven(Post)
+    (id,) = post.call("", "send", 1)
+    post.apply({calls.RECEIVE: 5})
+    assert type(post.machine.query({calls.READY: None})) is raftplug.Wait
+    assert [post.apply({calls.DEFER: [id, attempt, 9]}) for attempt in (2, 1)] == [False, True]
+    assert [post.apply({calls.ACKNOWLEDGE: each}) for each in ("unknown", id)] == [False, True]

@@ -6,6 +6,7 @@ from collections import defaultdict, namedtuple
 from contextlib import nullcontext
 from dataclasses import field, make_dataclass
 
+import attrs
 import pydantic
 import pytest
 
@@ -450,5 +451,60 @@ def test_a_new_attribute_shares_only_what_is_still_at_its_initial_place():
 def test_a_model_that_begins_to_allow_extra_fields_tracks_them():
     subject = deployed(with_row(row_class("forbid")), edition("", row_class("allow")))
     with pytest.raises(ZeroDivisionError):
-        subject.run("s.rows[0].other = 1; 1 / 0")
+        subject.run("s.rows[0].model_extra[0] = 1; 1 / 0")
     assert subject.rows[0].model_extra == {}
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_an_attribute_that_comes_with_the_base_class_starts_at_the_upgrade(has_seals):
+    machine = driven(subject := edition("s.view, s.count = [s.rows], 0")())
+    machine.effects_for(has_seals)
+    machine.set_snapshot(Snapshot(1, 1, {"rows": [1]}))
+    machine.apply_at(["run", "s.count += 1"], ApplyContext())
+    assert (upgrade(subject).count, subject.view[0] is subject.rows) == (0, has_seals)
+
+
+def test_a_new_private_attribute_without_a_deterministic_default_stays_absent():
+    class Row(pydantic.BaseModel):
+        id: int
+        _bare: int
+        _own: object = pydantic.PrivateAttr(default_factory=uuid.uuid4)
+
+    assert deployed(with_row(row_class("ignore")), edition("", Row)).rows[0].__pydantic_private__ == {}
+
+
+def test_migrate_leaves_a_new_attribute_alone_if_it_changes_only_an_old_one_in_it():
+    subject = sealed(
+        edition()(), edition("s.view = [s.rows]; s.view.append(s.view)", number=2, migration="s.rows += [1]")
+    )
+    subject.run("s.view.append(5)")
+    assert upgrade(subject).view[::2] == [[1], 5]
+
+
+def test_the_default_of_a_new_field_keeps_its_sharing_and_has_sorted_sets():
+    more = field(default_factory=lambda: (parts := [], parts, frozenset([8, 1])))
+    subject = deployed(with_row(row_class("eq")), edition("", make_dataclass("Row", ["id", ("more", object, more)])))
+    one, other, numbers = subject.rows[0].more
+    assert one is other and list(numbers) == [1, 8]
+
+
+def test_a_timer_that_the_constructor_gains_after_it_lost_another_one_is_set():
+    subject = edition("logged.call_later(1, s.a)", methods="ab")()
+    for initial in ("", "logged.call_later(2, s.b)"):
+        subject = deployed(subject, edition(initial, methods="ab"))
+    advance(subject, 9)
+    assert subject.rows == ["a", "b"]
+
+
+@pytest.mark.parametrize(("number", "rows"), [(1, []), (2, ["a"])])
+def test_a_state_of_release_0_3_0_gets_the_timers_of_the_constructor_only_by_an_upgrade(number, rows):
+    del driven(old := edition()()).state.interface["timers"]
+    advance(subject := deployed(old, edition("logged.call_later(1, s.a)", methods="a", number=number)), 9)
+    assert subject.rows == rows
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_without_seals_a_snapshot_names_no_fields_of_an_attrs_class(has_seals):
+    row = attrs.make_class("Row", {"named": attrs.field(default=0)}, frozen=True)
+    driven(subject := edition("", row)()).effects_for(has_seals)
+    assert (b"named" in snapshot_of(subject)) == has_seals

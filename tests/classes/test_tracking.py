@@ -9,9 +9,11 @@ import threading
 from collections import deque
 from datetime import tzinfo
 from decimal import Decimal
+from io import BytesIO
 from random import Random
 from unittest.mock import Mock
 from zlib import crc32
+from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given, settings
@@ -21,7 +23,7 @@ import raftplug
 from raftplug import errors, heaps
 from raftplug.adapters import driven
 from raftplug.classes import collector
-from support.plain_classes import Color, Item, Pair, Point, Right, Slotted, restored, snapshot_of
+from support.plain_classes import Color, Item, Model, Pair, Point, Right, Slotted, restored, snapshot_of
 from support.statements import NAMES, STATEMENTS, Tracked, Untracked, execute, outcome, state, statement
 
 
@@ -217,7 +219,7 @@ EDGES = {
     "dict.fromkeys(range(70))": "del @[5]; @[5] = 1, del @[6], @[99] = 1; del @[99]; del @[0], @.popitem()",
     "defaultdict()": "@[0], @.popitem(), @[frozenset([8, 1])] = 1, @ = {(frozenset([8, 1]),): 1}",
     "Counter('ab')": "del @[0], del @['a']",
-    "OrderedDict(a=1, b=2)": "@.move_to_end('b', False), @.move_to_end('b'), @.popitem(), @.popitem(0), @.popitem()",
+    "OrderedDict(a=1, b=2)": "@.move_to_end('b', False), @.move_to_end('b'), @.popitem(0), @.popitem(), @.popitem()",
     "{1, frozenset()}": "@.discard(2), @ |= [3], @.remove(set()), @ ^= {1, 2}, @.discard(2), @.pop()",
     "[1, 2, 3]": "@[3] = 0, @[-3] = [], del @[-4], @[2:0] = [[]], del @[::2], @[::-1] = @, del @[0:], @.pop()",
     "deque([1, 2, 3], 3)": "@.insert(0, 1), @.appendleft(0), @.append(4), @.rotate(), @.rotate(2), @.popleft()",
@@ -228,7 +230,7 @@ EDGES = {
 
 
 @pytest.mark.parametrize("initial", EDGES)
-def test_at_its_edges_a_tracked_value_equals_an_ordinary_one_in_result_rollback_and_snapshot(initial):
+def test_at_its_edges_a_tracked_value_equals_an_ordinary_one(initial):
     tracked, plain = Holder(), object.__new__(Untracked)
     for code in [f"@ = {initial}", *re.split(", (?=@|del)", EDGES[initial])]:
         code, before, pending = (
@@ -248,7 +250,7 @@ def test_a_key_or_a_value_that_could_change_or_would_not_load_is_refused():
         ("s.value = KeyError()", "cannot be stored"),
         ("s.value = {s}", "is mutable"),
         ("s.value = frozenset([(Point(object()),)])", "cannot be stored"),
-        ("s.value = {enum.Enum('Other', 'A').A}", "declare it"),
+        ("s.value = {enum.Enum('Other', 'A').A}", "declare it,"),
         ("key = ()\nfor _ in range(200): key = (key,)\ns.value = {key}", "nested too deep"),
     ]:
         with pytest.raises(errors.InvalidTransition, match=text):
@@ -318,3 +320,56 @@ def test_the_checksums_of_changes_are_those_of_every_release(has_seals, expected
         subject.run(code)
         sums.append(take())
     assert crc32(repr(sums).encode()) == expected
+
+
+def test_a_time_is_stored_only_with_a_zone_that_can_be_loaded_by_its_name(monkeypatch):
+    subject, code = Holder(), "s.value = datetime(2030, 1, 1, tzinfo=zone)"
+    utc = b"TZif" + bytes(32) + b"\0\0\0\1\0\0\0\4" + bytes(6) + b"UTC\0"
+    for zone in (None, ZoneInfo("Europe/Berlin")):
+        monkeypatch.setitem(NAMES, "zone", zone)
+        subject.run(code)
+        assert restored(Holder, snapshot_of(subject)).value.tzinfo is zone
+    for NAMES["zone"] in (ZoneInfo.from_file(BytesIO(utc)), type("TzInfo", (tzinfo,), {})()):
+        assert outcome(subject, code) is errors.InvalidTransition
+    NAMES["zone"] = ZoneInfo.from_file(BytesIO(utc), "Nowhere")
+    subject.run(code)
+    with pytest.raises(errors.InvalidTransition, match="ZoneInfo cannot be stored"):
+        snapshot_of(subject)
+
+
+def test_the_class_of_a_stored_model_makes_and_copies_ordinary_models(monkeypatch):
+    class Named(Model):
+        name: str
+
+    monkeypatch.setitem(NAMES, "Named", Named)
+    (subject := type("Own", (Holder,), {"types": raftplug.Types(Named)})()).run("s.value = Named(name='a')")
+    assert subject.value.model_copy() == type(subject.value)(name="a") == Named(name="a")
+
+
+def test_a_call_cannot_write_to_the_dict_of_a_record_that_it_has_not_changed():
+    (subject := Holder()).run("s.item = Item('a')")
+    assert outcome(subject, "s.value = 1; vars(s.item)['name'] = 'b'") is TypeError
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_without_seals_a_stored_tuple_is_a_copy_as_in_release_0_3_0(has_seals):
+    driven(subject := Holder()).effects_for(has_seals)
+    subject.run("s.a, s.b = (1, 2), (Color.RED,)")
+    subject.run("s.c, s.d = s.a, s.b")
+    assert (subject.c is subject.a, subject.d is subject.b) == (has_seals, has_seals)
+
+
+def test_no_value_is_stored_in_a_form_that_a_snapshot_would_change(monkeypatch):
+    loose, opaque = type("Loose", (Pair,), {}), type("Opaque", (), {})
+    monkeypatch.setitem(NAMES, "kinds", (loose, opaque))
+    types = raftplug.Types(loose, raftplug.StoredAs(opaque, lambda _: 0, lambda _: opaque()))
+    (subject := type("Own", (Holder,), {"types": types})()).run("s.value = kinds[0](1); s.value.more = 1")
+    assert not vars(subject.value)
+    with pytest.raises(errors.InvalidTransition, match="no __eq__"):
+        subject.run("s.value = {kinds[1]()}")
+
+
+def test_a_large_dict_remembers_a_bounded_number_of_deleted_keys():
+    (subject := Holder()).run("s.value = dict.fromkeys(range(70))")
+    subject.run("for key in range(100): s.value[key + 70] = s.value.pop(key)")
+    assert subject.value._order is None
