@@ -199,6 +199,7 @@ def without(ids, group, **fields):
         ({}, without("3", "a"), B),
         ({"b": REMOVED}, without("3", "a"), A),
         ({}, running() | running("3", ""), A),
+        ({}, running(holders={"a": members("12").encode()}) | running("3", ""), A),
         ({"a": REMOVED}, running(), B),
         ({"a": REMOVED}, without("3", "b"), B),
         ({"a": REMOVED}, without("23", "b"), A),

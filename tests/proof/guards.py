@@ -67,10 +67,22 @@ AREAS = {
     # The record of outcomes, and the agreement on them.
     "outcomes": Area(
         ["raftplug/storage/outcome*.py", "raftplug/replica/agreement/*.py"],
-        ["tests/storage/test_outcomes.py", "tests/replica/test_agreement*.py", "tests/replica/test_replay.py"],
+        [
+            "tests/storage/test_outcomes*.py",
+            *(f"tests/replica/test_{name}.py" for name in ("agreement*", "checkpoints", "replay", "skips")),
+        ],
     ),
-    "founding": Area(["raftplug/node/founding.py"], ["tests/node/test_founding*.py"]),
-    "results": Area(["raftplug_queue/celery/backend.py"], ["plugins/raftplug-queue/tests/test_celery_b*.py"]),
+    "founding": Area(
+        [f"raftplug/node/{name}.py" for name in ("deciding", "founding", "group_list")],
+        [
+            "tests/identity/test_rivals.py",
+            *(
+                f"tests/node/test_{name}.py"
+                for name in ("bootstrap", "deciding", "description", "founding_guards*", "group_list")
+            ),
+        ],
+    ),
+    "results": Area(["raftplug_queue/celery/backend.py"], ["plugins/raftplug-queue/tests/test_celery_results*.py"]),
 }
 
 

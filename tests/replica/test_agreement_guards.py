@@ -44,9 +44,14 @@ def test_an_older_snapshot_revives_neither_a_grant_nor_a_waived_seal():
     a.verifier.load(2, saved)
     assert a.seals.grant == (OTHER, 7, NEVER)
     a.seals.scan(4, 1)
-    assert a.seals.grant == (OTHER, 7, NEVER)
+    assert a.seals.grant == (OTHER, 7, NEVER) and not a.seals.pending
     a.verifier.update()
     assert [seal.sums.index for seal in a.seals.pending] == [a.seals.sealed] == [5]
+
+
+def test_a_seal_that_does_not_advance_is_passed_over():
+    a = Replica("grant t t").write("seal:3").write("seal:3* seal:2*", (1, 1)).apply()
+    assert (a.trail.verified, a.seals.sealed, a.verifier.needed) == (3, 3, None)
 
 
 def test_a_snapshot_may_know_of_seals_that_the_log_lacks():
@@ -155,7 +160,7 @@ def test_a_state_behind_the_log_reads_no_seals_and_one_ahead_goes_on_from_its_en
         ("revoke t", {"verifier.needed": OTHER}, []),
         ("revoke t | t seal:3", {}, [Status.VERIFYING]),
         ("revoke | t seal:2", {}, []),
-        ("grant t | waive", {}, [Status.UNSEALED, Status.WAITING]),
+        ("grant | waive", {}, [Status.UNSEALED, Status.WAITING]),
     ],
 )
 def test_the_status_says_what_the_state_waits_for(log, facts, statuses):
@@ -175,7 +180,8 @@ def test_the_state_before_the_first_seal_is_saved_for_other_code(options, is_sav
 
 
 def test_a_replica_that_was_outvoted_heals_once_seals_begin():
-    assert Replica("t | grant").given({Status.OUTVOTED: True}).apply().verifier.needed == OWN
+    a = Replica("t | grant").given({Status.OUTVOTED: True})
+    assert a.apply().verifier.needed == OWN and not a.verifier.is_proven
 
 
 def test_a_waiver_takes_effect_once_and_not_on_a_state_that_is_sealed_beyond_it():
@@ -267,6 +273,7 @@ def test_an_edit_is_logged_once_and_a_fault_each_time(caplog, is_edit, logged):
 @cases(
     ("log", "facts", "limit"),
     [
+        ("| t", {}, NEVER),
         ("| n grant t", {}, 2),
         ("grant | t", {}, NEVER),
         ("grant | t", {"verifier.needed": OTHER}, 0),

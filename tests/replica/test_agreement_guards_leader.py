@@ -18,7 +18,7 @@ WITNESS = {"raft.configuration": Configuration([*"abc"], witnesses=["c"])}
         ("| n", 0, {}, "grant"),
         ("n", 1, {}, "revoke"),
         ("n", 0, {"versions.is_held": True}, ""),
-        ("n", 0, {Status.OUT_OF_SPACE: True}, ""),
+        ("n", 0, {Status.HEALING: True}, ""),
         ("n", 0, {"raft.transferee": "b"}, ""),
         ("t", 0, {}, "grant compare"),
         ("u", 0, {}, "grant compare"),
@@ -164,6 +164,12 @@ def test_a_batch_goes_on_only_with_entries_that_it_can_execute(log, facts, done)
 def test_a_batch_takes_no_later_entries_and_begins_no_job_after_a_heartbeat(log, ms, done):
     a = Replica(f"revoke | {log}", strict_outcomes=1).hear()
     assert a.lead() == a.apply().lead() == a.write("t").at(ms).lead() == "execute" and a.apply().lead() == done
+
+
+def test_a_grant_needs_no_batch():
+    a = Replica("grant | t t").hear()
+    assert a.lead() == "execute" and not a.agreement.notes()
+    assert [a.apply().lead(), a.at(200).lead()] == ["", "seal:2"]
 
 
 @cases(("writes", "ms"), [(0, 200), (1, 400), (30, 2_000)])

@@ -100,6 +100,10 @@ def test_news_is_repeated_each_heartbeat_until_the_leader_answers(log, facts, te
     assert not a.hear("b").at(200).turn().sent
 
 
+def test_a_report_names_the_revocation_and_not_a_later_entry():
+    assert Replica("grant revoke n").hear(answers=0).told()["b"].revoked == 2
+
+
 def test_the_leader_is_told_when_a_member_trusts_grants_again():
     a = Replica().given({"verifier.wary_until": START + 900_000}).turn().hear("b").turn()
     assert a.agreement.deadline() == START + 900_000 and not a.at(900).turn().told()["b"].is_wary
@@ -172,8 +176,9 @@ def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
     assert not a.turn().verifier.needed
     a.healing.loaded(1)
     assert str(a.standing.refusal()).endswith("code other") and "field" in str(a.turn().agreement.problem)
+    assert a.turn().compaction.abandon_after.call_count == 1 and "other: this code cannot" in str(a.agreement.problem)
     a.healing.load(reader)
-    assert not a.given({"verifier.needed": None}).turn().agreement.problem
+    assert not a.given({"verifier.needed": None}).turn().agreement.problem and not a.standing.has(Status.DIVERGED)
 
 
 @cases(
@@ -195,7 +200,7 @@ def test_a_copy_must_be_ahead_of_what_is_proven_or_stored(options, facts, least)
 def test_a_copy_is_committed_and_as_new_as_was_first_asked_for(available, offered, is_copied):
     a = Replica("grant t t t").differ().hear("b", available=3).turn()
     a.at(50).hear("b", available=available, offer=snapshot(offered)).turn()
-    assert a.installer.copy.called == is_copied != bool(a.sent)
+    assert a.installer.copy.called == is_copied != bool(a.sent) and a.healing.due > a.raft.now
 
 
 def test_a_search_asks_twice_a_heartbeat_then_gives_up_until_a_member_can_help():
@@ -215,6 +220,15 @@ def copied(a, began, took=0):
     a.at(began + took).healing.loaded(2)
     a.sent.clear()
     return a
+
+
+def test_the_first_copy_has_no_pause_wherever_the_clock_begins():
+    copied(Replica("grant t"), -START // 1000)
+
+
+def test_a_sole_member_whose_problem_has_ended_goes_on():
+    a = Replica(members="a").given({"agreement.problem": "needs the code"})
+    assert not (a.turn().agreement.problem or a.stop.called)
 
 
 def test_the_pause_between_copies_doubles_up_to_a_bound_and_ends_with_the_need():
@@ -327,9 +341,22 @@ def test_an_open_vote_ends_at_its_deadline_with_the_lead_or_with_the_first_seal(
     a = Replica("t").given(LEADS | {"upgrades.is_known": False, "raft.quiesced": True})
     assert not (voted(a, "a", 1, b"x") or voted(a, "b", 1, b"y")) and a.turn().agreement.deadline() == START + 5_000_000
     assert a.given(facts).write(entries).apply().at(5_000).turn().agreement.deadline() == NEVER
-    assert "".join(a.divergences.known) == voted(a, "c", 1, b"x") == named
+    assert "".join(a.divergences.known) == voted(a, "c", 1, b"x") == named and a.context.on_event.called == bool(named)
 
 
 def test_no_vote_waits_for_a_witness():
     a = Replica("t").given(LEADS | {"raft.configuration": Configuration([*"abc"], witnesses=["c"])})
     assert not voted(a, "a", 1, b"x") and voted(a, "b", 1, b"y") == "b"
+
+
+def test_half_of_the_voters_do_not_outvote_the_leader_and_the_newest_digests_are_kept():
+    digests = Digests("a", 10)
+    for index in range(KEPT + 1):
+        digests.add("a", index, b"x")
+    digests.add("b", KEPT, b"y")
+    assert digests.judge("ba", 0)[2] == {"a"} and len(digests.latest()) == KEPT
+
+
+def test_digests_that_reach_a_follower_are_not_kept():
+    a = Replica("t")
+    assert not voted(a, "bc", 1, b"y") and not voted(a.given(LEADS), "a", 1, b"x")

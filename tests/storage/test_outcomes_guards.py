@@ -57,6 +57,12 @@ def test_an_unclosed_record_is_complete_only_if_the_host_tells_its_boots_apart(f
     assert Outcomes(file, 7).of("g").is_complete == bool(boot)
 
 
+def test_a_file_of_another_format_is_not_read(file):
+    begun(file).append(1, 1, 0, array("I"))
+    file.data = file.data.replace(b"outcomes 1", b"outcomes 2")
+    assert not Outcomes(file, 7).of("g").last
+
+
 def test_only_a_writer_changes_the_file_and_restarts_do_not_grow_it(file):
     begun(file)
     before = file.read()

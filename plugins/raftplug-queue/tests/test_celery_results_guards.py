@@ -215,6 +215,12 @@ def test_stored_results_are_returned_however_short_the_timeout(group, backend):
     assert [*dict(backend.get_many("ab", 0.001))] == ["a", "b"] and min(group.timeouts) == 1
 
 
+def test_a_first_read_that_outlasts_the_timeout_is_not_polled_for(group, backend):
+    backend.mark_as_done("t", 1)
+    group.read_async = group.wait_async  # It is answered after the next pause.
+    assert backend.wait_for("t", 0.001)["result"] == 1 and group.now == 1
+
+
 def test_with_max_iterations_nothing_is_waited_for(group, backend):
     for id in "ab":
         backend.mark_as_done(id, "x" * PAGE_BYTES)
