@@ -28,7 +28,7 @@ from raftplug._util.sources import MUTATORS, Namespace, Source, along, loaded, n
 from raftplug.adapters import HOOK, subject_of
 
 STABLE: Final = b"stable\0\0"
-"""The id of every machine that declares `stable_transitions`."""
+"""The id of every machine that declares `stable_transitions`, and has no `code_version`."""
 
 _PLUGINS: Final = ("grpc", "http", "kv", "primitives", "queue", "sqlite", "tcp")
 _OURS: Final = frozenset({"raftplug", *(f"raftplug_{each}" for each in _PLUGINS)})
@@ -72,7 +72,7 @@ def code_of(machine: object) -> Code:
             digest = _hash(digest, _identified(type(apply.__self__) if type(apply) is MethodType else apply)[0])
     with suppress(Exception):
         version = str.__str__(object.__getattribute__(subject, "code_version"))
-    if version and digest != STABLE:
+    if version:
         digest = _hash(digest, version)
     end = f" [{_cut(version, 40)}]" if version else ""
     end += f" ({'stable' if digest == STABLE else digest[:4].hex()}), {_PYTHON}"

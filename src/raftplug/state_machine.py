@@ -160,7 +160,7 @@ class StateMachine:
     versions of the distributions that those import, and Python's minor version.  Two optional attributes adjust it:
 
     - `stable_transitions = True`, in the class body, declares that logged transitions keep their meaning in all
-      versions of the machine and on all Pythons.  All its versions then count as the same code, whatever their
+      versions of the machine and on all Pythons.  All its versions then count as the same code, given an equal
       `code_version`.  A subclass that defines any method or attribute does not inherit the declaration.
     - `code_version`, a str on the class or the instance, becomes a part of the fingerprint.  Change it with anything
       else that affects results, such as a data file or an option.

@@ -10,15 +10,17 @@ import warnings
 from contextlib import ExitStack, closing
 
 import pytest
+import tzdata
 from raftplug_sqlite import connect, dumps, libraries, regexp
 from raftplug_sqlite.client import Database
+from raftplug_sqlite.django import times
 from raftplug_sqlite.machine import Machine
 from sql_oracle import execute
 from test_sql_machine_guards import Replica
 
 from raftplug.errors import LocalFailure
 from raftplug.testing import ThreeNodes
-from support.deployment import Deployment, Ledger
+from support.deployment import IDS, Deployment, Ledger
 from support.pages import DOCS
 
 
@@ -267,12 +269,12 @@ def test_a_node_that_starts_without_a_library_runs_its_other_groups(tmp_path, ve
         d.client().propose(execute("create table t as select slug('a b') a"), 20)
         d.sleep(1)
         end(d, "n3")
-        functions = versions.pop(1)
+        removed = versions.pop(1)
         d.start("n3").until(lambda: "group_failed" in d.codes("n3"))
         assert "install its package" in d.nodes["n3"].status("a")["problem_details"][0]["text"]
         d.nodes["n3"].propose(1, group="b").result(20)
         d.client().propose(execute("insert into t values(slug('c d'))"), 20)
-        versions[1] = functions
+        versions[1] = removed
         d.restart("n3")
         d.sleep(3)
         assert rows_at(d, "n3") == [["a-b"], ["c-d"]] and not d.codes("n3")
@@ -282,3 +284,74 @@ def rows_at(d, id, sql="select * from t"):
     query = {"op": "query", "sql": sql, "parameters": [], "steps": 10**6}
     answer = d.nodes[id]._machines["a"].query(query)
     return (answer if type(answer) is dict else answer.result(60))["rows"]
+
+
+HOUR = "django_datetime_extract('hour', '2020-01-01 00:00:00', {}, 'UTC')"
+
+
+@pytest.fixture
+def upgrade(monkeypatch):
+    """Starts a node with a tzdata in which Paris has the time of Tokyo."""
+    upgraded, apply, zone = set(), Machine._apply_all, times._zone
+
+    def apply_with_own_zones(machine, *arguments):
+        with monkeypatch.context() as patch:
+            if machine._node_id in upgraded:
+                patch.setattr(times, "_zone", lambda name: zone(name.replace("Europe/Paris", "Asia/Tokyo")))
+            return apply(machine, *arguments)
+
+    def upgrade(d, id):
+        upgraded.add(id)
+        monkeypatch.setattr(tzdata, "__version__", "2999.1")
+        d.start(id).sleep(3)
+
+    monkeypatch.setattr(Machine, "_apply_all", apply_with_own_zones)
+    return upgrade
+
+
+@pytest.mark.parametrize("end", [Deployment.stop, Deployment.kill])
+@pytest.mark.parametrize("column", ["stored", "virtual"])
+def test_replicas_stay_equal_through_an_upgrade_of_tzdata(tmp_path, upgrade, end, column):
+    with Deployment(tmp_path, {"a": "sqlite"}) as d:
+        d.start().sleep(3)
+        table, told = f"create table t(zone, hour as ({HOUR.format('zone')}) {column})", []
+        d.client().propose(execute(table, "create index i on t(hour)"), 20)
+        for id in (None, *IDS):
+            if id:
+                end(d, id)
+                upgrade(d, id)
+            d.client().propose(execute("insert into t values('Europe/Paris')"), 20)
+            d.sleep(10)
+            found = [rows_at(d, each, "select rowid from t indexed by i where hour = 1") for each in IDS]
+            assert found[0] == found[1] == found[2] and found[0][: len(told)] == told
+            told = found[0]
+        assert [1] in told and [4] not in told and not any(map(d.codes, IDS))
+
+
+@pytest.mark.parametrize(("zone", "is_same"), [("'Europe/Rome'", True), ("'Europe/Paris'", False)])
+def test_a_replay_with_another_tzdata_changes_no_row(tmp_path, upgrade, zone, is_same):
+    with Deployment(tmp_path, {"a": "sqlite"}) as d:
+        d.start().sleep(3)
+        d.client().propose(execute("create table t(a)", f"insert into t values({HOUR.format(zone)})"), 20)
+        d.sleep(3)
+        for step in (Deployment.kill, upgrade):
+            for id in IDS:
+                step(d, id)
+        d.sleep(10)
+        for id in IDS:
+            assert (rows_at(d, id) == [[1]] and not d.codes(id)) if is_same else "code_needed" in d.codes(id)
+
+
+def test_the_digest_of_an_index_depends_on_neither_batches_nor_queries(make):
+    change = execute("update t set a = a where md5(cast(a as text)) = md5('1')")
+    for db in (first := make(), second := make()):
+        assert not any(db.errors("create index i on t(md5(cast(a as text)))", "insert into t values(2)", "analyze"))
+    first.batch(change, change, change)
+    for _ in range(3):
+        second.reload()
+        second.apply(**change)
+    for db in (first, second):
+        db.apply(**change | {"ticket": (ticket := db.begin())})
+        db.query(f"select md5('{id(db)}')", ticket=ticket)
+        db.apply("commit", ticket=ticket)
+    assert first.machine.digest() == second.machine.digest()

@@ -123,7 +123,7 @@ class Engine:
         db.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG, MAX_ARGUMENTS)
         self.functions = Functions(db, self.host.name, revision, self._spend)
         if revision > 2:
-            self.functions.extend(installed, self._charge)
+            self.functions.extend(installed, self._charge, self._note)
         if writes:
             db.preupdate_hook(self._changed)
         db.authorizer = self._authorize
@@ -138,6 +138,13 @@ class Engine:
         """Spend steps, and stop the statement at once if none are left."""
         if self._progress(steps):
             raise apsw.InterruptError
+
+    def _note(self, key: Any) -> None:
+        """Add a function's result to the digest: an index may store it, and `_changed` sees only rows."""
+        if self._mode is _ROWS:  # The planner calls functions too, so a cached statement has other calls.
+            raise NotReadOnly
+        if self._mode is not _READ and self._mode is not _OWN:
+            self.digest = crc32(self._pack(key), self.digest)
 
     def _changed(self, change: Any) -> None:
         rowid = change.rowid_new

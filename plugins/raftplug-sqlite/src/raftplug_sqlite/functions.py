@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from hashlib import shake_128
+from importlib import import_module
 from itertools import chain, product
 from struct import unpack
 from typing import Any, Final
@@ -14,6 +16,7 @@ import apsw
 
 from raftplug_sqlite import dates, libraries, regexp
 from raftplug_sqlite.django.functions import FUNCTIONS
+from raftplug_sqlite.django.times import zone_files
 from raftplug_sqlite.results import unsupported
 
 MAX_ROWID: Final = 2**63 - 1
@@ -29,8 +32,15 @@ _LOCAL: Final = {
     "rtreecheck": (-1,),
 }
 _CHANGES: Final = re.compile(r"""\bchanges["\]`]?\s*(?:\(\s*[)*/-]|/\*|--)""", re.IGNORECASE)
+_MAY_INDEX: Final = re.compile(r"\b(?:index|as)\b", re.IGNORECASE)
 _MOST_PRIMED: Final = 1009
 _MOST_DRAWN: Final = 512
+
+
+def environment() -> str:
+    """What functions in Python depend on besides their arguments.  Python's version implies that of Unicode."""
+    zone_files()
+    return "tzdata {}, Python {}.{}".format(import_module("tzdata").__version__, *sys.version_info)
 
 
 class _Sink:
@@ -71,6 +81,7 @@ class Functions:
         self.needs_priming = False
         self._primed: int | None = None
         self._regexp: regexp.Matcher | None = None
+        self._is_indexed: dict[str, bool] = {}  # For each function in Python, whether an index may call it.
         define: Any = db.create_scalar_function
         define("random", chain.from_iterable(iter(self._more_numbers, None)).__next__, 0)
         define("randomblob", self._random, 1)
@@ -81,14 +92,23 @@ class Functions:
         if revision == 1:
             self._replace(product(dates.FIRST_MODIFIER, range(MAX_ARGUMENTS + 1)))
 
-    def extend(self, installed: Iterable[libraries.Function], charge: libraries.Charge) -> None:
-        """Define the functions that SQLite lacks: REGEXP, Django's, and those of plugins."""
+    def extend(
+        self, installed: Iterable[libraries.Function], charge: libraries.Charge, note: Callable[[Any], None]
+    ) -> None:
+        """Define REGEXP, Django's functions and those of plugins.  `note` gets the results that an index may store."""
+
+        def watched(name: str, result: Any) -> Any:
+            if self._is_indexed[name]:
+                note(result)
+            return result
+
         self._db.create_scalar_function("rand", lambda *_: (int.from_bytes(self._random(8)) >> 11) / 2**53, 0)
         for version in (4, 7):
             self._db.create_scalar_function(f"uuidv{version}", partial(self._uuid, version), 0)
         self._regexp = regexp.Matcher(charge)
         for each in (libraries.Function("regexp", 2, self._regexp.matches), *FUNCTIONS, *installed):
-            libraries.define(self._db, each, charge)
+            self._is_indexed[each.name.lower()] = False
+            libraries.define(self._db, each, charge, partial(watched, each.name.lower()))
 
     @cached_property
     def builtins(self) -> apsw.Connection:
@@ -101,6 +121,9 @@ class Functions:
         """Take note of a part of the schema."""
         self.begin_statement(dates.calls_in(definition), (), ())
         self.needs_priming |= self._revision > 1 and bool(_CHANGES.search(definition))
+        if _MAY_INDEX.search(definition):
+            for name in self._is_indexed.keys() & re.split(r"(?a)\W", definition.lower()):
+                self._is_indexed[name] = True
 
     def begin_statement(self, calls: dates.Calls, parameters: Any, more: Iterable[Any]) -> None:
         """Replace the date functions that could see a time zone, with any of these parameters."""

@@ -78,7 +78,8 @@ def reindexing(rows: Callable[[str], list[Any]], functions: Sequence[Function]) 
     return [[f"REINDEX main.{quoted(name)}", []] for name, sql in indexes if names & {*re.split(rb"\W", sql.lower())}]
 
 
-def define(db: apsw.Connection, function: Function, charge: Charge) -> None:
+def define(db: apsw.Connection, function: Function, charge: Charge, watched: Callable[[Any], Any]) -> None:
+    """Give a connection a function.  The results of a scalar one pass through `watched`."""
     guarded = partial(_guarded, function.name, charge)
 
     def start() -> Any:
@@ -89,15 +90,13 @@ def define(db: apsw.Connection, function: Function, charge: Charge) -> None:
     def step(state: Any, *row: Any) -> None:
         state.step(*row)
 
+    def scalar(*arguments: Any) -> Any:
+        return watched(guarded(_with_whole_stack, function.call, *arguments))
+
     if function.aggregate:
         db.create_aggregate_function(function.name, start, function.arguments)
     else:
-        db.create_scalar_function(
-            function.name,
-            partial(guarded, partial(_with_whole_stack, function.call)),
-            function.arguments,
-            deterministic=True,
-        )
+        db.create_scalar_function(function.name, scalar, function.arguments, deterministic=True)
 
 
 def _with_whole_stack(call: Callable[..., Any], *arguments: Any) -> Any:

@@ -24,6 +24,7 @@ from raftplug.problems import Problem
 from raftplug_sqlite import kept_views, libraries, operations, wal
 from raftplug_sqlite.engine import MAX_STEPS, REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
+from raftplug_sqlite.functions import environment
 from raftplug_sqlite.loaded import fault_of, written
 from raftplug_sqlite.readers import Readers
 from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, ended, failure
@@ -56,6 +57,7 @@ class Machine:
 
     def __init__(self, directory: Path, node_id: Any, options: dict[str, Any]) -> None:
         self.check_options(options)
+        self.code_version = environment()
         self._accepted = {_sqlite_of(self.version), *str(options.get("accept_sqlite", "")).split(",")}
         self._directory, self._node_id = directory, node_id
         for file in directory.glob("state-*"):

@@ -144,6 +144,7 @@ class _Backtracking:
 
     def succeeds(self) -> bool:
         pattern, text = self._pattern, self._text
+        first: Any
         op, first = next((each for each in pattern.program.code if each[0] is not _MARK), (_MARK, None))
         first = pattern.conditions[first] if op is _CONDITION else first
         starts: Iterator[int] = iter(range(len(text) + 1))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from functools import cache
 from importlib.resources import files
+from io import BytesIO
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
@@ -26,17 +27,15 @@ _OPERATORS: Final = {"+": operator.add, "-": operator.sub, "*": operator.mul, "/
 
 
 @cache
-def _zone_names() -> frozenset[str]:
-    return frozenset(files("tzdata").joinpath("zones").read_text().split())
+def zone_files() -> dict[str, bytes]:
+    """Those of the package tzdata.  They are read at once, since it may be upgraded while the node runs."""
+    root = files("tzdata")
+    return {name: (root / f"zoneinfo/{name}").read_bytes() for name in (root / "zones").read_text().split()}
 
 
 @cache
 def _zone(name: str) -> ZoneInfo:
-    """Load a zone from the package tzdata, since the hosts' own files differ."""
-    if name not in _zone_names():
-        raise ValueError("unknown time zone")
-    with files("tzdata").joinpath(f"zoneinfo/{name}").open("rb") as file:
-        return ZoneInfo.from_file(file)
+    return ZoneInfo.from_file(BytesIO(zone_files()[name]))
 
 
 def _parsed(pattern: re.Pattern[str], text: Any) -> Any:
