@@ -355,3 +355,16 @@ def test_the_digest_of_an_index_depends_on_neither_batches_nor_queries(make):
         db.query(f"select md5('{id(db)}')", ticket=ticket)
         db.apply("commit", ticket=ticket)
     assert first.machine.digest() == second.machine.digest()
+
+
+def test_a_transaction_that_another_tzdata_replays_differently_cannot_commit(make, monkeypatch):
+    old, new, tokyo = make(), make(), times._zone("Asia/Tokyo")
+    for db in (old, new):
+        db(f"insert into t values(10 + {HOUR.format(repr('Europe/Paris'))})", ticket=(ticket := db.begin()))
+        monkeypatch.setattr(times, "_zone", lambda _: tokyo)
+    assert old.machine.digest() != new.machine.digest()
+    new.machine.load_snapshot(1, 1, list(old.machine.stream_snapshot(1, 1)))
+    new("insert into t values(2)", ticket=ticket)
+    new.reload()
+    assert new.apply("commit", ticket=ticket)["error"] == "Ended" and new.values() == [1]
+    assert new.apply("commit", ticket=new.begin()) == {}

@@ -32,6 +32,7 @@ from raftplug_sqlite.turns import FIRST_LOCAL, LEASE_US, MAX_TICKETS, Ticket, Tu
 from raftplug_sqlite.writer import Call, Writer
 
 _BLOCKS_S = 2.0
+_NOT_REPRODUCED = "the transaction was rolled back: it writes other rows with this node's Python or tzdata"
 
 
 def _seed(at: ApplyContext, position: int | None) -> bytes:
@@ -72,6 +73,7 @@ class Machine:
         self._turns = Turns()
         self._staged: Spool | None = None
         self._lost: Spool | None = None  # The journal of a transaction that a failed query has rolled back here.
+        self._pending: int | None = 0  # The open transaction's digest; None if a replay has written other rows.
         self._is_halted = False  # The disk was full: only the committed pages are whole.
         self._engine = self._writer.engine  # At the last commit.
         self._reached = 0  # The running batch has applied the entries before this index.
@@ -170,6 +172,7 @@ class Machine:
         self._readers = Readers(self._directory, self._node_id)
         self._readers.pool.follow(self._writer.path)
         self._turns, self._staged, self._lost, self._is_halted, self._revision = Turns(), None, None, False, 1
+        self._pending = 0
         return True
 
     def _call(self, fields: Result, at: ApplyContext, position: int | None) -> Call:
@@ -211,7 +214,7 @@ class Machine:
         turns.tickets[id].patience = 0
         result: Any
         if op == "commit":
-            result = self._writer.end(True)
+            result = failure("Ended", _NOT_REPRODUCED) if self._pending is None else self._writer.end(True)
         elif op == "replace":
             result = self._replace()
         elif op == "install":
@@ -229,6 +232,7 @@ class Machine:
         else:
             result = self._writer.inside(self._call(fields, at, position))
             if self._writer.journal is not None:
+                self._pending = None if self._pending is None else self._writer.engine.digest
                 return result
         self._end(id, at)
         return result
@@ -262,7 +266,7 @@ class Machine:
         if ticket in self._turns.tickets:
             if ticket == self._turns.holder:
                 self._writer.end(False)
-                self._staged = self._lost = None
+                self._staged, self._lost, self._pending = None, None, 0
             self._turns.remove(ticket, at.time_us)
             at.touch(str(ticket), str(self._turns.holder))
 
@@ -406,11 +410,13 @@ class Machine:
         return {"state": self._writer.size, "history": 0}
 
     def digest(self) -> bytes:
-        return digest_of(self._writer.digest, sum(self._turns.tickets) << 32)
+        pending = 0 if self._revision < 3 else -1 if self._pending is None else self._pending
+        return digest_of(self._writer.digest, sum(self._turns.tickets) << 32, pending << 96)
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         tickets = [[id, *astuple(ticket)] for id, ticket in self._turns.tickets.items()]
-        records: Iterable[Any] = [[self._writer.digest, self._turns.since, tickets, *self._libraries.items()]]
+        newer = [self._libraries, self._pending] if self._revision > 2 else []
+        records: Iterable[Any] = [[self._writer.digest, self._turns.since, tickets, *newer]]
         for spool in (self._lost or self._writer.journal, self._staged):
             records = chain(records, spool.pieces() if spool else (), [None])
         copy, layout = Copy(self._writer.path), self._revision
@@ -435,8 +441,9 @@ class Machine:
 
     def _load(self, pieces: Iterable[bytes]) -> None:
         self._revision, records = read_stream(pieces, "sqlite", newest=REVISION)
-        digest, since, tickets, *versions = next(records)
-        functions = libraries.load(dict(versions))
+        digest, since, tickets, *newer = next(records)
+        versions, pending = newer or ({}, 0)
+        functions = libraries.load(versions)
         journal, staged = Spool(self._directory), Spool(self._directory)
         for spool in (journal, staged):
             for piece in takewhile(bool, records):
@@ -446,12 +453,14 @@ class Machine:
         self._readers.views.note_gap()
         self._turns, self._staged, self._lost = Turns(), staged, None
         with self._readers.views.paused():
-            self._use(dict(versions), functions)
+            self._use(versions, functions)
             self._switch(path, digest)
         for id, *ticket in tickets:
             self._turns.add(id, Ticket(*ticket), since)
         self._after_change()
         self._writer.replay(journal)
+        replayed = 0 if self._writer.journal is None else self._writer.engine.digest
+        self._pending = replayed if replayed == pending or not newer else None
 
     def close(self) -> None:
         self._readers.stop()
