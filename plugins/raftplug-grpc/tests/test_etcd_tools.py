@@ -173,6 +173,13 @@ def test_etcdctl_saves_a_backup_that_restores_and_defragments(cluster, etcd, tmp
 
 
 @pytest.mark.slow
+def test_a_saved_snapshot_counts_as_a_backup():
+    with nodes(settings="max_backup_age_ms = 3600000") as cluster:
+        assert list(Stubs(cluster.address).Snapshot(rpc.SnapshotRequest(), timeout=60))
+        assert cluster.client.status(60)["backup_ms"]
+
+
+@pytest.mark.slow
 def test_options_and_settings_raise_the_limits_and_a_refusal_is_told():
     options, settings = "?txn_ops=1000&watches=1&progress_interval=100ms", "max_transition_bytes = 8000000"
     with nodes(options=options, settings=settings) as cluster:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from aetcd.rpc import rpc_pb2
@@ -12,11 +13,13 @@ from raftplug_kv.etcd import VERSION, Backend, Json
 
 from raftplug import Client, Node
 from raftplug.client.backup import Archive
+from raftplug.errors import RaftplugError
 from raftplug_grpc.messages import TYPES
 from raftplug_grpc.rpc import Call
 
 _BLOB_BYTES: Final = 256 << 10
 _SIZE: Final = 512, 32  # etcd's clients take a file of another size, modulo 512, for one without its checksum.
+_RECORD_S: Final = 2.0
 _SNAPSHOT_S: Final = 600.0
 
 
@@ -55,6 +58,8 @@ class Maintenance:
                 left -= len(blob)
                 call.put(rpc_pb2.SnapshotResponse(remaining_bytes=left, blob=blob).SerializeToString() + more)
                 await call.drained()
+        with suppress(RaftplugError):  # The backup is good; at worst the nodes report `backup_old`.
+            await self._with_client(lambda client: client.record_backup(_RECORD_S))
 
 
 def _save(client: Client, file: Any) -> None:
