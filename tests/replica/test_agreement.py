@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftplug import Replicated, Types, codec, replicated
 from raftplug.classes.calls import CALL
 from raftplug.client.status import needs_code
-from raftplug.constants import SEAL, STALE
+from raftplug.constants import SEAL, STALE, TRANSITION
 from raftplug.core import Future
 from raftplug.errors import Diverged, MachineFailed, MalformedMessage, TransitionFailed, Unavailable
 from raftplug.fingerprint import Code
@@ -205,6 +205,17 @@ def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, re
     fleet.start(doubling, last)
     fleet.cut.clear()
     assert fleet.values() == [told] * 3 == [20] * 3
+
+
+def test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session(core):
+    fleet = Fleet(core)
+    edited = fleet.followers[0]
+    fleet.deploy(doubling, edited)
+    fleet.run(3_000)
+    fleet.nodes[fleet.first].call(fleet.driver(fleet.first), fleet.raft(fleet.first).transfer, edited)
+    fleet.until(lambda: fleet.leader() == edited)
+    fleet.raft(edited).propose(TRANSITION, codec.encode(10))  # As if the earlier leader had left it.
+    assert fleet.add(0, edited) == 10
 
 
 def test_two_codes_do_not_yield_to_each_other_over_a_member_that_has_run_both(core):

@@ -64,6 +64,11 @@ class Leadership:
         if self._raft.role != LEADER or not self.may_acknowledge():
             raise NotLeader
 
+    def require_proposals(self) -> None:
+        """Raises NotLeader unless it takes proposals: to answer one, a leader must execute all entries before it."""
+        if not self.takes_proposals():
+            raise NotLeader
+
     @cython.ccall
     def may_acknowledge(self) -> cython.bint:
         """Whether this replica's state is right, as far as it knows, and the cluster has an id."""

@@ -216,12 +216,12 @@ class Requests:
             self._ask(caller, operation.query, check_consistency(operation.consistency))
         elif type(operation) is OpenSession:
             name = operation.name
-            leadership.require()
+            leadership.require_proposals()
             payload = encode_open(leadership.logged_us(), name or "", self._bounds)
             self._proposals.append(SESSION_OPEN, payload, caller)
         elif type(operation) is CloseSession:
             session = operation.session
-            leadership.require()
+            leadership.require_proposals()
             if session > 0 and self._upgrades.reach(CLOSES_SESSIONS):
                 self._proposals.append(SESSION_CLOSE, session.to_bytes(8, "little"), caller)
             else:

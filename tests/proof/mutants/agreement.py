@@ -6,6 +6,7 @@ VERIFIER, SEALER = "replica/agreement/verifier.py", "replica/agreement/sealer.py
 REPORTS = "replica/agreement/reports.py"
 TESTS = (
     "tests/replica/test_agreement.py::test_the_last_leader_with_a_code_yields_also_while_a_member_is_away",
+    "tests/replica/test_agreement.py::test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session",
     "tests/replica/test_agreement.py::test_the_jobs_of_a_backlog_share_a_seal",
 )
 
@@ -90,6 +91,13 @@ MUTANTS += tuple(
     Mutant(*fields, tests=TESTS)
     for fields in (
         ("yield: an absent voter does not count", SEALER, "Sealer._other_majority", "away.count(code)", "0"),
+        (
+            "yield: a session is opened meanwhile",
+            "replica/leadership.py",
+            "Leadership.require_proposals",
+            "not self.takes_proposals()",
+            "self._raft.role != LEADER",
+        ),
         ("yield: codes are not passed on", REPORTS, "Reports._send", "self._plain_codes()", "[]"),
         ("batch: a seal for each job", SEALER, "Sealer._extends_batch", "change <= last", "False"),
     )
