@@ -31,6 +31,7 @@ from raftplug.errors import (
     TransitionFailed,
     Unavailable,
 )
+from raftplug.identity.lineage import restored_mark
 from raftplug.plugins import default
 from raftplug.problems import Problem, columns
 from raftplug.settings import Settings
@@ -188,6 +189,16 @@ def test_a_cluster_that_has_not_been_heard_of_for_long_is_no_conflict() -> None:
     world.node("old", OTHER, at=1_000_000)
     world.nodes.append(world.node("n1", at=1_040_000))
     assert world.until(world.propose(1)) == 1
+
+
+@pytest.mark.parametrize("is_clone", [False, True])
+def test_a_new_client_takes_a_restored_cluster_unless_its_parent_went_on(is_clone) -> None:
+    world = World()
+    world.node("old", OTHER, founded=OTHER.hex(), at=3_000 if is_clone else 1_000, leader={GROUP: "old"})
+    world.nodes.append(world.node("n1", founded=UUID.hex(), at=4_000, replaces=restored_mark(OTHER, 2_000).hex()))
+    future = world.propose(1)
+    world.run(100)
+    assert "two clusters" in str(future.exception(0)) if is_clone else future.result(0) == 1
 
 
 def test_a_client_stays_with_the_cluster_that_it_found() -> None:

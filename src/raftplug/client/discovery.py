@@ -1,14 +1,16 @@
 """Finds the cluster that serves a group, in the records of the transport's directory.
 
 A record may be old, and without a cluster key any process that reaches the transport can write one.  So a client stays
-with the cluster that it found first, and refuses to choose between two.
+with the cluster that it found first, and chooses between two only if one was restored in place of the other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import permutations
 from typing import Any, Final
 
+from raftplug.identity.lineage import Ground, prevails
 from raftplug.ids import NO_CLUSTER, Id, listed
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.description import other_name
@@ -149,6 +151,9 @@ class Discovery:
             alive = [key for key in alive if key[0] == self.names]
         # A node that knows no cluster id belongs to a founded cluster of its names, or holds no acknowledged data.
         alive = [key for key in alive if key[1]] or alive
+        sides = {key: [*clusters[key].values()] for key in alive if key[1]}
+        parents = {old for old, new in permutations(sides, 2) if prevails(sides[new], sides[old]) is Ground.DESCENT}
+        alive = [key for key in alive if key not in parents]
         if len(alive) > 1 and not alive[0][1]:
             some, others = (listed(map(str, clusters[key])) for key in alive[:2])
             self.conflict = (
