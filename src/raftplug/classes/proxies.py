@@ -225,7 +225,7 @@ class Proxy(_NoAttributes):
 
     def __init__(self, calls: Calls, form: Callable[..., Any]) -> None:
         self._calls, self._form = calls, form
-        self.__class__ = _with_operators(type(self), calls.machine)
+        self.__class__ = _with_operators(cast("Any", type(self)), calls.machine)
 
     def __getattr__(self, name: str) -> Any:
         method = self._method(name)
