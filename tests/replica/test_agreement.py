@@ -300,10 +300,16 @@ def test_a_stable_machine_never_needs_its_earlier_code(core):
     class Stable(Digested):
         stable_transitions = True
 
-    fleet = Fleet(core, Stable)
+    class Edited(Digested):
+        stable_transitions = True
+
+        def apply_transition(self, amount):
+            return super().apply_transition(int(amount))
+
+    fleet = Fleet(core, lambda: Stable(""))
     fleet.add(5)
     fleet.lose_power()
-    fleet.start(lambda: Stable("new"), *IDS)
+    fleet.start(lambda: Edited(""), *IDS)
     assert fleet.values() == [5, 5, 5]
     fleet.run(1_000)
     assert fleet.acts() == [Act.GRANT]

@@ -155,5 +155,5 @@ def class_of(kind: Kind, features: tuple[str, ...], edition: str, is_harmless: b
     else:
         bases.append(_Plain if kind is Kind.NO_SNAPSHOTS else _Snapshots)
     if kind is Kind.STABLE:
-        members["stable_transitions"] = True
+        members |= {"stable_transitions": True, "code_version": ""}
     return type(bases[-1])("Book", tuple(bases), members)
