@@ -27,7 +27,8 @@ _KEEP_BOTH: Final = (
 CODES: Final = {
     "node_down": _Code(
         "The node does not answer, and no other node hears it.",
-        "Restart it on its data directory. If that is lost, use `raftplug members replace`.",
+        "Restart it on its data directory, or start it if it has never run. If its data is lost, use "
+        "`raftplug members replace`.",
     ),
     "node_silent": _Code(
         "The node does not answer, and no other node can tell whether it runs.",
@@ -214,7 +215,8 @@ CODES: Final = {
 
 _ON_EMPTY: Final = "start it on an empty one: it joins by itself while a quorum runs"
 _REMEDIES: Final = {
-    ("node_down", "auto_join"): f"Restart it on its data directory. If that is lost, {_ON_EMPTY}.",
+    ("node_down", "auto_join"): "Restart it on its data directory, or start it if it has never run. "
+    f"If its data is lost, {_ON_EMPTY}.",
     ("voter_dead", "auto_join"): f"Restart that node, or reconnect it. If its data directory is lost, {_ON_EMPTY}.",
     ("entries_lost", "auto_join"): f"If the others have a quorum, stop that member, move its data directory away, "
     f"and {_ON_EMPTY}.",

@@ -2,7 +2,7 @@
 
 `options` holds the common options, and opens clients; `output` prints.  `demo` is a package, and a program of its own.
 `config` reads options from the file and the environment, `config_paths` anchors their paths, `config_check` is the
-command `config`, `repeated` refuses repeated options, `systemd` is sd_notify.
+command `config`, `repeated` refuses repeated options, `hints` adds advice to errors, `systemd` is sd_notify.
 The names in `__all__` are for the commands of plugins, and are imported lazily.
 
 This module turns every error into one line on stderr and an exit code: 2 for a wrong request, 1 for a failure, 130

@@ -26,6 +26,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 _MAX_NODES: Final = 9
 _START_S: Final = 60.0
 _POLL_S: Final = 0.1
+_CHECK_S: Final = 5.0
 
 
 @click.command("dev")
@@ -88,7 +89,8 @@ def command(
     Example:
       raftplug dev ./cluster
     """
-    ids, groups = _node_ids(directory, nodes), _groups()
+    ids = _node_ids(directory, nodes)
+    groups, skipped = _groups()
     _require_free([port], "--port")
     pages = _pages(ids, http_port, port)
     processes = LocalNodes("dev", directory)
@@ -101,11 +103,17 @@ def command(
                 signal.signal(number, cluster.interrupt)
         stack.enter_context(server)
         stack.callback(processes.close)
-        summary = cluster.start()
+        try:
+            summary = cluster.start()
+        except RaftplugError:
+            _warn(skipped)
+            raise
+        warnings = [*skipped, *cluster.new_problems()]
         if as_json:
+            _warn(warnings)
             output.emit_json(summary)
         else:
-            _print(summary, is_kept=directory is not None)
+            _print(summary, warnings, is_kept=directory is not None)
         sys.stdout.flush()
         cluster.supervise(restart_after)
 
@@ -135,6 +143,7 @@ class _Cluster:
         self._pages = pages
         self._services = services
         self._is_interrupted = False
+        self._reported: set[tuple[str, str]] = set()
 
     def interrupt(self, *_: object) -> None:
         """The signal handler.  It only sets a flag, so that a second signal cannot abort the cleanup."""
@@ -155,11 +164,35 @@ class _Cluster:
             "services": list(self._services),
         }
 
+    def new_problems(self) -> list[str]:
+        """The problems of groups that have appeared since the last call, each once for all nodes."""
+        try:
+            with Client(self._server.url, next(iter(self._groups))) as client:
+                groups = client.status(timeout=1.0)["groups"]
+        except RaftplugError:
+            return []
+        if not groups or self._exited():  # An exit has its own message.
+            return []
+        found = {}
+        for group in groups:
+            if group["state"] == "not started":
+                found[group["name"], ""] = "not started, because its state machine is not loaded; its data is kept"
+            for each in group["problems"]:
+                found[group["name"], each["code"]] = f"{each['text']} [{each['code']}] {each['remedy']}"
+        known, self._reported = self._reported, set(found)
+        return [f"group {key[0]}: {output.with_options(text)}" for key, text in found.items() if key not in known]
+
     def supervise(self, delay_s: float) -> None:
-        """Restart each node `delay_s` seconds after it has exited, until a signal arrives."""
+        """Restart each node `delay_s` seconds after it has exited, and print new problems, until a signal arrives."""
         due: dict[str, float] = {}
+        check_at = time.monotonic() + _CHECK_S
         while True:
             self._pause()
+            if due:
+                check_at = time.monotonic() + _CHECK_S
+            elif time.monotonic() >= check_at:
+                _warn(self.new_problems())
+                check_at = time.monotonic() + _CHECK_S
             for node, reason in self._exited().items():
                 if node not in due:
                     due[node] = time.monotonic() + delay_s
@@ -221,25 +254,30 @@ def _node_ids(directory: Path | None, count: int | None) -> list[str]:
     return names[: stored or count or 3]
 
 
-def _groups() -> dict[str, str]:
-    """The state machine of each group.  `default` comes first, so that the page shows it."""
+def _groups() -> tuple[dict[str, str], list[str]]:
+    """The state machine of each group, and what did not load.  `default` comes first, so that the page shows it."""
     from raftplug.testing.kits.factory import Factory
 
     plugins, groups = default(), dict[str, str]()
     machines = {name for plugin in plugins.listing() for name in plugin["machines"]}
-    for problem in plugins.problems():
-        click.echo(f"warning: {output.clean(problem)}", err=True)
+    skipped = list(plugins.problems())
     for name in sorted(machines, key=lambda name: (name != "kv", name)):
         try:
             with contextlib.closing(Factory(name)) as factory:
                 factory()
         except RaftplugError as error:
-            click.echo(f"warning: skipping state machine {name}: {output.clean(str(error))}", err=True)
+            skipped.append(f"skipping state machine {name}: {error}")
         else:
             groups.setdefault("default" if name == "kv" else name, name)
     if not groups:
+        _warn(skipped)
         raise InvalidArgument("no state machine is installed: install one, such as ./plugins/raftplug-kv")
-    return groups
+    return groups, skipped
+
+
+def _warn(texts: Iterable[str]) -> None:
+    for text in texts:
+        output.note(f"warning: {text}")
 
 
 def _pages(ids: list[str], first_port: int, server_port: int) -> dict[str, str | None]:
@@ -282,7 +320,7 @@ def _lacks_a_group(data_dir: Path, groups: Iterable[str]) -> bool:
         return False
 
 
-def _print(summary: dict[str, Any], *, is_kept: bool) -> None:
+def _print(summary: dict[str, Any], warnings: list[str], *, is_kept: bool) -> None:
     nodes, groups = summary["nodes"], summary["groups"]
     click.echo(f"server  {summary['redis']}  {summary['server']}")
     click.echo(f"data    {summary['data']}{'' if is_kept else ' (removed on exit)'}")
@@ -296,4 +334,6 @@ def _print(summary: dict[str, Any], *, is_kept: bool) -> None:
     click.echo(f"\nPaste into another terminal:\nexport RAFTPLUG_REDIS={summary['redis']}")
     for name in groups:
         click.echo("raftplug status" + ("" if name == "default" else f" --group {name}"))
-    click.echo("\nReady. Press Ctrl-C to stop.")
+    click.echo()
+    _warn(warnings)
+    click.echo("Ready. Press Ctrl-C to stop.")

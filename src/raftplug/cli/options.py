@@ -18,7 +18,7 @@ from raftplug import reading
 from raftplug._util.foreign import short
 from raftplug.cli import output
 from raftplug.cli.config import VARIABLES, Config
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.ids import Id, check_cluster_name, check_group, check_id, parse_id
 from raftplug.settings import CONFIG_VARIABLE, Settings
 from raftplug.wire.cluster_key import read_key_file
@@ -328,7 +328,16 @@ def target(function: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(function)
     def command(*, url: str | list[str], group: str, prefix: str, key: KeyOption, **others: Any) -> None:
-        function(target=Target(url, group, prefix, key), **others)
+        chosen = Target(url, group, prefix, key)
+        try:
+            function(target=chosen, **others)
+        except RaftplugError as error:
+            from raftplug.cli.hints import hint
+
+            is_status = function.__module__ == "raftplug.cli.status"  # To which the hints point.
+            if not is_status and (text := hint(error, group, chosen.connect)):
+                error.add_note(text)
+            raise
 
     for option in (key, prefix, group, redis):
         command = option(command)

@@ -46,6 +46,8 @@ _WIDEST: Final = 120  # A longer cell does not widen its column, which would pad
 
 MISSING: Final = "-"
 """Stands for an unknown value in a table."""
+BLANK: Final = object()
+"""A cell that stays empty."""
 
 
 def as_json(value: Any) -> str:
@@ -175,6 +177,8 @@ def _is_number(value: Any) -> bool:
 
 
 def _cell(value: Any) -> str:
+    if value is BLANK:
+        return ""
     if value is None:
         return MISSING
     if isinstance(value, bool):

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from difflib import get_close_matches
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
+from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -41,10 +43,21 @@ def command(ctx: click.Context, as_json: bool) -> None:
         output.emit_json({"plugins": listing})
         return
     columns = ("name", "version", "machines", "transports", "services", "commands", "events")
-    output.table(columns, [[plugin[column] for column in columns] for plugin in listing])
+    output.table(columns, [row for plugin in listing for row in _wrapped([plugin[column] for column in columns])])
     for plugin in listing:
         for error in plugin["errors"]:
             click.echo(output.clean(f"{plugin['name']}: {error}"))
+
+
+def _wrapped(cells: list[Any]) -> Iterator[tuple[Any, ...]]:
+    """The lines of a row: a long list continues below, in its column."""
+    columns = [
+        wrap(", ".join(cell), 30, break_long_words=False, break_on_hyphens=False)
+        if cell and isinstance(cell, list)
+        else [cell]
+        for cell in cells
+    ]
+    return zip_longest(*columns, fillvalue=output.BLANK)
 
 
 @command.command("check")

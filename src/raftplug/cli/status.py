@@ -23,6 +23,10 @@ _OF_HOSTS: Final = ("node", "addresses", "disk_free", "certificate_expires", "ma
 _OF_GROUPS: Final = ("group", "state", "leader", "term", "up", "machine", "machine_version", "problems")
 _MOST_GROUPS: Final = 20
 _WATCH_S: Final = 1.0
+_NOT_STARTED: Final = (
+    "The data is kept, but no node was given --group NAME=MACHINE for it. "
+    "`raftplug dev` skips a machine that does not load: see its warnings, or `raftplug plugins`."
+)
 
 
 @click.command("status")
@@ -139,6 +143,8 @@ def _show_groups(status: dict[str, Any]) -> None:
         output.table(_OF_GROUPS, [_group(each) for each in groups])
     if groups and (more := (status.get("group_count") or 0) - len(groups)) > 0:
         click.echo(f"and {more:,} more groups")
+    if stopped := [each["name"] for each in groups if each["state"] == "not started"]:
+        click.echo(output.clean(f"not started: {', '.join(stopped)}. {_NOT_STARTED}"))
     explained = {each.code for node in status["nodes"] for each in problems_in(node)}
     for group in groups:
         for each in group["problems"]:

@@ -1,0 +1,85 @@
+"""After a common mistake, the commands name the next step."""
+
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+import raftplug
+from raftplug.cli import dev, main
+from raftplug.cli.hints import hint
+from raftplug.errors import Unavailable
+from support.waiting import wait_until
+
+
+class Bank(raftplug.Replicated):
+    def __init__(self):
+        self.total = 0
+
+    @raftplug.replicated
+    def deposit(self, amount):
+        self.total += amount
+
+    def balance(self):
+        return self.total
+
+
+class Misspelt(Bank):
+    version = 2
+
+    def migrate(self, version):
+        self.total = self.totl
+
+    def statement(self):
+        return [self.total]
+
+
+def run(*arguments):
+    done = CliRunner().invoke(main, arguments)
+    return done.exit_code, done.output
+
+
+def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
+    url = "memory://hints"
+
+    def node(groups, **options):
+        return raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path, groups=groups, **options)
+
+    def says(line, code, text):
+        found, printed = run(*line.split(), "--redis", url)
+        assert found == code and text in printed, printed
+
+    with node({"default": "kv", "bank": Bank(), "locks": "primitives", "db": "sqlite"}, bootstrap=True):
+        says('propose --group bank ["deposit",5]', 0, "null")
+        with raftplug.Client(url) as client:
+            wait_until(lambda: [each["state"] for each in client.groups()] == ["active"] * 4, "all groups")
+        says("lock ls", 2, "(give --group locks)")
+        says("sql select(1)", 2, "(give --group db)")
+        says("queue stats", 2, "(give --group; ")
+        says('propose ["deposit",5]', 1, "group default runs kv; for another group, give --group bank or db or locks")
+        says('read --group bank ["deposit",5]', 1, "use `raftplug propose`")
+        says('propose --group bank ["balance"]', 1, "use `raftplug read`")
+    with node({"default": "kv", "bank": type("Bank", (Misspelt,), {})(), "db": "sqlite"}):
+        cluster = dev._Cluster(SimpleNamespace(url=url), SimpleNamespace(started={}), {"default": "kv"}, {})
+        warnings = []
+
+        def counts():
+            warnings.extend(cluster.new_problems())
+            return [sum(text in each for each in warnings) for text in ("totl", "group locks: not started")]
+
+        wait_until(lambda: all(counts()), "both warnings")
+        assert counts() == [1, 1]
+        says('read --group bank ["statement"]', 1, "`migrate` may have failed: see `raftplug status --group bank`")
+        says("status", 0, "not started: locks. The data is kept")
+
+
+@pytest.mark.parametrize(("text", "advice"), [("no leader answered", "majority"), ("no node of group", "not started")])
+def test_a_timeout_points_to_status(text, advice):
+    found = hint(Unavailable(f"no answer in time: {text}"), "bank", pytest.fail)
+    assert advice in found and "raftplug status" in found
+
+
+def test_long_lists_of_plugins_stay_in_their_column():
+    header, *rows = run("plugins")[1].splitlines()
+    start = header.index("SERVICES")
+    assert not any(row[start - 2 : start].strip() for row in rows)
