@@ -306,6 +306,7 @@ def test_a_stable_machine_never_needs_its_earlier_code(core):
         def apply_transition(self, amount):
             return super().apply_transition(int(amount))
 
+    Edited.__name__ = Edited.__qualname__ = "Stable"
     fleet = Fleet(core, lambda: Stable(""))
     fleet.add(5)
     fleet.lose_power()
