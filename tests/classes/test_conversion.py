@@ -316,3 +316,18 @@ def test_without_seals_a_declared_attrs_class_takes_no_fields_by_name():
 def test_a_class_that_only_resembles_a_value_class_is_not_declared_by_an_annotation():
     kinds = [attrs.make_class("Mutable", []), *(type("Own", (), {name: ()}) for name in ("model_fields", "_fields"))]
     assert [*Types(make_dataclass("Owner", zip("abc", kinds, strict=True))).classes()] == ["Owner"]
+
+
+def test_a_caller_gets_built_in_sets_and_no_secret_may_be_mutable():
+    assert type(Types().decode({"~set": [1]})) is set
+    with pytest.raises(errors.InvalidTransition, match="of a mutable value"):
+        Types().check_stored(pydantic.Secret([]))
+
+
+def test_an_annotated_attrs_class_waits_for_seals_and_then_has_named_and_required_fields():
+    kind = attrs.make_class("Own", ["a"], frozen=True)
+    types = Types(make_dataclass("Owner", [("own", kind)]), KeyError, LookupError)
+    assert [*types.legacy().known()] == ["Owner"] and types.name_of(IndexError) is None
+    assert types.encode(kind(1)) == {"~object": ["Own", {"a": 1}]}
+    with pytest.raises(errors.InvalidTransition, match="lacks its field a"):
+        types.decode({"~object": ["Own", {}]}, types.known())

@@ -532,3 +532,18 @@ def test_objects_share_one_edition_and_a_snapshot_alone_is_no_checkpoint(carts):
     assert carts.snapshot()[0].count(b"interface") == 1
     carts.machine.close()
     assert carts.make(Cart).last_checkpoint() is None
+
+
+def test_a_new_attribute_that_a_call_sets_before_the_upgrade_outlasts_a_restart(carts):
+    carts.restart(type("Cart", (Cart2,), {"close": lambda self: setattr(self, "mark", 1), "migrate": None}))
+    carts.call("a", "close")
+    pieces = carts.snapshot()
+    carts.restart(pieces=pieces)
+    assert carts.read("a", "whole")["mark"] == 1 and b"is_ahead" in pieces[0]
+
+
+def test_objects_have_their_rules_and_their_keys_before_any_time_is_logged(carts):
+    carts.at = type(carts.at)()
+    assert [carts.call(key, "add", "tea") for key in "aab"] == [1, 2, 1]
+    carts.call("b", "checkout")
+    assert carts.apply({calls.RECEIVE: 1})[2] == "b"

@@ -279,7 +279,7 @@ def test_a_call_may_fill_the_quota_to_its_last_byte(calls):
 
 def test_a_new_receipt_needs_a_free_byte_and_garbage_takes_none():
     one = Driven(Graph)
-    one.call("", "ring", 0, 1)
+    one.call("", "ring", 0, 1_000)
     one.call("", "put", 0, None)
     one.at.max_state_bytes = shown(full := reloaded(one)) + 1
     full.at.max_state_bytes, request = shown(full), {"raftplug.once": ["k", 9, ["put", 0, None]]}

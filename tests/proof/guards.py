@@ -63,7 +63,7 @@ AREAS = {
         ("upgrade_protocol", "transfer_leadership", "snapshot", "backup", "_node", "_snapshot_at"),
     ),
     "classes": Area(["raftplug/classes/*.py", "raftplug/classes/*/*.py"], ["tests/classes/test_*.py"]),
-    "typed": Area(["raftplug/typed/*.py"], ["tests/classes/test_*types.py", "tests/classes/test_versions.py"]),
+    "typed": Area(["raftplug/typed/*.py"], ["tests/classes/test_*types.py", "tests/classes/test_conversion.py"]),
     # The record of outcomes, and the agreement on them.
     "outcomes": Area(
         ["raftplug/storage/outcome*.py", "raftplug/replica/agreement/*.py"],
