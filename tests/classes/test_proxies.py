@@ -167,6 +167,7 @@ def test_only_a_replicated_call_changes_the_state(store, three):
 
 
 def test_waiting_and_watching_follow_changes(store):
+    assert store.query("milk") is None  # It outlasts the first election, unlike a wait for no time.
     assert raftplug.wait(store.query, "milk", timeout=0) is None
     changes = raftplug.watch(store.query, "milk", timeout=60)
     assert next(changes) is None

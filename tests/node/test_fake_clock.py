@@ -133,6 +133,18 @@ def test_what_is_asked_while_leadership_moves_waits_for_the_successor(world: Wor
     assert asked == [leader, target]
 
 
+def test_the_wait_for_a_successor_counts_from_the_end_of_a_slow_transfer(world: World) -> None:
+    leader = world.elect()
+    world.run(1_000)
+    world.cut.add(target := next(id for id in IDS if id != leader))
+    world.nodes[leader].call(world.driver(leader), world.raft(leader).transfer, target)
+    for _ in range(400):
+        turns = world.driver(leader).turns
+        world.run(1)
+        if world.driver(leader).turns > turns:
+            assert world.driver(leader).leadership.moves_until == world.now + 1000 * world.settings.election_timeout_ms
+
+
 def test_a_transfer_to_a_node_that_stands_still_ends_and_writes_resume(world: World) -> None:
     leader, client = world.elect(), world.client()
     world.result(world.ask(client, {"add": 1}))

@@ -44,7 +44,7 @@ MUTANTS = (
         "Driver.settle",
         "if self.quiet_until or self._is_settled():",
         "if True:",
-        tests=("tests/node/test_fake_clock.py::test_what_is_asked_while_leadership_moves_waits_for_the_successor",),
+        tests=("tests/node/test_fake_clock.py::test_the_wait_for_a_successor_counts_from_the_end_of_a_slow_transfer",),
     ),
     Mutant(
         "read answered before its index is applied",
@@ -280,7 +280,8 @@ MUTANTS = (
         "replica/membership.py",
         "Membership.check_witness",
         "return",
-        "self.is_witness = bool(self.is_witness)\n            return",
+        "self._standing.change(Status.JOINING, False)\n            return",
+        tests=("tests/node/test_description.py::test_a_witness_may_have_any_machine",),
     ),
     Mutant(
         "snapshot without its index",
