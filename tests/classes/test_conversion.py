@@ -12,6 +12,7 @@ from fractions import Fraction
 from functools import cached_property
 from ipaddress import ip_address
 from pathlib import PurePosixPath
+from typing import Generic, TypeVar
 from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
@@ -331,3 +332,104 @@ def test_an_annotated_attrs_class_waits_for_seals_and_then_has_named_and_require
     assert types.encode(kind(1)) == {"~object": ["Own", {"a": 1}]}
     with pytest.raises(errors.InvalidTransition, match="lacks its field a"):
         types.decode({"~object": ["Own", {}]}, types.known())
+
+
+def test_an_exception_arrives_without_its_constructor_and_with_up_to_64_kib_of_fields():
+    class Own(Exception):
+        def __new__(cls, required):
+            return super().__new__(cls)
+
+    for size, fits in (65_533, True), (65_534, False):
+        (raised := Own("text")).data = bytes(size)
+        assert isinstance(arrived(raised, Own), Own) and (FIELDS in vars(raised)) == fits
+    assert as_declared(error := errors.Unavailable("no leader"), Types(Own)) is error
+
+
+def test_a_set_is_ordered_by_the_parts_of_stored_forms_and_by_texts_that_resemble_addresses():
+    for dump in (lambda each: {"parts": each.parts}), (lambda each: [each.parts]):
+        StoredAs(stored := type("Stored", (Plain,), {}), dump, stored)
+        items = [stored(frozenset([8, 1])), stored(frozenset([2]))]
+        assert list(in_order(set(items))) == items
+    items = [(f"::ffff:{number}",) for number in range(9)]
+    assert list(in_order(set(items))) == items
+
+
+def test_nesting_is_followed_only_to_its_limit():
+    key = ()
+    for _ in range(2_000):
+        key = (key,)
+    assert sorted_key(key) is key and Types().encode([1], 1) == [1]
+    with pytest.raises(errors.InvalidTransition, match="too deep"):
+        Types().encode([[]], 1)
+
+
+def test_a_class_is_not_taken_for_one_that_it_resembles():
+    checked = pydantic.dataclasses.dataclass(make_dataclass("Checked", [("a", int)]))
+    for value in (checked(1), enum.StrEnum("Kind", "A").A):
+        assert sent(Types(type(value)).legacy(), value) == value
+    assert Types(url := type("Url", (), {})).stored_name(url) is Types().stored_name(pydantic.ByteSize) is None
+    with pytest.raises(errors.InvalidTransition, match="built-in container"):
+        Types().encode(attrs.make_class("Own", [], bases=(dict,), frozen=True)())
+    with pytest.raises(errors.InvalidArgument):
+        Types(type(iter([])))
+
+
+def test_generic_and_recursive_annotations_declare_their_classes():
+    part = TypeVar("part")
+
+    class Page(pydantic.BaseModel, Generic[part]):
+        first: part
+
+    @dataclass
+    class Tree(Generic[part]):
+        share: Fraction
+
+    Tree.__annotations__["parent"] = Tree
+    assert Types(Page[Color]).name_of(Color) == "Color"
+    assert [*Types(make_dataclass("Owner", [("tree", Tree[int])])).known()] == ["Owner", "Tree"]
+
+
+def test_an_implied_class_whose_name_is_taken_stays_undeclared_with_its_annotations():
+    homonym = type("complex", (str,), {"__annotations__": {"color": Color}})
+    assert [*Types(StoredAs(complex, str, complex)).extended([], [homonym]).known()] == ["complex"]
+    derived = type("Own", (base := type("Own", (), {}),), {})
+    assert Types(base).name_of(derived) is None
+
+
+def test_an_attrs_object_keeps_inherited_slots_and_gets_no_default_that_needs_it():
+    @attrs.frozen
+    class Own(type("Base", (), {"__slots__": ("more",)})):
+        text: str = attrs.Factory(str, takes_self=True)
+
+    object.__setattr__(value := Own("a"), "more", 1)
+    types = Types().extended([], [Own])
+    assert sent(types, value).more == 1
+    for each, text in (types, "lacks its field"), (types.legacy(), "or later"):
+        with pytest.raises(errors.InvalidTransition, match=text):
+            each.decode({"~object": ["Own", {}]}, types.known())
+
+
+def test_an_object_without_fields_has_an_empty_form():
+    for kind in (pydantic.create_model("Own"), attrs.make_class("Own", [], frozen=True)):
+        assert Types(kind).encode(kind()) == {"~object": ["Own", {}]}
+
+
+def test_a_message_needs_no_field_that_the_later_class_has_dropped():
+    types = Types(kind := attrs.make_class("Own", ["a"], frozen=True))
+    assert types.decode({"~object": ["Own", {"a": 1}]}, {"Own": ["a", "gone"]}) == kind(1)
+
+
+def test_a_subclass_of_a_built_in_url_can_be_declared():
+    link = type("Link", (pydantic_core.Url,), {})("a:b")
+    assert repr(sent(Types(type(link)), link)) == repr(link)
+    with pytest.raises(errors.InvalidTransition, match="declare it,"):
+        Types().encode(link)
+
+
+@pytest.mark.parametrize("secret", [False, True])
+def test_a_stored_form_replaces_the_fields_of_an_implied_class_and_backs_those_of_a_listed_one(secret):
+    kind = make_dataclass("Own", ["parts"], frozen=True)
+    stored = StoredAs(kind, lambda each: str(*each.parts), lambda text: kind([complex(text)]), secret=secret)
+    for types, fields in (Types(stored).extended([kind]), []), (Types(kind, stored), ["parts"]):
+        types.check_stored(value := kind([1j]))
+        assert (sent(types, value), types.known()) == (value, {"Own": fields})

@@ -17,7 +17,8 @@ from raftplug import errors, logged
 from raftplug.adapters import MigrationFailed
 from raftplug.classes import calls
 from raftplug.classes.keyed.cache import Cache, Loaded
-from raftplug.classes.store import FILE
+from raftplug.classes.keyed.inspected import InspectedMachine
+from raftplug.classes.store import FILE, damage_of
 from raftplug.testing import VirtualCluster
 from support.carts import Cart, Cart2, Driven, Empty
 
@@ -547,3 +548,74 @@ def test_objects_have_their_rules_and_their_keys_before_any_time_is_logged(carts
     assert [carts.call(key, "add", "tea") for key in "aab"] == [1, 2, 1]
     carts.call("b", "checkout")
     assert carts.apply({calls.RECEIVE: 1})[2] == "b"
+
+
+def test_the_timers_of_a_later_version_wait_in_every_object_through_a_rollback(carts):
+    members = {"close": lambda self: logged.call_later(1, self._new), "_new": lambda self: self.add("milk")}
+    carts.restart(later := type("Cart", (Cart,), {**members, "version": 2}))
+    for key in "abc":
+        carts.call(key, "close")
+    for _ in range(2):
+        carts.restart(Cart)
+        for key in "abc":
+            carts.call(key, "add", "tea")
+    carts.sleep(5)
+    carts.restart(later)
+    carts.upgrade()
+    carts.sleep(5)
+    assert [carts.read(key, "count", "milk") for key in "abc"] == [1, 1, 1]
+
+
+def test_a_tick_loads_no_object_beyond_its_last_timer(carts, monkeypatch):
+    monkeypatch.setattr("raftplug.classes.keyed.machine._TIMERS_AT_ONCE", 2)
+    for key in "aab":
+        carts.call(key, "close", 1)
+    carts.restart()
+    carts.at.time_us = 10**6
+    carts.machine.tick(carts.at)
+    assert [key for key in "ab" if carts.machine._cache.get(key)] == ["a"]
+
+
+def test_a_failure_of_the_host_at_a_start_is_not_blamed_on_the_code(carts, monkeypatch):
+    carts.call("a", "add", "tea")
+    monkeypatch.setattr("raftplug.classes.state.State.load", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        carts.restart(type("Cart", (Cart,), {"code_version": "edited"}))
+
+
+def test_a_warning_about_an_edit_comes_once_for_all_objects(tmp_path, caplog):
+    carts = Driven(type("Cart", (Cart,), {tmp_path.name: []}), tmp_path)
+    for key in "ab":
+        carts.call(key, "add", "tea")
+    carts.restart(Cart)
+    assert [carts.read(key, "count", "tea") for key in "ab"] == [1, 1] and caplog.text.count("this code lacks") == 1
+
+
+def test_a_row_of_another_type_is_reported_as_damage_of_its_file(carts):
+    carts.call("a", "add", "tea")
+    carts.machine.store.run("UPDATE objects SET body = 7")
+    with pytest.raises(errors.LocalFailure, match=f"{FILE}: a row is damaged"):
+        carts.apply({calls.DELETE: "a"})
+
+
+def test_a_file_before_its_first_snapshot_is_intact_and_checking_it_writes_nothing(carts, tmp_path):
+    carts.call("a", "add", "tea")
+    carts.machine.close()
+    assert damage_of(tmp_path / FILE) is None and [*tmp_path.iterdir()] == [tmp_path / FILE]
+
+
+def test_a_full_table_in_memory_is_no_full_disk():
+    (single := Driven(Cart)).machine.store.run("PRAGMA max_page_count = 1")
+    single.call("", "add", "x" * 100_000)
+    with pytest.raises(errors.LocalFailure, match=r"in memory.*restart this node"):
+        single.call("", "checkout")
+
+
+def test_a_rehearsal_refuses_earlier_code_even_without_objects(carts, tmp_path):
+    carts.restart(Cart2)
+    carts.upgrade()
+    (directory := tmp_path / "rehearsal").mkdir()
+    with closing(InspectedMachine.around(Cart, (), {})) as machine:
+        machine.open(directory, raftplug.keyed(Cart).check_options({}))
+        with pytest.raises(errors.InvalidArgument, match="the state has version 2"):
+            machine.load_snapshot(1, 1, iter(carts.snapshot()))

@@ -5,6 +5,7 @@ import uuid
 from collections import defaultdict, namedtuple
 from contextlib import nullcontext
 from dataclasses import field, make_dataclass
+from fractions import Fraction
 
 import attrs
 import pydantic
@@ -508,3 +509,116 @@ def test_without_seals_a_snapshot_names_no_fields_of_an_attrs_class(has_seals):
     row = attrs.make_class("Row", {"named": attrs.field(default=0)}, frozen=True)
     driven(subject := edition("", row)()).effects_for(has_seals)
     assert (b"named" in snapshot_of(subject)) == has_seals
+
+
+def test_an_edit_may_drop_a_field_with_a_factory_and_make_an_attribute_a_constant():
+    old = edition("s.limit = 1", make_dataclass("Row", ["id", ("gone", list, field(default_factory=list))]))
+    assert deployed(old(), type("App", (edition("s.more = 2", row_class("eq")),), {"limit": 1})).more == 2
+
+
+def test_no_edit_drops_a_required_field_or_one_of_a_tuple_or_relies_on_a_past_migration():
+    short, long = row_class("eq"), make_dataclass("Row", ["id", "more"])
+    tuples = [type("Row", (counted("tuple", is_new),), {}) for is_new in (True, False)]
+    for rows, text in ((long, short), "is gone"), (tuples, "is gone"), ((short, long), "lack the new field"):
+        old, new = (edition("", row, number=2, migration="") for row in rows)
+        with pytest.raises(errors.InvalidArgument, match=text):
+            deployed(old(), new)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_dropped_attribute_gets_a_warning_only_without_a_new_version(caplog, number):
+    deployed(edition("s.gone = 1")(), edition(number=number))
+    assert ("which this code lacks" in caplog.text) == (number == 1)
+
+
+def test_a_deleted_private_attribute_stays_deleted_when_the_model_gains_another():
+    old, new = (
+        type("Row", (row_class("ignore"),), {"__module__": "rows", "_a": 1, **more}) for more in ({}, {"_b": 2})
+    )
+    (subject := with_row(old)).run("del s.rows[0]._a")
+    assert deployed(subject, edition("", new)).rows[0].__pydantic_private__ == {"_b": 2}
+
+
+def test_an_upgrade_calls_a_bound_factory_and_none_that_needs_an_argument():
+    class Source:
+        @classmethod
+        def make(cls):
+            return logged.uuid4()
+
+    fields = [(name, object, field(default_factory=each)) for name, each in (("a", Source.make), ("b", lambda data: 1))]
+    new = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="")
+    assert [*vars(deployed(with_row(row_class("eq")), new).rows[0])] == ["id", "a"]
+
+
+def test_a_field_that_is_deleted_during_a_rollback_stays_deleted():
+    old, new = edition("", row := row_class("eq")), edition("", row_class("eq", "seq"), number=2)
+    (subject := sealed(with_row(row), new)).run("s.rows[0].seq = 1")
+    (subject := sealed(subject, old)).run("del s.rows[0].id")
+    assert vars(upgrade(sealed(subject, new)).rows[0]) == {"seq": 1}
+
+
+def test_migrate_replaces_a_new_field_only_in_the_class_where_it_assigns_it():
+    old, new = ([make_dataclass(name, fields) for name in "AB"] for fields in ([], [("seq", int, 0)]))
+    subject = sealed(edition("s.rows = [A(), B()]", *old)(), edition("", *new, number=2, migration="s.rows[0].seq = 7"))
+    subject.run("for each in s.rows: each.seq = 1")
+    assert [each.seq for each in upgrade(subject).rows] == [7, 1]
+
+
+def test_an_upgrade_passes_over_new_attributes_and_fields_that_are_gone_again():
+    subject = sealed(edition("", row_class("eq"))(), edition("s.a = s.b = 0", row_class("eq", "seq"), number=2))
+    subject.run("s.b = 1; del s.a")
+    assert upgrade(sealed(subject, edition("s.a = 0", number=2, migration="s.rows += [s.a]"))).rows == [0]
+
+
+def test_without_seals_replicas_of_two_versions_compare_the_fields_that_both_have():
+    old, sums = with_row(row_class("eq")), []
+    for subject in (sealed(old, edition("", row_class("eq", "seq"), number=2)), sealed(old, type(old))):
+        take = driven(subject).effects_for(False)
+        subject.run("s.rows[0].id = 5")
+        sums.append(take())
+    assert sums[0] == sums[1]
+
+
+def test_a_new_stored_class_waits_for_the_upgrade_and_a_standard_one_does_not():
+    types = raftplug.Types(*CLASSES, raftplug.StoredAs(complex, str, complex))
+    subject = sealed(edition()(), type("App", (edition("", Fraction, number=2),), {"types": types}))
+    subject.run("s.rows.append(Fraction(1))")
+    with pytest.raises(errors.UpgradePending):
+        subject.run("s.rows.append(1j)")
+    sealed(upgrade(subject), type("App", (type(subject),), {"version": 3})).run("s.rows.append(1j)")
+
+
+def test_a_deleted_field_stays_deleted_when_its_class_gains_another():
+    (old := with_row(row_class("eq", "a"))).run("del s.rows[0].a")
+    assert [*vars(deployed(old, edition("", row_class("eq", "a", "b"))).rows[0])] == ["id", "b"]
+
+
+@pytest.mark.parametrize(("form", "migration"), [("frozen", ""), ("eq", None)])
+def test_a_state_of_release_0_3_0_gets_the_defaults_that_no_migration_can_assign(form, migration):
+    del driven(old := with_row(row_class(form))).state.interface["timers"]
+    row = make_dataclass("Row", ["id", ("more", object, field(default_factory=lambda: Color.RED))], **{form: True})
+    assert restored(edition("", row, number=2, migration=migration), snapshot_of(old)).rows[0].more is Color.RED
+
+
+def test_a_state_of_release_0_3_0_gets_private_attributes_at_an_upgrade():
+    interface = driven(old := with_row(row_class("ignore"))).state.interface
+    del interface["timers"], interface["private"]
+    row = type("Row", (row_class("ignore"),), {"__module__": "rows", "_a": 1})
+    assert upgrade(sealed(old, edition("", row, number=2))).rows[0]._a == 1
+
+
+def test_without_seals_the_constructor_may_store_a_class_that_calls_may_not():
+    del driven(old := edition()()).state.interface["timers"]
+    assert deployed(old, edition("s.share = Fraction(1, 2)", Fraction)).share == 0.5
+
+
+def test_a_failed_move_to_the_base_class_is_named():
+    driven(subject := edition()()).set_snapshot(Snapshot(1, 1, {"rows": [1j]}))
+    with pytest.raises(MigrationFailed, match=r"to the base class failed.*an attribute of App"):
+        upgrade(subject)
+
+
+def test_a_new_field_takes_the_value_of_an_extra_one_only_in_an_edit():
+    (old := with_row(row_class("allow"))).run("s.rows[0].note = 1")
+    kinds = [edition("", row_class("allow", "note"), number=number) for number in (1, 2)]
+    assert [sealed(old, kind).rows[0].model_extra for kind in kinds] == [{}, {"note": 1}]

@@ -1,6 +1,11 @@
 """Which classes and which requests a machine accepts, before and after an upgrade."""
 
+import threading
+from collections import defaultdict
+from dataclasses import dataclass
 from decimal import Decimal
+from fractions import Fraction
+from functools import wraps
 
 import pytest
 
@@ -8,7 +13,9 @@ import raftplug
 from raftplug import Snapshot, Wait, errors, replicated
 from raftplug.adapters import attached
 from raftplug.classes import calls
+from raftplug.testing import with_key
 from support.carts import Driven
+from support.plain_classes import Pair, Point
 
 
 class Box(raftplug.Replicated):
@@ -150,3 +157,107 @@ def test_a_snapshot_of_a_bare_class_restores_deletions_and_the_list_of_a_class_m
     one.apply_transition(["change"])
     other.set_snapshot(one.create_snapshot(1, 1))
     assert (type(other.subject).shared, vars(other.subject)) == ([1], {"own": [5]})
+
+
+def bare_machine(**members):
+    return attached(type("Bare", (), {"put": replicated(lambda self, value: value), **members})())
+
+
+def test_a_bare_class_stores_no_constant_and_may_mark_a_method_named_create_snapshot():
+    share = replicated(lambda self: setattr(self, "own", self.NAMES))
+    machine = bare_machine(__tags__=[], opaque=[object()], NAMES=["a"], create_snapshot=share)
+    machine.apply_transition(["create_snapshot"])
+    assert machine.create_snapshot(1, 1).data == {"own": ["a"]} and "__tags__" not in vars(machine.subject)
+
+
+def test_an_initial_attribute_of_a_bare_class_that_cannot_be_copied_is_named_by_a_call():
+    machine = bare_machine(__init__=lambda self: setattr(self, "lock", threading.Lock()))
+    with pytest.raises(TypeError, match=r"Bare\.lock is"):
+        machine.apply_transition(["put", 1])
+
+
+def test_a_subclass_that_adds_types_or_marks_keeps_the_adapter_of_its_base():
+    typed = attached(type("Typed", (raftplug.StateMachine,), {"types": raftplug.Types()})())
+    for base, members in (bare_machine(), {"types": raftplug.Types()}), (typed, {"put": replicated(lambda self: 0)}):
+        assert type(attached(type("Derived", (type(base.subject),), members)())).__bases__ == type(base).__bases__
+
+
+def test_a_result_may_reach_its_limits(monkeypatch):
+    for name in ("LARGEST_RESULT", "_MOST_ITEMS"):
+        monkeypatch.setattr(f"raftplug.classes.machine.{name}", 3)
+    one = box(items=lambda self: iter("abc"))
+    assert (one.call("", "put", "ab"), one.read("", "items")) == ("ab", [*"abc"])
+
+
+def test_an_attribute_of_another_type_hides_a_container_of_a_bare_class_after_a_snapshot():
+    machine = bare_machine(shared=[1], kind=classmethod(lambda cls: cls))
+    machine.set_snapshot(Snapshot(1, 1, {"shared": "text"}))
+    assert (machine.subject.shared, type(machine.subject).shared) == ("text", [1])
+
+
+def test_a_decorator_above_the_mark_is_a_part_of_the_call():
+    assert box(put=wraps(Box.put)(lambda self, value: Box.put(self, value + 1))).call("", "put", 1) == 2
+
+
+def test_only_a_call_is_kept_from_assigning_to_the_class_and_not_for_special_names():
+    one = box(
+        __init__=lambda self: setattr(type(self), "made", 1), put=lambda self: setattr(type(self), "__doc__", "a")
+    )
+    one.call("", "put")
+    assert (one.machine.subject.made, one.machine.subject.__doc__) == (1, "a")
+
+
+def test_no_read_reaches_a_replicated_operator_or_the_hooks_of_a_bare_base():
+    members = {"__len__": replicated(lambda self: 0), "unbound": lambda: 0}
+    one = Driven(type("Box", (type(bare_machine().subject), raftplug.Replicated), members))
+    assert [*one.machine.state.definition.reads] == ["unbound"]
+
+
+def test_the_version_of_the_class_is_no_attribute_even_if_a_method_assigns_that_name():
+    def put(self, document):
+        document.version = 5
+
+    assert vars(box(put=put, version=2).machine.subject) == {"value": 0}
+
+
+def test_a_method_of_a_declared_class_declares_the_classes_that_it_names_but_no_base():
+    helper = type("Helper", (), {"make": lambda self: (Pair(1), Exception)})
+    one = box(types=raftplug.Types(helper), put=lambda self: self.value.make())
+    assert [*one.machine.types.classes()] == ["Helper", "Pair"]
+
+
+def test_a_read_needs_no_seals_and_returns_a_declared_iterator_as_it_is():
+    @dataclass
+    class Cursor:
+        at: Fraction
+        __iter__ = __next__ = lambda self: 1 / 0
+
+    one = box(cursor=lambda self, at: Cursor(at))
+    one.machine.effects_for(False)
+    assert one.read("", "cursor", one.machine.types.encode(Fraction(1))) == Cursor(1)
+
+
+def test_a_function_that_a_local_read_calls_sees_the_key():
+    def labeled(text):
+        return text + raftplug.logged.key()
+
+    assert with_key(type("Box", (Box,), {"label": lambda self: labeled("of ")})(), "a").label() == "of a"
+
+
+def test_a_default_factory_may_refer_to_itself_and_to_new_objects():
+    def reset(self):
+        def tree():
+            return marks and defaultdict(tree)
+
+        marks = [object()]
+        self.value = tree()
+
+    (one := box(__init__=reset, put=lambda self: reset(self))).call("", "put")
+    one.restart()
+    assert one.machine.subject.value.default_factory() == {}
+
+
+def test_a_method_may_wrap_a_built_in_function_or_a_class(caplog):
+    members = {"_size": wraps(len)(lambda self, items: len(items)), "_make": staticmethod(type("Own", (Point,), {}))}
+    one = box(**members, put=lambda self: self._make(self._size("a")).x)
+    assert one.call("", "put") == 1 and not caplog.text

@@ -5,6 +5,7 @@ import re
 import sys
 import textwrap
 import types
+from contextlib import nullcontext
 
 import pytest
 
@@ -111,6 +112,13 @@ def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
         ("X = functools.partial(dict, clock=time.time)", "X()", "logged.now"),
         ("class C:\n def f(s): id(s)\nX = C().f", "X()", "differs"),
         ("class C:\n f = staticmethod(lambda a: list(a))\nX = C()", "X.f(set(key))", "over a set"),
+        ("import email.utils", "from email.utils import make_msgid; make_msgid()", "logged.uuid4"),
+        ("import email.utils; __package__ = 'email'", "from .utils import make_msgid; make_msgid()", "logged.uuid4"),
+        ("from http.client import HTTPConnection as X", "X(key)", "as an argument"),
+        ("X = {1: ['a']}", "list(X[key])", None),
+        ("class C:\n a = property(lambda s: 1 / 0)\nX = C()", "getattr(X, 'a')", None),
+        ("import importlib", "time = key; importlib.import_module(time).time()", None),
+        ("import random", "isinstance(key, random.Random)", None),
         ("import copy", "list(copy.copy(key))", None),
         ("X = {1: {'a'}}", "list(X[key])", "over a set"),
         ("", "names = set(); list(key | names)", "over a set"),
@@ -148,3 +156,16 @@ def test_a_call_is_not_blamed_for_a_change_of_a_constant_by_other_code(load):
     shop = load("return RATES['EUR']")
     sys.modules["scanned_shop"].RATES["EUR"] = 2
     assert shop.change() == 2
+
+
+@pytest.mark.parametrize(("name", "use"), [("sched", "scheduler"), ("getpass", "getuser"), ("colorsys", None)])
+def test_the_scan_imports_only_modules_with_hazards(load, monkeypatch, name, use):
+    monkeypatch.delitem(sys.modules, name, raising=False)
+    with pytest.raises(errors.UnsafeCode) if name == "getpass" else nullcontext():
+        load(f"import {name}; {name}.{use or 'ONE_THIRD'}")
+    assert (name in sys.modules) == bool(use)
+
+
+def test_the_error_names_the_constant_that_changed(load):
+    with pytest.raises(errors.ReadOnlyState, match="changed TEMPLATE"):
+        load("len(RATES), dict(TEMPLATE)['tags'].append(1)").change()

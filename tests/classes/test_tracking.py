@@ -3,6 +3,7 @@
 import bisect
 import copy
 import dataclasses
+import enum
 import gc
 import re
 import threading
@@ -15,6 +16,9 @@ from unittest.mock import Mock
 from zlib import crc32
 from zoneinfo import ZoneInfo
 
+import attrs
+import msgpack
+import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -373,3 +377,124 @@ def test_a_large_dict_remembers_a_bounded_number_of_deleted_keys():
     (subject := Holder()).run("s.value = dict.fromkeys(range(70))")
     subject.run("for key in range(100): s.value[key + 70] = s.value.pop(key)")
     assert subject.value._order is None
+
+
+def holder(monkeypatch, kind):
+    monkeypatch.setitem(NAMES, "Own", kind)
+    return type("Holder", (Holder,), {"types": raftplug.Types(kind)})()
+
+
+def test_the_checksums_of_slices_and_rotations_are_those_of_release_0_3_0():
+    take, sums = driven(subject := Holder()).effects_for(False), []
+    for code in (
+        "s.a, s.b = [1, 2, 3], deque('abcd')",
+        "s.a[1:2] = [5]",
+        "del s.a[:1]",
+        "s.b.rotate(2)",
+        "s.b.rotate(3)",
+    ):
+        subject.run(code)
+        sums.append(take())
+    assert crc32(repr(sums).encode()) == 3977901157
+
+
+def test_a_member_of_an_enum_with_a_built_in_base_survives_a_snapshot(monkeypatch):
+    (subject := holder(monkeypatch, kind := enum.IntEnum("Own", "A"))).run("s.value = Own.A")
+    assert restored(type(subject), snapshot_of(subject)).value is kind.A
+
+
+def test_a_key_needs_a_zone_that_can_be_loaded(monkeypatch):
+    monkeypatch.setitem(NAMES, "zone", type("Zone", (tzinfo,), {"utcoffset": lambda *_: None})())
+    with pytest.raises(errors.InvalidTransition, match="use zoneinfo"):
+        Holder().run("s.value = {datetime(2030, 1, 1, tzinfo=zone)}")
+
+
+def test_a_listed_class_with_a_stored_form_is_kept_as_it_is(monkeypatch):
+    monkeypatch.setitem(NAMES, "value", value := (kind := type("Own", (), {}))())
+    types = raftplug.Types(kind, raftplug.StoredAs(kind, lambda _: 0, lambda _: kind()))
+    (subject := type("Holder", (Holder,), {"types": types})()).run("s.value = value")
+    assert subject.value is value
+
+
+def test_a_subclass_of_a_named_tuple_is_one_object_across_calls(monkeypatch):
+    (subject := holder(monkeypatch, type("Own", (Pair,), {}))).run("s.a = Own(1)")
+    subject.run("s.b = s.a")
+    assert subject.a is subject.b
+
+
+def test_an_attrs_object_that_was_stored_without_seals_is_refused_as_a_key_with_a_remedy(monkeypatch):
+    subject = holder(monkeypatch, attrs.make_class("Own", ["a"], frozen=True, unsafe_hash=True))
+    driven(subject).effects_for(False)
+    subject.run("s.a = Own(1)")
+    for has_seals, text in (False, "is mutable"), (True, r"copy\.copy"):
+        driven(subject).effects_for(has_seals)
+        with pytest.raises(errors.InvalidTransition, match=text):
+            subject.run("s.b = {s.a}")
+
+
+def test_without_seals_another_replicated_object_is_accepted_as_in_release_0_3_0(monkeypatch):
+    monkeypatch.setitem(NAMES, "other", other := Holder())
+    driven(subject := Holder()).effects_for(False)
+    subject.run("s.value = other")
+    assert subject.value is other
+
+
+def test_the_class_of_a_stored_root_model_takes_a_positional_argument(monkeypatch):
+    (subject := holder(monkeypatch, kind := pydantic.RootModel[int])).run("s.value = Own(1)")
+    assert type(subject.value)(2) == kind(2)
+
+
+def test_the_tracked_subclass_of_a_class_is_never_declared(monkeypatch):
+    holder(monkeypatch, kind := type("Own", (), {})).run("s.value = Own()")
+    assert [*raftplug.Types(Other=kind).known()] == ["Other"]
+
+
+@pytest.mark.parametrize("value", [{}, {"a": 1}, {"a": 1, "b": 2}])
+def test_an_untracked_dict_loads_from_the_map_that_release_0_3_0_wrote(value):
+    (subject := Holder()).run("s.value = 'replaced'")
+    assert restored(Holder, snapshot_of(subject).replace(*map(msgpack.packb, ("replaced", value)))).value == value
+
+
+def test_untracked_changes_get_one_warning(caplog):
+    (subject := Holder()).run("s.items = []")
+    subject.run("list.append(s.items, [])")
+    assert snapshot_of(subject) == snapshot_of(subject) and caplog.text.count("past the tracking") == 1
+
+
+def test_the_collector_learns_of_a_state_that_grows_between_snapshots(monkeypatch):
+    monkeypatch.setattr("raftplug.classes.state.collector", watcher := Mock(LARGE=5))
+    Holder().run("s.value = [[] for _ in range(9)]")
+    watcher.note.assert_called_once()
+
+
+def test_a_change_of_an_object_that_has_left_the_state_takes_no_quota(monkeypatch):
+    (subject := Holder()).run("s.value = {1: ''}")
+    monkeypatch.setitem(NAMES, "gone", subject.value)
+    subject.run("del s.value")
+    before = driven(subject).state_sizes()
+    subject.run("gone[1] = 'text'")
+    assert driven(subject).state_sizes() == before
+
+
+def test_an_empty_sequence_raises_with_the_text_of_an_ordinary_one():
+    (subject := Holder()).run("s.a, s.b = [], deque()")
+    for code, text in ("s.a.pop()", "empty list"), ("s.b.pop()", "an empty deque"):
+        with pytest.raises(IndexError, match=f"pop from {text}"):
+            subject.run(code)
+
+
+@pytest.mark.parametrize(("use", "depth"), [("key", 99), ("{key}", 100)])
+def test_tuples_nest_as_deep_as_in_release_0_3_0(use, depth):
+    code = f"key = 0\nfor _ in range(%d): key = (key,)\ns.value = {use}"
+    Holder().run(code % depth)
+    with pytest.raises(errors.InvalidTransition, match="nested too deep"):
+        Holder().run(code % (depth + 1))
+
+
+def test_a_dataclass_with_a_built_in_base_reaches_no_snapshot(monkeypatch):
+    subject = holder(monkeypatch, dataclasses.make_dataclass("Own", [], bases=(int,), frozen=True))
+    assert outcome(subject, "s.items = [Own()]") is TypeError
+    subject.run("s.items = []")
+    subject.run("list.append(s.items, Own())")
+    with pytest.raises(errors.InvalidTransition):
+        snapshot_of(subject)

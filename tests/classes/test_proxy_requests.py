@@ -1,0 +1,135 @@
+"""What proxies and outbox workers send, and when they repeat it, against a client with scripted answers."""
+
+import inspect
+from concurrent.futures import Future
+from contextlib import nullcontext
+from itertools import count
+from unittest.mock import Mock
+
+import pytest
+
+import raftplug
+from raftplug import codec, errors
+from raftplug._util import threads
+from raftplug.classes import calls
+from raftplug.typed.types import NEEDS_SEALS
+from support.carts import Cart
+
+PENDING = errors.TransitionFailed("UpgradePending", "later")
+NO_KEYS = errors.TransitionFailed("ValueError", f"{calls.UNKNOWN}, not {calls.ONCE}")
+NO_SEALS = errors.TransitionFailed("Undeclared", NEEDS_SEALS)
+
+
+class Scripted:
+    """Gives these answers or errors in turn, and notes each request with its timeout."""
+
+    def __init__(self, *answers):
+        self.answers, self.requests, self.timeouts = [*answers], [], []
+
+    def read_async(self, request, timeout, consistency=None):
+        self.requests.append(request)
+        self.timeouts.append(timeout)
+        future, answer = Future(), self.answers.pop(0)
+        (future.set_exception if isinstance(answer, Exception) else future.set_result)(answer)
+        return future
+
+    propose_async = wait_async = read_async
+
+
+@pytest.fixture
+def scripted(monkeypatch):
+    """Each request of this client takes one second."""
+
+    def scripted(*answers):
+        client = Scripted(*answers)
+        monkeypatch.setattr(
+            threads.here, "clock", Mock(wraps=threads.here.clock, boottime=lambda: len(client.requests))
+        )
+        return client
+
+    return scripted
+
+
+@pytest.mark.parametrize("error", [errors.OutcomeUnknown, errors.Overloaded, errors.Unavailable])
+def test_only_a_worker_without_a_timeout_waits_through_outages(scripted, error):
+    def outbox():
+        return raftplug.outbox(raftplug.proxy(Cart, scripted(True, error(), True, ["id", 1, "", 0, codec.encode(7)])))
+
+    assert next(outbox()).body == 7
+    with pytest.raises(error):
+        outbox().receive(60)
+
+
+def test_a_worker_that_does_not_wait_still_has_time_to_ask(scripted):
+    assert raftplug.outbox(raftplug.proxy(Cart, client := scripted(False), 7)).receive(0) is None
+    assert client.timeouts == [7]
+
+
+def test_a_call_is_repeated_after_the_upgrade_within_its_timeout(scripted):
+    assert raftplug.proxy(Cart, client := scripted(PENDING, True, 5), 1.5).add("tea") == 5
+    assert (client.requests[1], client.timeouts) == ({calls.VERSION: 1}, [1.5, 0.5, 0])
+    for answer in (False, errors.QueryFailed("ValueError", calls.UNKNOWN)):
+        with pytest.raises(errors.TransitionFailed, match="UpgradePending"):
+            raftplug.proxy(Cart, scripted(PENDING, answer)).add("tea")
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_an_idempotent_call_waits_for_seals_until_its_timeout(scripted, has_seals):
+    cart = raftplug.proxy(Cart, scripted(NO_KEYS, False, has_seals, 5), 3)
+    with nullcontext() if has_seals else pytest.raises(errors.Unavailable, match="idempotency keys work"):
+        assert raftplug.idempotent(cart, "k").add("tea") == 5
+
+
+def test_no_other_failed_call_is_repeated():
+    others = [(errors.TransitionFailed("ValueError", text), "", "k") for text in (calls.UNKNOWN, calls.ONCE)]
+    for error, owner, key in [*others, (NO_KEYS, "", None), (NO_KEYS, "a", "k"), (NO_SEALS, "a", None)]:
+        client = Scripted(error, True, 5)
+        cart = raftplug.objects(Cart, client)[owner] if owner else raftplug.proxy(Cart, client)
+        with pytest.raises(errors.TransitionFailed):
+            raftplug.idempotent(cart, key).add("tea")
+
+
+def test_plain_arguments_are_sent_as_a_list_unless_they_look_encoded():
+    cart = raftplug.proxy(Cart, client := Scripted(0, 0))
+    cart.count("tea"), cart.count({"~set": []})
+    assert client.requests == [["count", "tea"], {calls.TYPED: ["count", [{"~dict": [["~set", []]]}], {}]}]
+
+
+def test_a_wrong_argument_is_refused_before_any_request():
+    kind = type("Own", (Cart,), {"total": property(lambda self: 0)})
+    cart = raftplug.proxy(kind, client := Scripted())
+    for text, function, *arguments in [
+        ("not an instance", raftplug.proxy, Cart(), client),
+        *(("needs a subclass", raftplug.async_proxy, each, client) for each in (Cart(), dict)),
+        ("expected a proxy", raftplug.outbox, client),
+        ("expected a proxy", raftplug.idempotent, client, "k"),
+        ("expected a proxy", raftplug.getter, client, kind.total),
+        *(("public property", raftplug.getter, cart, each) for each in (None, property())),
+        *(("only reads", raftplug.wait, each) for each in (len, cart.checkout)),
+        ("a prefix", raftplug.objects(Cart, client).keys, 7),
+    ]:
+        with pytest.raises(errors.InvalidArgument, match=text):
+            function(*arguments)
+
+
+def test_a_read_has_the_signature_of_its_method():
+    assert [*inspect.signature(raftplug.proxy(Cart, Scripted()).count).parameters] == ["name"]
+
+
+def test_a_proxy_has_no_operator_that_would_never_end_or_cannot_be_awaited():
+    kind = type("Own", (Cart,), {"__getitem__": lambda self, key: 0, "__len__": lambda self: 0})
+    own, later = (make(kind, Scripted(5)) for make in (raftplug.proxy, raftplug.async_proxy))
+    assert len(own) == 5 and inspect.iscoroutinefunction(later.add)
+    assert not hasattr(type(later), "__len__")
+    with pytest.raises(TypeError):
+        iter(own)
+
+
+@pytest.mark.parametrize(("timeout", "left"), [(None, None), (5, 3), (1, 0)])
+def test_a_proxy_of_a_bare_class_keeps_its_timeout_and_consistency(monkeypatch, timeout, left):
+    monkeypatch.setattr("raftplug.classes.proxies.time", Mock(monotonic=count(0, 2).__next__))
+    members = {"put": raftplug.replicated(lambda self, *, a: 0), "get": lambda self: 0, "_own": lambda self: 0}
+    bare = raftplug.proxy(type("Bare", (), members), client := Mock(), timeout, consistency="stale")
+    bare.put(a=1), bare.get()
+    assert client.propose.call_args.args[1] == left and not hasattr(bare, "_own")
+    client.read.assert_called_once_with(["get"], timeout, consistency="stale")
