@@ -622,3 +622,16 @@ def test_a_new_field_takes_the_value_of_an_extra_one_only_in_an_edit():
     (old := with_row(row_class("allow"))).run("s.rows[0].note = 1")
     kinds = [edition("", row_class("allow", "note"), number=number) for number in (1, 2)]
     assert [sealed(old, kind).rows[0].model_extra for kind in kinds] == [{}, {"note": 1}]
+
+
+def test_a_failed_migration_names_the_line_in_another_package_of_the_application():
+    kind = type("App", (edition(number=2, migration="1 / 0"),), {"__module__": "elsewhere"})
+    with pytest.raises(MigrationFailed, match="at <string>:1 "):
+        deployed(edition()(), kind)
+
+
+def test_a_restart_from_a_state_of_release_0_3_0_reports_no_timer_that_has_run(caplog):
+    advance(old := edition("logged.call_later(1, s.a)", methods="a")(), 2)
+    del driven(old).state.interface["timers"]
+    sealed(old, type(old))
+    assert not caplog.text

@@ -12,6 +12,7 @@ import pytest
 import raftplug
 from raftplug import Snapshot, Wait, errors, replicated
 from raftplug.adapters import attached
+from raftplug.apply_context import Tick
 from raftplug.classes import calls
 from raftplug.testing import with_key
 from support.carts import Driven
@@ -261,3 +262,13 @@ def test_a_method_may_wrap_a_built_in_function_or_a_class(caplog):
     members = {"_size": wraps(len)(lambda self, items: len(items)), "_make": staticmethod(type("Own", (Point,), {}))}
     one = box(**members, put=lambda self: self._make(self._size("a")).x)
     assert one.call("", "put") == 1 and not caplog.text
+
+
+def test_a_logged_wall_clock_of_zero_leaves_the_state_tracked():
+    (one := box()).at.set_tick(Tick(0, 0, b"12345678", 2))
+    assert one.apply({calls.TYPED: ["put", [1], {}]}) == 1
+
+
+def test_a_declared_descriptor_in_the_class_body_gets_no_warning(caplog):
+    kind = type("Field", (), {"__get__": lambda *_: 0})
+    assert box(types=raftplug.Types(kind), field=kind()) and not caplog.text

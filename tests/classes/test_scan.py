@@ -112,6 +112,7 @@ def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
         ("X = functools.partial(dict, clock=time.time)", "X()", "logged.now"),
         ("class C:\n def f(s): id(s)\nX = C().f", "X()", "differs"),
         ("class C:\n f = staticmethod(lambda a: list(a))\nX = C()", "X.f(set(key))", "over a set"),
+        ("", "names = set(); list(key + names)", None),
         ("import email.utils", "from email.utils import make_msgid; make_msgid()", "logged.uuid4"),
         ("import email.utils; __package__ = 'email'", "from .utils import make_msgid; make_msgid()", "logged.uuid4"),
         ("from http.client import HTTPConnection as X", "X(key)", "as an argument"),
@@ -169,3 +170,16 @@ def test_the_scan_imports_only_modules_with_hazards(load, monkeypatch, name, use
 def test_the_error_names_the_constant_that_changed(load):
     with pytest.raises(errors.ReadOnlyState, match="changed TEMPLATE"):
         load("len(RATES), dict(TEMPLATE)['tags'].append(1)").change()
+
+
+def test_the_scan_imports_no_library(load, monkeypatch):
+    monkeypatch.delitem(sys.modules, "faker", raising=False)
+    monkeypatch.setattr("raftplug.classes.bytecode.import_module", pytest.fail)
+    load("import faker")
+
+
+def test_a_global_path_is_refused_and_a_clock_in_a_keyword_of_a_partial_only_warned_of(load, caplog):
+    head = "import functools, pathlib, time\nX, Y = pathlib.Path(), functools.partial(dict, a=time.time)" + HEAD
+    assert load("Y()", head) and "logged.now" in caplog.text
+    with pytest.raises(errors.UnsafeCode):
+        load("X", head)

@@ -498,3 +498,10 @@ def test_a_dataclass_with_a_built_in_base_reaches_no_snapshot(monkeypatch):
     subject.run("list.append(s.items, Own())")
     with pytest.raises(errors.InvalidTransition):
         snapshot_of(subject)
+
+
+def test_an_estimate_of_the_objects_unfreezes_nothing(monkeypatch):
+    monkeypatch.setattr(collector, "gc", Mock())
+    (watcher := collector._Collector())._has_frozen = True
+    watcher.note(Holder(), 0, False)
+    assert watcher._has_frozen
