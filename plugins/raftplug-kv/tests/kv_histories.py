@@ -129,7 +129,7 @@ class History:
         wrong = violation(self.operations, changes)
         assert wrong is None, wrong
 
-    def finish(self, client: FakeClient) -> Steps[None]:
+    def finish(self, client: FakeClient, shown: int = 0) -> Steps[None]:
         """Read all keys, and let each watcher see the rest."""
         called, request = self.world.now, {"op": "range", **ALL}
         answer = yield client.read_async(request)
@@ -137,6 +137,9 @@ class History:
         for other in self.world.users:
             while self.seen[other.id][-1][0][3] < answer["revision"]:
                 yield from self.watch(other)
+        # A write whose caller has given up may follow that read.
+        if shown < (revision := max(each[-1][0][3] for each in self.seen.values())) and answer["revision"] < revision:
+            yield from self.finish(client, revision)
 
     def until_all_ended(self) -> None:
         for _ in range(int(60e6 / STEP_US)):
