@@ -4,6 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import Settings, cli
+from raftplug.constants import FOLLOWER
 from raftplug.errors import (
     InvariantViolated,
     LocalFailure,
@@ -102,6 +103,7 @@ def test_a_failed_replica_neither_votes_nor_campaigns(d):
     d.sleep(10 * TIMEOUT_S)
     after = d.nodes[id].status()
     assert (after["role"], after["term"], after["last"]) == ("follower", before["term"], before["last"])
+    assert d.nodes[id]._loop.drivers["a"].raft.role == FOLLOWER  # `status` calls any failed replica a follower.
     assert all(node.leaders()["a"] is None and node.leaders()["b"] is not None for node in d.nodes.values())
 
 

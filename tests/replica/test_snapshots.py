@@ -837,7 +837,8 @@ def test_a_machine_on_disk_is_given_only_what_it_does_not_have(core: Any, every:
 
 
 @pytest.mark.usefixtures("has_seals")
-def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core: Any) -> None:
+@pytest.mark.parametrize("loses_outcomes", [False, True])
+def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core: Any, loses_outcomes) -> None:
     """After a restart a machine on disk holds more than the entries that it is taken through, some at a time."""
     world = DiskWorld(core, Settings(snapshot_entries=0, max_append_bytes=200))
     leader = world.elect()
@@ -855,6 +856,8 @@ def test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared(core
     assert on_disk(world, lagging).applied_index() < on_disk(world, leader).applied_index() - 10
     world.settings = Settings(snapshot_entries=10, keep_entries=0, max_append_bytes=200, digest_entries=5)
     for id in IDS:
+        if loses_outcomes:
+            world.rows[id].outcome_file = type(world.rows[id].outcome_file)()
         world.boot(id)
     world.elect()
     world.until(lambda: all(snapshots_of(world, id).current is not None for id in IDS))
