@@ -65,6 +65,7 @@ def exercise(cluster, api, count):
     names, seen, began = [f"map-{number:06}" for number in range(count)], [], time.monotonic()
     with ThreadPoolExecutor(9) as pool:
         watch = pool.submit(api.watch, api.get(MAPS)["metadata"]["resourceVersion"], seen, count)
+        api.connection.close()  # The API server would drop it while this thread is idle.
         for part in range(4):
             created = pool.map(api.create, names[part::4])
             for _ in range(count // 16):
