@@ -14,7 +14,8 @@ from support.upgraded_class import ARCHIVE, app, node, play
 @pytest.mark.parametrize("group", ["new", "upgraded"])
 def test_the_log_of_a_killed_node_of_that_release_replays_with_its_outcomes(tmp_path, group):
     with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has Python 3.11.2.
+        archive.extractall(tmp_path)
     answer = json.loads((tmp_path / "answers.json").read_text())[group]
     with node(tmp_path / group, 2) as running:
         assert running.read(["last"]) == answer

@@ -53,7 +53,8 @@ def install_old(directory, release):
 
 def unpack(release, path):
     with tarfile.open(ARCHIVES / f"{release}.tar.xz") as archive:
-        archive.extractall(path, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has Python 3.11.2.
+        archive.extractall(path)
     return path
 
 
