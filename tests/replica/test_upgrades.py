@@ -229,6 +229,8 @@ def test_only_a_member_that_has_run_holds_the_protocol_back_for_ever(core, has_r
         world.elect()
         world.run(1_000)
     world.cut.add("n3")
+    world.nodes.pop("n3").cluster.close()
+    world.run(10)
     for id in ("n1", "n2"):
         world.restart(id)
     versions = []

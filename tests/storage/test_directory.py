@@ -371,7 +371,8 @@ def test_a_node_that_writes_nothing_finds_what_was_done_to_its_files(
     tmp_path: Path, name: str, damage: Callable[[Path], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     url = f"memory://{tmp_path}"
-    node = raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path / "n1", state_machine=Sum(), bootstrap=True)
+    machine = type("Stable", (Sum,), {"stable_transitions": True})()  # It writes no seal after a pause.
+    node = raftplug.Node("n1", peers=["n1"], url=url, data_dir=tmp_path / "n1", state_machine=machine, bootstrap=True)
     with node, node.subscribe("stopped") as events:
         assert node.propose(1).result(10) == 1
         damage(tmp_path / "n1" / name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -139,8 +140,10 @@ class Parked(Component):
         if queries != before.queries:
             before.queries = queries
             for query in queries[1]:
-                if type(machine.query(codec.decode(query))) is not Wait:
-                    raise Violation(f"waiting queries: {process.id} has an answer to {codec.decode(query)}, and waits")
+                with suppress(ValueError):  # An error is an answer, too.
+                    if type(machine.query(codec.decode(query))) is Wait:
+                        continue
+                raise Violation(f"waiting queries: {process.id} has an answer to {codec.decode(query)}, and waits")
         self._check_ticks(process, driver, before, due)
 
     def _check_ticks(self, process: Process, driver: Driver, before: _Before, due: int | None) -> None:
