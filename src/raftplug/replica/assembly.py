@@ -6,7 +6,6 @@ from functools import partial
 from typing import Any
 
 from raftplug import core as chosen_core
-from raftplug._util.foreign import is_a
 from raftplug.errors import MachineFailed, MissingDependency
 from raftplug.fingerprint import code_of
 from raftplug.ids import Id
@@ -211,7 +210,7 @@ def make_driver(
     try:
         execution.start(reader, replay, skips, failure, healing)
     except MachineFailed as error:
-        if not is_a(error.__cause__, MissingDependency):
+        if not issubclass(type(error.__cause__), MissingDependency):
             raise
         execution.rewind()  # The first job loads it again, when the node knows whether another group works.
         sealer.start()
