@@ -199,11 +199,13 @@ class Invariants(Component):
         if before is not None and before[0] == term:
             if last < before[1] or (before[1] >= base and log.checksum_at(before[1]) != before[2]):
                 raise Violation(f"leader append-only: {process.id} changed its log in term {term}")
-            if self.plan.old is not None and last > max(before[1], base):
-                self._check_protocol(process, raft, self.world.processes[self.plan.old], max(before[1], base) + 1)
+            checked = max(before[1], base)
         else:
             process.led_from = last
             self._elected(process, term, log, clock)
+            checked = next((index for index in range(last, base, -1) if log.term_at(index) < term), base)
+        if self.plan.old is not None and last > checked:
+            self._check_protocol(process, raft, self.world.processes[self.plan.old], checked + 1)
         process.last_as_leader = log_now
         window, known, processes = self.plan.settings.window_appends, configuration.directory_ids, self.world.processes
         for peer, progress in raft.progress.items():
