@@ -105,10 +105,7 @@ def test_the_end_of_a_node_is_reported_and_that_of_its_server_is_not(tmp_path, n
         nodes.see()
         if kind is shapes.Cluster:  # The URL names only the server that will fail.
             nodes.until(lambda: all(len(each._route.candidates()) == len(shape.servers) for each in nodes.all))
-        before = nodes.all[0]._presence._server
         shape.failover()
-        if kind is shapes.Single:  # The watcher's thread may be back first, and begins anew once its owner is.
-            nodes.until(lambda: nodes.all[0]._presence._server != before)
         nodes.until(lambda: not any(each.problems() for each in nodes.all))
         nodes.see()
         assert not nodes.gone
