@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future
@@ -23,7 +22,7 @@ from raftplug_kv.formats import MOST_PREFIX_BYTES, Formats
 from raftplug_kv.records import HEAD, numbers, pack_with_crc, row
 from raftplug_kv.requests import Request, complete
 from raftplug_kv.store import ALL, Store
-from raftplug_kv.traces import Traces
+from raftplug_kv.traces import Traces, common_prefix
 from raftplug_kv.values import Values, kind
 
 KEPT_REVISIONS: Final = 100_000
@@ -468,7 +467,7 @@ class Machine(StateMachine):
         is_behind = following[0] <= store.revision or following[0] - first >= _PROGRESS or first <= store.compacted
         if events or is_first or start or is_behind:
             return [following, {"revision": min(following[0] - 1, store.revision), "events": events}]
-        prefix = b"" if end == ALL else os.path.commonprefix([key, end])  # noqa: RUF071  (That is wanted.)
+        prefix = b"" if end == ALL else common_prefix(key, end)
         return Wait(_COMPACTION, *([] if end else [key]), prefixes=[prefix] if end else [])
 
     def _ask_lease(self, request: Request) -> Request:

@@ -6,11 +6,18 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import pairwise
 from operator import itemgetter
-from os.path import commonprefix
 from typing import Any, Final
 
 _MOST_SPANS: Final = 2_048
 _KEY_BYTES: Final = 128
+
+
+def common_prefix(one: bytes, other: bytes) -> bytes:
+    """Return the longest prefix of both keys."""
+    for at, byte in enumerate(one[: len(other)]):
+        if byte != other[at]:
+            return one[:at]
+    return one[: len(other)]
 
 
 class Traces:
@@ -39,7 +46,7 @@ class Traces:
             else:
                 spans.insert(place, [key, key, revision])
         if len(spans) > _MOST_SPANS:  # Merging visits all spans, so it leaves room for the next calls.
-            shared = [-1, *(len(commonprefix([a[1], b[0]])) for a, b in pairwise(spans))]  # noqa: RUF071
+            shared = [-1, *(len(common_prefix(a[1], b[0])) for a, b in pairwise(spans))]
             starts = set(sorted(range(len(spans)), key=shared.__getitem__)[: _MOST_SPANS - _MOST_SPANS // 4])
             fine, spans = spans, []
             for place, span in enumerate(fine):

@@ -7,7 +7,6 @@ client keeps up; then it is dismissed with its cursor, reads the history by itse
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from raftplug.kit.batching import Waits
 from raftplug_kv.etcd.requests import Json
 from raftplug_kv.etcd.responses import Responses
 from raftplug_kv.store import ALL, covers, prefix_end
+from raftplug_kv.traces import common_prefix
 
 _PAUSE_S: Final = 0.005  # After events that nobody wanted, so that a stream of those costs little.
 _RETRY_S: Final = 0.1
@@ -118,7 +118,7 @@ class Fanout:
             self._ranges.setdefault(prefix, {})[key, end] = None
             self._lengths[len(prefix)] += 1
         self._members.setdefault(member.range, {})[member] = None
-        self._prefix = prefix if self._prefix is None else _common(prefix, self._prefix)
+        self._prefix = prefix if self._prefix is None else common_prefix(prefix, self._prefix)
 
     def _forget(self, keys: _Range) -> None:
         del self._members[keys]
@@ -238,10 +238,6 @@ class Fanout:
         return bool(matching or self._position)
 
 
-def _common(one: bytes, other: bytes) -> bytes:
-    return os.path.commonprefix([one, other]) or b""  # noqa: RUF071  (That is wanted.)
-
-
 def _prefix_of(keys: _Range) -> bytes:
     key, end = keys
-    return b"" if end == ALL else key if end in (b"", prefix_end(key)) else _common(key, end)
+    return b"" if end == ALL else key if end in (b"", prefix_end(key)) else common_prefix(key, end)
