@@ -24,6 +24,7 @@ from raftplug.errors import (
     InvalidTransition,
     LocalFailure,
     MachineFailed,
+    MissingDependency,
     QueryFailed,
     RaftplugError,
     TransitionFailed,
@@ -77,7 +78,8 @@ def stopping(group: str, machine: object, error: BaseException) -> BaseException
                 "raise the recursion limit (sys.setrecursionlimit) equally on every node, or reduce the "
                 "machine's recursion, and start this node again"
             )
-        what = "the storage of {} failed" if is_a(error, LocalFailure) else "{} raised it"
+        is_storage = is_a(error, LocalFailure) and not is_a(error, MissingDependency)
+        what = "the storage of {} failed" if is_storage else "{} raised it"
         error.add_note(
             f"group {group}: {what.format(type_name(machine))} here, and perhaps not on the other replicas, so this "
             f"one stops: {advice}"
