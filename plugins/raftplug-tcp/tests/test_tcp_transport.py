@@ -369,3 +369,15 @@ def test_ordinary_variants_of_a_url_mean_the_same():
         "tcp://h:7400,[::1]:7400?advertise=h&listen=%5B::%5D:7400",
     )
     assert vars(Options(short)) == vars(Options(long))
+
+
+def test_a_broken_tls_connection_disturbs_no_other_one(net, tmp_path):
+    options = certify(tmp_path)
+    a = net.open("a", more=options)
+    for id in ("~broken", "~healthy"):
+        net.flow(a, net.open(id, a, options))
+    (broken,), (healthy,) = a._routes["~broken"], a._routes["~healthy"]
+    socket.socket.shutdown(broken.socket, socket.SHUT_RDWR)
+    a._read(broken)
+    a._read(healthy)
+    assert broken.is_closed and not healthy.is_closed

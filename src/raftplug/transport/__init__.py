@@ -5,5 +5,6 @@ redis/              the transport over Redis Streams
 key_policy.py       which transports need a cluster key
 memory.py           the transport within one process
 redundant.py        sends over several transports at once
+tls.py              recovers from the failure of a TLS socket
 embedded_server.py  starts a server for demos and tests; fake_server.py is the one on fakeredis
 """

@@ -21,6 +21,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from raftplug import Cluster
+from raftplug.transport.tls import clear_errors
 from raftplug_tcp.dialing import Dial
 from raftplug_tcp.handshake import Handshake, Rejected
 
@@ -324,6 +325,8 @@ class Sockets(Cluster, ABC):
             self._note(link, "rejected", str(error))
             with suppress(OSError):
                 link.socket.send(link.out)
+        if isinstance(link.socket, ssl.SSLSocket):
+            clear_errors()
         self._buffered -= link.counted
         link.is_closed, link.counted = True, 0
         link.out.clear()

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import hiredis
 
+from raftplug.transport import tls
 from raftplug.transport.redis.errors import NO_REDIS, Lost, os_text
 
 READ_BYTES: Final = 1 << 16
@@ -58,7 +59,7 @@ class Wire:
             except _WOULD_BLOCK:
                 return
             except OSError as error:
-                raise Lost(os_text(error)) from None
+                raise Lost(self._failed(error)) from None
             if count == len(out):
                 out.clear()
                 return
@@ -77,7 +78,7 @@ class Wire:
             except _WOULD_BLOCK:
                 break
             except OSError as error:
-                self._ending = os_text(error)
+                self._ending = self._failed(error)
                 break
             if not count:
                 self._ending = "the server closed the connection"
@@ -95,6 +96,11 @@ class Wire:
         if self._ending and not replies:
             raise Lost(self._ending)
         return replies
+
+    def _failed(self, error: OSError) -> str:
+        if not self.is_plain:
+            tls.clear_errors()
+        return os_text(error)
 
     def feed(self, data: bytes) -> None:
         """Take bytes that another reader of the socket has received; `read` returns their replies."""
