@@ -7,6 +7,7 @@ import random
 import select
 import shutil
 import socket
+import ssl
 import struct
 import subprocess
 from contextlib import ExitStack, suppress
@@ -378,6 +379,7 @@ def test_a_broken_tls_connection_disturbs_no_other_one(net, tmp_path):
         net.flow(a, net.open(id, a, options))
     (broken,), (healthy,) = a._routes["~broken"], a._routes["~healthy"]
     socket.socket.shutdown(broken.socket, socket.SHUT_RDWR)
-    a._read(broken)
-    a._read(healthy)
-    assert broken.is_closed and not healthy.is_closed
+    while not broken.is_closed:
+        a._read(broken)
+    with pytest.raises(ssl.SSLWantReadError):
+        list(iter(healthy.socket.recv, b""))
