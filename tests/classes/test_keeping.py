@@ -21,6 +21,8 @@ import raftplug
 from raftplug import errors
 from raftplug.adapters import driven
 from raftplug.classes.definition import definition_of
+from raftplug.classes.names import frozen_constants
+from raftplug.classes.sharing import containers_in
 from support.plain_classes import restored, snapshot_of
 from support.statements import VALUES, Tracked, played, state, statement
 
@@ -339,3 +341,17 @@ def test_a_deleted_field_stays_deleted_and_an_undone_one_is_gone():
         subject.run("s.slotted.count = s.item.parts = 1; 1 / 0")
     made = restored(Tracked, snapshot_of(subject))
     assert not hasattr(made.slotted, "count") and not hasattr(made.item, "parts")
+
+
+def test_a_shared_container_is_searched_once():
+    data = []
+    for _ in range(100):
+        data = [data, data]
+    assert len(containers_in(data)) == 101
+
+
+@pytest.mark.parametrize(("items", "is_found"), [(1_000, True), (1_001, False)])
+def test_only_small_containers_are_searched_for_constants(items, is_found):
+    kind = make_dataclass("Unit", [], frozen=True)
+    machine = type("Machine", (), {"UNITS": [kind(), *range(items - 1)]})
+    assert ("Machine.UNITS[0]" in frozen_constants(machine, raftplug.Types(kind))) == is_found

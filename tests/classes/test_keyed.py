@@ -17,6 +17,7 @@ from raftplug import errors, logged
 from raftplug.adapters import MigrationFailed
 from raftplug.classes import calls
 from raftplug.classes.keyed.cache import Cache, Loaded
+from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.store import FILE, damage_of
 from raftplug.testing import VirtualCluster
@@ -619,3 +620,23 @@ def test_a_rehearsal_refuses_earlier_code_even_without_objects(carts, tmp_path):
         machine.open(directory, raftplug.keyed(Cart).check_options({}))
         with pytest.raises(errors.InvalidArgument, match="the state has version 2"):
             machine.load_snapshot(1, 1, iter(carts.snapshot()))
+
+
+def test_an_object_with_an_unknown_class_is_never_loaded_by_the_quick_reader():
+    writer, reader = Driven(Cart), Driven(type("Cart", (raftplug.Replicated,), {"__init__": Cart.__init__}))
+    writer.call("", "add", "tea")
+    editions = Editions(reader.machine.state)
+    editions.load(edition := editions.current(), 0, empty := editions.dump())
+    assert editions.load(edition, 0, empty) == edition
+    with pytest.raises(errors.RaftplugError, match="no class"):
+        editions.load(edition, 0, writer.machine.state.dump())
+
+
+def test_a_tick_ends_with_the_object_that_uses_up_its_bytes(carts, monkeypatch):
+    for key in "abc":
+        carts.call(key, "checkout_in", 1 + (key != "a"))
+    carts.sleep(1)
+    monkeypatch.setattr("raftplug.classes.keyed.machine._BYTES_AT_ONCE", carts.machine._loaded.size)
+    carts.at.time_us = 2 * 10**6
+    carts.machine.tick(carts.at)
+    assert carts.machine.due() == carts.at.time_us

@@ -1,5 +1,6 @@
 """Idempotency keys, emitted messages and failed timers, of one instance and of keyed objects."""
 
+import re
 from dataclasses import make_dataclass
 
 import pytest
@@ -295,3 +296,12 @@ def test_a_worker_waits_while_all_messages_are_leased_and_only_the_holder_defers
     assert type(post.machine.query({calls.READY: None})) is raftplug.Wait
     assert [post.apply({calls.DEFER: [id, attempt, 9]}) for attempt in (2, 1)] == [False, True]
     assert [post.apply({calls.ACKNOWLEDGE: each}) for each in ("unknown", id)] == [False, True]
+
+
+def test_a_message_may_have_exactly_the_largest_size(driven, key, monkeypatch):
+    driven.call(key, "add", "tea")
+    monkeypatch.setattr("raftplug.classes.ledger.backlog.LARGEST_MESSAGE", 0)
+    size = re.search(r"has (\d+) bytes", driven.outcome("call", key, "checkout")[1])[1]
+    monkeypatch.setattr("raftplug.classes.ledger.backlog.LARGEST_MESSAGE", int(size))
+    driven.call(key, "checkout")
+    assert driven.read(key, "count", "tea") == 0

@@ -23,6 +23,8 @@ from raftplug.adapters import attached
 from raftplug.testing import ThreeNodes, emitted
 from raftplug.testing.kits.calls import example_call
 from raftplug.testing.kits.sources import watched
+from raftplug.typed.shapes import is_frozen_attrs
+from raftplug.typed.stored import standard
 from raftplug.typed.types import Undeclared
 from support.carts import Driven
 
@@ -355,3 +357,36 @@ def test_a_proxy_repeats_a_call_that_came_before_the_first_seal():
             return future
 
     assert raftplug.proxy(Shelf, Client()).keep(Fraction(1, 3)) == Fraction(1, 3)
+
+
+def test_a_stored_object_is_refused_as_a_key_with_the_remedy_for_its_class():
+    def index(self, name):
+        self.keys[getattr(self, name)] = 1
+
+    def __init__(self):
+        self.keys, self.point, self.plain = {}, Point(1), plain()
+
+    plain = type("Plain", (), {})
+    members = {"types": Types(Point, plain), "__init__": __init__, "index": raftplug.replicated(index)}
+    driven = Driven(type("Index", (raftplug.Replicated,), members))
+    assert "use a copy.copy" in driven.outcome("call", "", "index", "point")[1]
+    assert "is mutable" in driven.outcome("call", "", "index", "plain")[1]
+
+
+def test_a_dataclass_keeps_its_fields_whatever_its_base():
+    for base in (SecretStr, Route):
+        kind = dataclass(type("Own", (base,), {"__annotations__": {"more": int}, "more": 1}))
+        assert not standard(kind) and not is_frozen_attrs(kind)
+
+
+def test_a_snapshot_takes_a_parsed_time_as_a_key_also_without_seals():
+    driven = Driven(Shelf)
+    driven.call("", "make", 0)
+    members = set(driven.machine.subject.members)
+    driven.machine.effects_for(False)
+    driven.restart()
+    assert driven.machine.subject.members == members
+
+
+def test_a_declared_class_in_a_wrong_form_is_not_reported_as_undeclared():
+    assert TYPES.legacy().decode({"~object": ["Box", {"value": 1, "~value": 2}]}) == Box(1)

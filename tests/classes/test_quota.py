@@ -284,3 +284,13 @@ def test_a_new_receipt_needs_a_free_byte_and_garbage_takes_none():
     one.at.max_state_bytes = shown(full := reloaded(one)) + 1
     full.at.max_state_bytes, request = shown(full), {"raftplug.once": ["k", 9, ["put", 0, None]]}
     assert (one.apply(request), full.outcome("apply", request)[0]) == (None, "QuotaExceeded")
+
+
+def test_a_call_may_fill_the_quota_exactly_with_the_room_of_a_dropped_cycle():
+    free, bound = Driven(Graph), Driven(Graph)
+    for each in (free, bound):
+        each.call("", "ring", 0, 900)
+    free.call("", "put", 0, "x" * 900_000)
+    bound.at.max_state_bytes = size = shown(reloaded(free))
+    bound.call("", "put", 0, "x" * 900_000)
+    assert shown(reloaded(bound)) == size

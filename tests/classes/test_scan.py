@@ -122,6 +122,10 @@ def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
         ("import random", "isinstance(key, random.Random)", None),
         ("import copy", "list(copy.copy(key))", None),
         ("X = {1: {'a'}}", "list(X[key])", "over a set"),
+        ("", "getattr(key), __import__()", None),
+        ("", "list(key - key.keys())", None),
+        ("class C:\n f = staticmethod(len)\nX = C()", "X.f(key)", None),
+        ("class C:\n f = staticmethod(type('D', (), {}))\nX = C()", "X.f()", None),
         ("", "names = set(); list(key | names)", "over a set"),
         ("", "list(key & key.keys())", "over a set"),
         ("def f(n):\n def g(): nonlocal n; n = 1\n return g\nX = f(0)", "X()", "the variable n"),
@@ -183,3 +187,49 @@ def test_a_global_path_is_refused_and_a_clock_in_a_keyword_of_a_partial_only_war
     assert load("Y()", head) and "logged.now" in caplog.text
     with pytest.raises(errors.UnsafeCode):
         load("X", head)
+
+
+def test_a_frozenset_that_instances_get_as_state_has_an_order(load, caplog):
+    load("list(self.kinds)", HEAD.replace("KINDS", "kinds"))
+    assert not caplog.records
+
+
+def test_a_container_of_a_library_is_no_constant(load):
+    head = "X = eval('lambda: cache.append(1)', dict(__name__='pydantic.other', cache=[]))" + HEAD
+    assert load("X()", head).change() is None
+
+
+@pytest.mark.parametrize("most", [0, 1])
+def test_only_so_many_calls_are_followed(load, caplog, monkeypatch, most):
+    monkeypatch.setattr("raftplug.classes.scan._MOST_CALLS", most)
+    load("listed(ROLES)")
+    assert len(caplog.records) == most
+
+
+def test_a_method_may_wrap_a_built_in_function(load, caplog):
+    member = "    size = functools.wraps(len, ())(lambda self: 0)\n    LIMITS ="
+    assert load("pass", HEAD.replace("    LIMITS =", member)).change() is None and not caplog.records
+
+
+@pytest.mark.parametrize(("items", "is_watched"), [(100, True), (101, False)])
+def test_the_constants_that_fail_a_call_are_those_of_release_0_3_0(load, items, is_watched):
+    shop = load("[X][0].pop()", f"X = [0] * {items}" + HEAD.replace(", seen=[]", ""))
+    with pytest.raises(errors.ReadOnlyState) if is_watched else nullcontext():
+        shop.change()
+    assert len(sys.modules["scanned_shop"].X) == 100
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports are new in Python 3.15")
+def test_a_lazy_import_of_the_application_is_followed_only_once_it_is_loaded(load, caplog, monkeypatch, tmp_path):
+    (tmp_path / "late_clock.py").write_text("from time import time")
+    monkeypatch.syspath_prepend(tmp_path)
+    load("late_clock.time()", f"lazy import late_clock{HEAD}")
+    assert "late_clock" not in sys.modules
+    load("late_clock.time()", f"lazy import late_clock\n__import__('late_clock'){HEAD}")
+    assert sys.modules.pop("late_clock") and "logged.now" in caplog.text
+
+
+def test_a_cached_property_is_reported_at_its_own_line(load):
+    head = "import functools, raftplug\nclass Shop(raftplug.Replicated):\n @functools.cached_property\n def f(s):\n"
+    with pytest.raises(errors.UnsafeCode, match=r"shop\.py:3: the cache"):
+        load("pass", head)

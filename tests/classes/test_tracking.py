@@ -25,8 +25,9 @@ from hypothesis import strategies as st
 
 import raftplug
 from raftplug import errors, heaps
-from raftplug.adapters import driven
+from raftplug.adapters import attached, driven
 from raftplug.classes import collector
+from raftplug.protocol import NO_MACHINE_VERSION
 from support.plain_classes import Color, Item, Model, Pair, Point, Right, Slotted, restored, snapshot_of
 from support.statements import NAMES, STATEMENTS, Tracked, Untracked, execute, outcome, state, statement
 
@@ -505,3 +506,27 @@ def test_an_estimate_of_the_objects_unfreezes_nothing(monkeypatch):
     (watcher := collector._Collector())._has_frozen = True
     watcher.note(Holder(), 0, False)
     assert watcher._has_frozen
+
+
+def test_combined_flags_are_stored_in_the_form_of_release_0_3_0(monkeypatch):
+    (subject := holder(monkeypatch, enum.Flag("Own", "A B C"))).run("s.value = Own.A | Own.B")
+    assert msgpack.packb({"~enum": ["Own", 3]}) in snapshot_of(subject)
+
+
+def test_an_undeclared_attrs_object_is_not_taken_for_a_stored_one(monkeypatch):
+    monkeypatch.setitem(NAMES, "Own", attrs.make_class("Own", [], frozen=True))
+    with pytest.raises(errors.InvalidTransition) as caught:
+        Holder().run("s.value = {Own(): 1}")
+    assert "Own" in str(caught.value) and "copy.copy" not in str(caught.value)
+
+
+def test_another_thread_may_drop_a_snapshot_while_a_call_begins():
+    tracked = attached(Holder()).state
+    tracked.captures = [Mock(side_effect=[object(), None])]
+    assert tracked.atomically(int) == 0
+
+
+def test_the_highest_version_of_a_class_leaves_room_for_that_of_its_machine():
+    assert attached(type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 2})()).version < NO_MACHINE_VERSION
+    with pytest.raises(errors.InvalidArgument, match="version must be"):
+        type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 1})()
