@@ -153,4 +153,5 @@ def test_only_public_names_are_imported():
         "raftplug.errors",
         "raftplug.kit.listener",
         "raftplug.problems",
+        "raftplug.transport.tls",
     }
