@@ -31,6 +31,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -218,6 +219,7 @@ def counted(options: dict[str, Any]) -> None:
     shim = ctypes.CDLL(options["shim"])
     for module, name in INTERVALS:
         setattr(module, name, 3_600.0)
+    vars(redis_streams)["RedisStreams"] = partial(redis_streams.RedisStreams, idle_s=3_600.0)  # On the real clock too.
 
     @contextmanager
     def measured(role: str) -> Iterator[None]:
