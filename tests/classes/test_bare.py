@@ -276,3 +276,15 @@ def test_an_attribute_stays_shared_with_a_container_of_the_class(through_class, 
     new = Member(shelf(1, through_class), old)
     new.call("add", "a")
     assert new.subject.current == {"a": calls + 1}
+
+
+def test_loading_a_snapshot_leaves_the_container_of_the_class_alone():
+    class Notes:
+        notes = []  # noqa: RUF012
+
+        @raftplug.replicated
+        def add(self, note):
+            self.notes.append(note)
+
+    (first := Member(Notes)).subject.notes.append("a")
+    assert (Member(Notes, first).subject.notes, Notes.notes) == (["a"], [])

@@ -355,3 +355,20 @@ def test_only_small_containers_are_searched_for_constants(items, is_found):
     kind = make_dataclass("Unit", [], frozen=True)
     machine = type("Machine", (), {"UNITS": [kind(), *range(items - 1)]})
     assert ("Machine.UNITS[0]" in frozen_constants(machine, raftplug.Types(kind))) == is_found
+
+
+def test_defaultdicts_keep_their_own_factories_although_these_share_their_code():
+    def constant(value):
+        return lambda: value
+
+    class Tables(raftplug.Replicated):
+        def __init__(self):
+            self.one, self.two = defaultdict(constant(1)), defaultdict(constant(2))
+
+        @raftplug.replicated
+        def add(self):
+            self.lists = defaultdict(list)
+
+    (tables := Tables()).add()
+    copy = restored(Tables, snapshot_of(tables))
+    assert (copy.one[0], copy.two[0], copy.lists[0]) == (1, 2, [])

@@ -6,6 +6,7 @@ import tempfile
 from collections import defaultdict
 from contextlib import ExitStack, closing
 from pathlib import Path
+from random import Random
 from unittest.mock import Mock
 
 import pytest
@@ -640,3 +641,10 @@ def test_a_tick_ends_with_the_object_that_uses_up_its_bytes(carts, monkeypatch):
     carts.at.time_us = 2 * 10**6
     carts.machine.tick(carts.at)
     assert carts.machine.due() == carts.at.time_us
+
+
+def test_a_snapshot_of_many_objects_comes_in_small_pieces(carts):
+    for number in range(200):
+        carts.call(str(number), "add", Random(number).randbytes(1000).hex())
+    sizes = [*map(len, carts.snapshot())]
+    assert max(sizes) < 40_000 and sum(sizes) > 200_000

@@ -15,6 +15,8 @@ import raftplug
 from raftplug import errors, logged
 from raftplug.adapters import MigrationFailed, driven
 from raftplug.apply_context import ApplyContext, Tick
+from raftplug.classes.additions import is_pure
+from raftplug.classes.carried import reached
 from raftplug.state_machine import Snapshot
 from raftplug.testing import advance
 from support.plain_classes import CLASSES, Color, Item, Plain, Point, graph, restored, snapshot_of
@@ -635,3 +637,14 @@ def test_a_restart_from_a_state_of_release_0_3_0_reports_no_timer_that_has_run(c
     del driven(old).state.interface["timers"]
     sealed(old, type(old))
     assert not caplog.text
+
+
+@pytest.mark.parametrize(("second", "expected"), [(1, True), (2, False)])
+def test_a_factory_that_the_scan_accepts_is_pure_only_if_it_repeats_its_value(second, expected):
+    values = [second, 1]
+    assert is_pure(raftplug.unchecked(lambda: values.pop())) is expected
+
+
+def test_a_value_inside_a_frozen_object_counts_as_used():
+    inner = []
+    assert id(inner) in reached([Point(1, inner)], ())

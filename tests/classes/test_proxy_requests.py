@@ -133,3 +133,12 @@ def test_a_proxy_of_a_bare_class_keeps_its_timeout_and_consistency(monkeypatch, 
     bare.put(a=1), bare.get()
     assert client.propose.call_args.args[1] == left and not hasattr(bare, "_own")
     client.read.assert_called_once_with(["get"], timeout, consistency="stale")
+
+
+def test_a_positional_only_parameter_is_refused_as_a_keyword():
+    with pytest.raises(TypeError):
+        calls.request_of("add", inspect.signature(lambda count=1, /: None), (), {"count": 2})
+
+
+def test_a_keyword_that_replaces_any_default_is_sent_in_the_form_of_every_release():
+    assert calls.request_of("add", inspect.signature(lambda tags=(): None), (), {"tags": [1]}) == ["add", [1]]

@@ -294,3 +294,21 @@ def test_a_call_may_fill_the_quota_exactly_with_the_room_of_a_dropped_cycle():
     bound.at.max_state_bytes = size = shown(reloaded(free))
     bound.call("", "put", 0, "x" * 900_000)
     assert shown(reloaded(bound)) == size
+
+
+def test_a_subclass_of_str_weighs_as_much_as_its_text(tmp_path):
+    class Name(str):
+        pass
+
+    class Names(raftplug.Replicated):
+        types = raftplug.Types(Name)
+
+        @raftplug.replicated
+        def keep(self, is_named):
+            self.name = (Name if is_named else str)("é" * 100)
+
+    names = Driven(Names, tmp_path)
+    names.call("a", "keep", False)
+    plain = names.machine.state_sizes()
+    names.call("a", "keep", True)
+    assert names.machine.state_sizes() == plain

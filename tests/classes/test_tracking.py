@@ -530,3 +530,9 @@ def test_the_highest_version_of_a_class_leaves_room_for_that_of_its_machine():
     assert attached(type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 2})()).version < NO_MACHINE_VERSION
     with pytest.raises(errors.InvalidArgument, match="version must be"):
         type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 1})()
+
+
+def test_a_call_stores_the_default_that_it_reads_and_a_read_does_not():
+    (subject := Holder()).run("s.value = defaultdict(list)")
+    subject.run("s.value[1].append(2)")
+    assert subject.value[3] == [] and subject.value == {1: [2]}
