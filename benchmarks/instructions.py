@@ -214,12 +214,17 @@ def _last_index(node: NodeLoop) -> int:
     return node.drivers["bench"].raft.log.last_index
 
 
+def postpone_periodic_work(patch: Callable[[Any, str, Any], None]) -> None:
+    """Work that is due by the real clock would count more on a slower machine."""
+    for module, name in INTERVALS:
+        patch(module, name, 3_600.0)
+    patch(redis_streams, "RedisStreams", partial(redis_streams.RedisStreams, idle_s=3_600.0))
+
+
 def counted(options: dict[str, Any]) -> None:
     """Run under callgrind: print the number of operations between the two dumps."""
     shim = ctypes.CDLL(options["shim"])
-    for module, name in INTERVALS:
-        setattr(module, name, 3_600.0)
-    vars(redis_streams)["RedisStreams"] = partial(redis_streams.RedisStreams, idle_s=3_600.0)  # On the real clock too.
+    postpone_periodic_work(setattr)
 
     @contextmanager
     def measured(role: str) -> Iterator[None]:

@@ -10,7 +10,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
@@ -20,7 +19,6 @@ import redis
 
 from raftplug import core
 from raftplug.transport.embedded_server import EmbeddedServer
-from raftplug.transport.redis import streams
 from support import servers
 
 valkey_server = servers.valkey_server
@@ -78,9 +76,7 @@ def test_a_commit_takes_no_more_bytecodes_and_system_calls_than_it_did(
             sys.settrace(None)
 
     instructions = benchmark("instructions")
-    for module, name in instructions.INTERVALS:  # What is due every so often would count more on a slower machine.
-        monkeypatch.setattr(module, name, 3_600.0)
-    monkeypatch.setattr(streams, "RedisStreams", partial(streams.RedisStreams, idle_s=3_600.0))  # So do idle reads.
+    instructions.postpone_periodic_work(monkeypatch.setattr)
     trio = instructions.Trio(valkey_server.url, tmp_path, measured)
     for _ in range(20):
         trio.commit(1)
