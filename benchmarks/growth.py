@@ -22,15 +22,15 @@ import click
 
 from raftplug import codec
 from raftplug import core as cores
+from raftplug._base.constants import LEADER
+from raftplug._base.settings import Settings
 from raftplug.bench import plot
 from raftplug.bench.core import Group
 from raftplug.bench.member import Counter, transition_of
 from raftplug.bench.record import Report, present_cores, rounds
 from raftplug.cli import output
-from raftplug.constants import LEADER
 from raftplug.core.future import Future
 from raftplug.node.loop import Executors, NodeLoop
-from raftplug.settings import Settings
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 

@@ -40,15 +40,15 @@ import click
 from figures import write
 
 from raftplug import Replicated, codec, core, replicated
+from raftplug._base.constants import LEADER, LINEARIZABLE
+from raftplug._base.ids import NO_CLUSTER, names_digest
+from raftplug._base.settings import Settings
 from raftplug._util.threads import run_here
 from raftplug.bench.member import Counter, transition_of
 from raftplug.client.assembly import make_loop
-from raftplug.constants import LEADER, LINEARIZABLE
 from raftplug.core import Future
-from raftplug.ids import NO_CLUSTER, names_digest
 from raftplug.node.loop import Executors, NodeLoop
 from raftplug.plugins import default
-from raftplug.settings import Settings
 from raftplug.storage import disk
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer

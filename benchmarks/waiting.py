@@ -28,7 +28,7 @@ from figures import spread, write
 
 import raftplug
 from raftplug import ApplyContext, Client, Node, StateMachine, Wait
-from raftplug.apply_context import Tick
+from raftplug._machine.apply_context import Tick
 from raftplug.leases import Leases
 
 IDS = ("n1", "n2", "n3")

@@ -23,7 +23,8 @@ import click
 from raftplug_http import metrics as exported
 
 import raftplug
-from raftplug import Settings, cli, constants
+from raftplug import Settings, cli
+from raftplug._base import constants
 from raftplug.problems import CODES
 
 DOCS = Path(__file__).resolve().parent
@@ -419,7 +420,7 @@ def settings() -> Iterator[str]:
         `lead_reluctance`. `lease_ms`, `accept_changed_outcomes` and `strict_outcomes` affect safety.""")
     yield "A variable is `RAFTPLUG_` and the setting's name in capitals, such as `RAFTPLUG_ELECTION_TIMEOUT_MS`."
     yield "See [Operations](../operations.md#timeouts-and-lock-ttls) for how to choose timeouts."
-    texts = dict(attributes(defined("raftplug.settings")["Settings"].body))
+    texts = dict(attributes(defined("raftplug._base.settings")["Settings"].body))
     for name, value in asdict(Settings()).items():
         yield f"## {name}\n\nDefault: {amount(value, name)}."
         yield paragraph(texts[name])

@@ -7,15 +7,26 @@ are no members.  `Replica` runs one replica over your own `Cluster`.
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from raftplug import errors as errors
+from raftplug._compat.aliases import MODULES as _MODULES
+from raftplug._compat.aliases import Finder as _Finder
 
 if TYPE_CHECKING:
     from raftplug import heaps as heaps
     from raftplug import logged as logged
-    from raftplug.apply_context import ApplyContext as ApplyContext
+    from raftplug._base.constants import Consistency as Consistency
+    from raftplug._base.settings import Settings as Settings
+    from raftplug._machine.apply_context import ApplyContext as ApplyContext
+    from raftplug._machine.hooks import hookimpl as hookimpl
+    from raftplug._machine.state_machine import Snapshot as Snapshot
+    from raftplug._machine.state_machine import StateMachine as StateMachine
+    from raftplug._machine.state_machine import TransitionAbandonedReason as TransitionAbandonedReason
+    from raftplug._machine.state_machine import TransitionState as TransitionState
+    from raftplug._machine.state_machine import Wait as Wait
     from raftplug.classes.base import Replicated as Replicated
     from raftplug.classes.base import unchecked as unchecked
     from raftplug.classes.keyed.machine import keyed as keyed
@@ -23,12 +34,6 @@ if TYPE_CHECKING:
     from raftplug.classes.keyed.proxies import Objects as Objects
     from raftplug.classes.keyed.proxies import async_objects as async_objects
     from raftplug.classes.keyed.proxies import objects as objects
-    from raftplug.classes.ledger.workers import AsyncOutbox as AsyncOutbox
-    from raftplug.classes.ledger.workers import FailedTimer as FailedTimer
-    from raftplug.classes.ledger.workers import Message as Message
-    from raftplug.classes.ledger.workers import Outbox as Outbox
-    from raftplug.classes.ledger.workers import OutboxBacklog as OutboxBacklog
-    from raftplug.classes.ledger.workers import outbox as outbox
     from raftplug.classes.proxies import AsyncProxy as AsyncProxy
     from raftplug.classes.proxies import async_proxy as async_proxy
     from raftplug.classes.proxies import getter as getter
@@ -36,25 +41,23 @@ if TYPE_CHECKING:
     from raftplug.classes.proxies import proxy as proxy
     from raftplug.classes.proxies import wait as wait
     from raftplug.classes.proxies import watch as watch
+    from raftplug.classes.replicated_class import replicated as replicated
+    from raftplug.classes.workers import AsyncOutbox as AsyncOutbox
+    from raftplug.classes.workers import FailedTimer as FailedTimer
+    from raftplug.classes.workers import Message as Message
+    from raftplug.classes.workers import Outbox as Outbox
+    from raftplug.classes.workers import OutboxBacklog as OutboxBacklog
+    from raftplug.classes.workers import outbox as outbox
     from raftplug.client.client import Client as Client
-    from raftplug.constants import Consistency as Consistency
     from raftplug.core import Future as Future
     from raftplug.gauges import Gauge as Gauge
-    from raftplug.hooks import hookimpl as hookimpl
     from raftplug.kit.mirror.reads import MirroredRead as MirroredRead
     from raftplug.kit.mirror.reads import mirror as mirror
-    from raftplug.node.events import Event as Event
+    from raftplug.node.monitoring.events import Event as Event
     from raftplug.node.node import Node as Node
     from raftplug.rehearsal.opening import LocalObjects as LocalObjects
     from raftplug.rehearsal.opening import open_backup as open_backup
     from raftplug.replica.little_raft import Replica as Replica
-    from raftplug.replicated_class import replicated as replicated
-    from raftplug.settings import Settings as Settings
-    from raftplug.state_machine import Snapshot as Snapshot
-    from raftplug.state_machine import StateMachine as StateMachine
-    from raftplug.state_machine import TransitionAbandonedReason as TransitionAbandonedReason
-    from raftplug.state_machine import TransitionState as TransitionState
-    from raftplug.state_machine import Wait as Wait
     from raftplug.transport.cluster import Cluster as Cluster
     from raftplug.typed.client import TypedClient as TypedClient
     from raftplug.typed.stored import StoredAs as StoredAs
@@ -63,47 +66,47 @@ if TYPE_CHECKING:
     __version__: str
 
 _HOMES = {
-    "ApplyContext": "apply_context",
+    "ApplyContext": "_machine.apply_context",
     "AsyncObjects": "classes.keyed.proxies",
-    "AsyncOutbox": "classes.ledger.workers",
+    "AsyncOutbox": "classes.workers",
     "AsyncProxy": "classes.proxies",
     "Client": "client.client",
     "Cluster": "transport.cluster",
-    "Consistency": "constants",
-    "Event": "node.events",
+    "Consistency": "_base.constants",
+    "Event": "node.monitoring.events",
     "Future": "core",
     "Gauge": "gauges",
     "LocalObjects": "rehearsal.opening",
-    "FailedTimer": "classes.ledger.workers",
-    "OutboxBacklog": "classes.ledger.workers",
-    "Message": "classes.ledger.workers",
+    "FailedTimer": "classes.workers",
+    "OutboxBacklog": "classes.workers",
+    "Message": "classes.workers",
     "MirroredRead": "kit.mirror.reads",
     "Node": "node.node",
     "Objects": "classes.keyed.proxies",
-    "Outbox": "classes.ledger.workers",
+    "Outbox": "classes.workers",
     "Replica": "replica.little_raft",
     "Replicated": "classes.base",
-    "Settings": "settings",
-    "Snapshot": "state_machine",
-    "StateMachine": "state_machine",
-    "TransitionAbandonedReason": "state_machine",
-    "TransitionState": "state_machine",
+    "Settings": "_base.settings",
+    "Snapshot": "_machine.state_machine",
+    "StateMachine": "_machine.state_machine",
+    "TransitionAbandonedReason": "_machine.state_machine",
+    "TransitionState": "_machine.state_machine",
     "TypedClient": "typed.client",
     "StoredAs": "typed.stored",
     "Types": "typed.types",
-    "Wait": "state_machine",
+    "Wait": "_machine.state_machine",
     "async_objects": "classes.keyed.proxies",
     "async_proxy": "classes.proxies",
-    "hookimpl": "hooks",
+    "hookimpl": "_machine.hooks",
     "getter": "classes.proxies",
     "idempotent": "classes.proxies",
     "keyed": "classes.keyed.machine",
     "mirror": "kit.mirror.reads",
     "objects": "classes.keyed.proxies",
     "open_backup": "rehearsal.opening",
-    "outbox": "classes.ledger.workers",
+    "outbox": "classes.workers",
     "proxy": "classes.proxies",
-    "replicated": "replicated_class",
+    "replicated": "classes.replicated_class",
     "unchecked": "classes.base",
     "wait": "classes.proxies",
     "watch": "classes.proxies",
@@ -113,10 +116,10 @@ _HOMES = {
 def _public(name: str) -> Any:
     """Import a public name at its first use, so that a plugin's import, or `--help`, is quick."""
     if name == "__version__":
-        from raftplug.version import VERSION
+        from raftplug._base.version import VERSION
 
         return VERSION
-    if name in ("heaps", "logged"):
+    if name in ("heaps", "logged") or f"raftplug.{name}" in _MODULES:
         return import_module(f"raftplug.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'raftplug' has no attribute {name!r}")
@@ -128,6 +131,8 @@ def _public(name: str) -> Any:
 def __dir__() -> list[str]:
     return sorted([*globals(), *_HOMES])
 
+
+sys.meta_path.append(_Finder())
 
 if not TYPE_CHECKING:  # A type checker would accept every name of a module with `__getattr__`.
     __all__ = ["errors", *_HOMES]

@@ -36,7 +36,7 @@ cdef int PROBE, REPLICATE, INSTALL
 cdef int ENTRY_HEADER_BYTES, OK, FAILED
 cdef int REQUEST, REPLY
 cdef long long HIGHEST, NEVER, FAST_US, SLOW_US, JOB_ENTRIES, PUT_OFF_ENTRIES, PUT_OFF_US
-from raftplug.constants import LAST_MESSAGE_KIND, PROBE
+from raftplug._base.constants import LAST_MESSAGE_KIND, PROBE
 
 cdef extern from *:
     """

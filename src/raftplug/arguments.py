@@ -15,8 +15,8 @@ import math
 import operator
 from typing import Any, Final
 
+from raftplug._base.constants import LEASE, LINEARIZABLE, STALE, Consistency
 from raftplug._util.foreign import short
-from raftplug.constants import LEASE, LINEARIZABLE, STALE, Consistency
 from raftplug.errors import InvalidArgument
 
 __all__ = ["seconds", "whole"]

@@ -44,7 +44,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftplug._compat import deprecated
+from raftplug._compat.deprecations import deprecated
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -20,8 +20,8 @@ import heapq
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import short
-from raftplug.apply_context import ApplyContext
 from raftplug.arguments import LONGEST_S, finite
 from raftplug.errors import InvalidArgument
 

@@ -14,11 +14,11 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 from typing import Any, Final, ParamSpec
 
+from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import short
-from raftplug.apply_context import ApplyContext
 from raftplug.classes import local_keys
-from raftplug.classes.current import here
 from raftplug.classes.definition import signature_in
+from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument, ReadOnlyState
 
 __all__ = [

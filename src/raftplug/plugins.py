@@ -23,14 +23,15 @@ from urllib.parse import unquote
 
 import pluggy
 
-from raftplug import hooks, machine_factory, urls
+from raftplug import urls
+from raftplug._base.settings import Settings
+from raftplug._base.version import VERSION
+from raftplug._machine import hooks, machine_factory
 from raftplug._util.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug._util.forks import follow
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
-from raftplug.settings import Settings
 from raftplug.transport.cluster import room_in_messages
 from raftplug.transport.redundant import Redundant
-from raftplug.version import VERSION
 
 if TYPE_CHECKING:
     import click

@@ -13,7 +13,9 @@ import pytest
 from starlette.exceptions import HTTPException
 
 import raftplug
-from raftplug import constants, errors, failures
+from raftplug import errors
+from raftplug._base import constants
+from raftplug._machine import failures
 from raftplug.testing import ThreeNodes
 from raftplug.testing.kits.machine import checks
 from support.plain_classes import Color, Item

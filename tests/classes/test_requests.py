@@ -11,8 +11,8 @@ import pytest
 
 import raftplug
 from raftplug import Snapshot, Wait, errors, replicated
-from raftplug.adapters import attached
-from raftplug.apply_context import Tick
+from raftplug._machine.adapters import attached
+from raftplug._machine.apply_context import Tick
 from raftplug.classes import calls
 from raftplug.testing import with_key
 from support.carts import Driven

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 import raftplug
 from raftplug import Client, Node, StateMachine, codec
+from raftplug._base.settings import Settings
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
 from raftplug.core.bulk import Request, gather, proposals
@@ -30,7 +31,6 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.facade import Steps
-from raftplug.settings import Settings
 from support.cores import other_core_is_slow
 from support.fake_node import FakeNode, connect, hub, node
 from support.world import World

@@ -16,11 +16,12 @@ import pytest
 
 import raftplug
 from raftplug import codec, errors
+from raftplug._base.constants import OK, REQUEST
+from raftplug._base.settings import Settings
 from raftplug.cli.status import headline
 from raftplug.client.assembly import make_loop
 from raftplug.client.client import Client
 from raftplug.client.status import merge_status, own_problems
-from raftplug.constants import OK, REQUEST
 from raftplug.core import Future, Sessions
 from raftplug.errors import (
     InvalidArgument,
@@ -34,7 +35,6 @@ from raftplug.errors import (
 from raftplug.identity.lineage import restored_mark
 from raftplug.plugins import default
 from raftplug.problems import Problem, columns
-from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.memory import MemoryCluster, MemoryHub

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from raftplug.client.backup import verified
-from raftplug.node import group_list
+from raftplug.node.registry import group_list
 from support.deployment import Deployment, Ledger
 from support.processes import invoke, refused, succeeded
 

@@ -1,9 +1,9 @@
 """What a new client waits for before its first write."""
 
 from raftplug import codec
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
 from raftplug.core import Future
-from raftplug.node import incarnations
+from raftplug.node.trust import incarnations
 from support.world import World
 
 

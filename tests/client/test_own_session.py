@@ -4,9 +4,9 @@ import pytest
 
 import raftplug
 from raftplug import Client, Node
+from raftplug._base.settings import Settings
 from raftplug.client.restore import restore
 from raftplug.errors import OutcomeUnknown
-from raftplug.settings import Settings
 from support.waiting import wait_until
 from support.world import IDS, World
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from raftplug import codec
-from raftplug.constants import (
+from raftplug._base.constants import (
     ALREADY,
     FAILED,
     LIMIT,
@@ -29,6 +29,8 @@ from raftplug.constants import (
     UNKNOWN,
     WINDOW,
 )
+from raftplug._base.operations import ShowStatus
+from raftplug._base.settings import Settings
 from raftplug.core import Future, Requester, Sessions
 from raftplug.core.requester import ATTEMPTS, GATHER_US, SPAN
 from raftplug.errors import (
@@ -43,8 +45,6 @@ from raftplug.errors import (
     TransitionFailed,
     Unavailable,
 )
-from raftplug.operations import ShowStatus
-from raftplug.settings import Settings
 from support.cores import other_core_is_slow
 
 SECOND = 1_000_000

@@ -7,7 +7,7 @@ import pytest
 from raftplug.cli.status import headline
 from raftplug.client.status import merge_status
 from raftplug.client.status_groups import unavailable
-from raftplug.node.recovery import recover
+from raftplug.node.start.recovery import recover
 from raftplug.transport.memory import MemoryCluster
 from raftplug.wire.overview import GroupRow
 from support.deployment import Deployment, Ledger

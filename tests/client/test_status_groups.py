@@ -14,7 +14,7 @@ from raftplug.client.restore import restore
 from raftplug.client.status import merge_status
 from raftplug.client.status_groups import unavailable
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.node import overview
+from raftplug.node.monitoring import overview
 from raftplug.wire.overview import GroupRow
 from support.deployment import IDS, Deployment, Ledger
 from support.waiting import wait_until

@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from raftplug import Future, Settings
-from raftplug.constants import OK, UNKNOWN
+from raftplug._base.constants import OK, UNKNOWN
 from raftplug.core.bulk import gather
 from raftplug.errors import NotLeader, OutcomeUnknown, Overloaded, SessionExpired, Unavailable, Unconfirmed
 from raftplug.facade import sync

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from raftplug._base.ids import names_digest
 from raftplug.errors import InvalidArgument
 from raftplug.identity.decision import decide
 from raftplug.identity.facts import Declared, Disk, Life, Observed, Place, Stage
 from raftplug.identity.lineage import restored_mark
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Wait
-from raftplug.ids import names_digest
 from raftplug.wire.directory_record import Claim, NodeRecord
 
 PEERS = ("n1", "n2", "n3")

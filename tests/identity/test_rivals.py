@@ -10,7 +10,7 @@ import pytest
 from raftplug import Node, Replicated
 from raftplug.client.restore import restore
 from raftplug.errors import TransportError, WrongDirectory
-from raftplug.node.recovery import recover
+from raftplug.node.start.recovery import recover
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.memory import MemoryCluster
 from support.deployment import IDS, Deployment, Ledger

@@ -17,7 +17,7 @@ import pytest
 
 import raftplug
 from raftplug import errors
-from raftplug.node.events import Event, Subscription
+from raftplug.node.monitoring.events import Event, Subscription
 from raftplug.plugins import Plugins
 from raftplug.testing import VirtualCluster
 from raftplug.transport.embedded_server import EmbeddedServer

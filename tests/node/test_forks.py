@@ -24,7 +24,7 @@ import pytest
 import raftplug
 from raftplug import errors
 from raftplug._util import forks
-from raftplug.node.events import Subscription
+from raftplug.node.monitoring.events import Subscription
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import servers
 from support.children import ended, in_child

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 import raftplug
-from raftplug.constants import LEADER, QUIESCE, QUIESCE_RESPONSE
+from raftplug._base.constants import LEADER, QUIESCE, QUIESCE_RESPONSE
+from raftplug._base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MalformedMessage, WrongDirectory
 from raftplug.node.deadlines import NEVER, Agenda
-from raftplug.settings import Settings
 from raftplug.transport.embedded_server import EmbeddedServer
 from support import processes
 from support.cores import other_core_is_slow

@@ -13,19 +13,19 @@ from typing import Any
 import pytest
 
 from raftplug import codec, core
+from raftplug._base.constants import REPLY
+from raftplug._base.ids import names_digest
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import StateMachine
 from raftplug._util.threads import run_here
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
-from raftplug.constants import REPLY
 from raftplug.core import Future
 from raftplug.errors import Unavailable
-from raftplug.ids import names_digest
 from raftplug.node import loop_thread
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread, UnfinishedTurn
-from raftplug.settings import Settings
-from raftplug.state_machine import StateMachine
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows

@@ -2,9 +2,9 @@
 
 import pytest
 
+from raftplug._base.constants import LEASE
+from raftplug._base.settings import Settings
 from raftplug._util.threads import run_here
-from raftplug.constants import LEASE
-from raftplug.settings import Settings
 from support.world import IDS, World
 
 

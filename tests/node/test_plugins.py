@@ -21,12 +21,13 @@ import pytest
 from click.testing import CliRunner
 
 import raftplug
-from raftplug import cli, hooks, plugins
+from raftplug import cli, plugins
+from raftplug._machine import hooks
+from raftplug._machine.hooks import hookimpl
+from raftplug._machine.state_machine import StateMachine, TransitionState
 from raftplug.cli import output
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
-from raftplug.hooks import hookimpl
 from raftplug.plugins import Plugins
-from raftplug.state_machine import StateMachine, TransitionState
 from support.pages import PLUGIN_GUIDE
 from support.processes import Running, succeeded
 from support.processes import raftplug as raftplug_command
@@ -118,8 +119,8 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 SOUND = """
 import raftplug
-from raftplug.state_machine import StateMachine
-from raftplug.hooks import hookimpl
+from raftplug._machine.state_machine import StateMachine
+from raftplug._machine.hooks import hookimpl
 import click
 
 class Machine(StateMachine):

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from raftplug import Node
 from raftplug.cli import main
-from raftplug.node.recovery import recover
+from raftplug.node.start.recovery import recover
 from raftplug.testing import ThreeNodes
 from support.world import Counter
 

@@ -4,21 +4,21 @@ import contextlib
 import dataclasses
 import enum
 import re
-import runpy
 import sys
 import tomllib
 import uuid
 import warnings
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 import raftplug
-from raftplug._compat import MOVED
+from raftplug._base.ids import check_id
+from raftplug._compat.aliases import MODULES, MOVED
 from raftplug.client.restore import restore
-from raftplug.ids import check_id
-from raftplug.node.recovery import recover
+from raftplug.node.start.recovery import recover
 from raftplug.storage.interface import Identity
 from raftplug.storage.records import MemoryStorage
 from raftplug.testing.simulation import Register
@@ -104,7 +104,7 @@ def test_a_warning_recommends_only_public_names(name):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         module = import_module(f"raftplug.{name}")
-        runpy.run_path(module.__file__, run_name=module.__name__)
+        module.__spec__.loader.exec_module(module)
         for each in module.__all__:
             getattr(module, each)
     assert len(caught) >= len(module.__all__)
@@ -113,6 +113,21 @@ def test_a_warning_recommends_only_public_names(name):
         for path in re.findall(r"raftplug(?:\.\w+)+", advice):
             owner, _, member = path.rpartition(".")
             assert path in public or hasattr(getattr(raftplug, owner.removeprefix("raftplug.")), member), path
+
+
+@pytest.mark.parametrize("old", MODULES)
+def test_a_module_that_moved_has_its_own_names_under_its_earlier_path(old):
+    earlier, present = import_module(old), import_module(MODULES[old])
+    assert earlier is present or hasattr(earlier, "__path__")
+    for name, value in vars(present).items():
+        if getattr(value, "__module__", None) == present.__name__:
+            assert getattr(earlier, name) is value
+    assert not hasattr(earlier, "nothing")
+
+
+def test_every_module_path_of_release_0_4_is_found():
+    paths = (Path(__file__).parent / "golden" / "modules.txt").read_text().split()
+    assert len(paths) > 300 and [path for path in paths if find_spec(path) is None] == []
 
 
 def subclass_the_client_loop():

@@ -19,29 +19,30 @@ from unittest.mock import patch
 
 import msgpack
 
-from raftplug import codec, constants, core
+from raftplug import codec, core
+from raftplug._base import constants
+from raftplug._base.constants import LEADER, LIMIT, REPLY, REQUEST
+from raftplug._base.ids import group_number, incarnation, names_digest
+from raftplug._base.operations import operation_of
+from raftplug._base.protocol import FENCES
+from raftplug._base.settings import Settings
+from raftplug._compat.vote import encode_digests
+from raftplug._machine.fingerprint import Code
+from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug._util.threads import run_here
 from raftplug.client.assembly import make_loop
 from raftplug.client.backup import Writer
-from raftplug.constants import LEADER, LIMIT, REPLY, REQUEST
 from raftplug.core import Future, Sessions, encode_open, encode_transition
-from raftplug.fingerprint import Code
-from raftplug.ids import group_number, incarnation, names_digest
 from raftplug.node.assembly import Executors
-from raftplug.node.incarnations import Incarnations, incarnations_item
 from raftplug.node.loop import NodeLoop
-from raftplug.operations import operation_of
-from raftplug.protocol import FENCES
+from raftplug.node.trust.incarnations import Incarnations, incarnations_item
 from raftplug.replica.agreement.entries import Act, Seal, Sums
 from raftplug.replica.agreement.reports import Report
 from raftplug.replica.agreement.seals import Seals
 from raftplug.replica.agreement.verifier import Verifier
-from raftplug.replica.agreement.vote import encode_digests
-from raftplug.replica.cluster_identity import greeting
-from raftplug.replica.quiescence import Quiescence
-from raftplug.replica.snapshots import Snapshots
-from raftplug.settings import Settings
-from raftplug.state_machine import Snapshot, StateMachine
+from raftplug.replica.leader.quiescence import Quiescence
+from raftplug.replica.members.cluster_identity import greeting
+from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import (
     Discarded,

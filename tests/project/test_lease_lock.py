@@ -11,7 +11,7 @@ import pytest
 
 import raftplug
 from raftplug import codec
-from raftplug.apply_context import ApplyContext, Tick
+from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.core import Future
 from raftplug.testing import VirtualCluster
 from support.pages import DOCS

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from raftplug import Cluster, Replica, Snapshot, StateMachine, TransitionAbandonedReason, TransitionState
-from raftplug.ids import names_digest
+from raftplug._base.ids import names_digest
 from raftplug.replica import little_raft
 from raftplug.storage.records import MemoryStorage
 from raftplug.testing.clock import VirtualClock

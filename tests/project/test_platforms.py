@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 import raftplug
-from raftplug import facade, machine_factory
+from raftplug import facade
+from raftplug._machine import machine_factory
 from raftplug._util import syncs
 from support.servers import Sum
 

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from raftplug import constants
-from raftplug.settings import Settings
+from raftplug._base import constants
+from raftplug._base.settings import Settings
 from raftplug.testing.simulation import FAULTS
 
 SOURCE = Path(__file__).parents[2] / "src" / "raftplug"
@@ -41,8 +41,8 @@ PACKAGES = (
     "cli",
     "__main__",
 )
-# These only re-export names: the public ones, and those of earlier releases.
-FACES = {"__init__", "_compat", "embedded", "cluster", "events", "backup", "redis_streams"}
+# `__init__` only re-exports names.  Each module of `_compat` stands beside the layer that it serves.
+FACES = {"__init__", "_compat"}
 FORBIDDEN_IN_RULES = {"time", "datetime", "socket", "threading", "random", "secrets", "logging", "pluggy", "asyncio"}
 
 
@@ -121,8 +121,21 @@ def _files() -> dict[str, set[str]]:
     return {own: {each for each in _imports(path) if each in modules} - {own} for own, path in modules.items()}
 
 
+def _subpackages() -> dict[str, set[str]]:
+    """Each folder of `replica`, `node` and `classes`, and the others among them that it imports."""
+    folders = {
+        f"raftplug.{package}.{path.parent.name}": path.parent
+        for package in ("replica", "node", "classes")
+        for path in (SOURCE / package).glob("*/__init__.py")
+    }
+    return {
+        own: {".".join(each.split(".")[:3]) for path in folder.glob("*.py") for each in _imports(path)} - {own}
+        for own, folder in folders.items()
+    }
+
+
 def _modules_with_types() -> dict[str, set[str]]:
-    """As `_files`, also of the plugins, and with the imports that only type checkers follow."""
+    """As `_files`, also of the plugins, and with the imports from other packages that only type checkers follow."""
     modules = {
         ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): path
         for root in (SOURCE.parent, *SOURCE.parents[1].glob("plugins/*/src"))
@@ -136,7 +149,13 @@ def _modules_with_types() -> dict[str, set[str]]:
             elif isinstance(node, ast.ImportFrom):
                 names = (f"{node.module}.{alias.name}" for alias in node.names)
                 found[own].update(name if name in modules else str(node.module) for name in names)
+        found[own] = {each for each in found[own] if each in _imports(path) or _package(each) != _package(own)}
     return {own: others - {own} for own, others in found.items()}
+
+
+def _package(module: str) -> list[str]:
+    """The plugin, or the package of raftplug, within which types may refer to each other in a circle."""
+    return module.split(".")[: 2 if module.startswith("raftplug.") else 1]
 
 
 def test_the_rules_hold_fewer_than_1000_lines_of_code() -> None:
@@ -180,7 +199,7 @@ print([name for name in sys.modules if name.startswith(("raftplug.node", "raftpl
     assert done.stdout == "[]\n", done.stderr
 
 
-@pytest.mark.parametrize("graph", [_rooms, _files, _modules_with_types])
+@pytest.mark.parametrize("graph", [_rooms, _subpackages, _files, _modules_with_types])
 def test_imports_go_in_no_circle(graph: Callable[[], dict[str, set[str]]]) -> None:
     left = graph()
     while True:  # Take away whatever imports nothing that is left, until nothing is.

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from raftplug import errors
-from raftplug.constants import CONFIGURATION, TRANSITION
+from raftplug._base.constants import CONFIGURATION, TRANSITION
 from raftplug.storage import journal, segment
 from raftplug.storage.interface import Discarded, Incoming, PeerIncarnation, Piece, Repair, StoredSnapshot, Write
 from raftplug.storage.journal import Journal

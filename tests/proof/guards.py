@@ -57,28 +57,38 @@ AREAS = {
     "members": Area(
         [
             f"raftplug/{name}.py"
-            for name in ("client/admin", "node/joining", "replica/membership", "replica/replacement")
+            for name in (
+                "client/admin",
+                "node/start/joining",
+                "replica/members/membership",
+                "replica/members/replacement",
+            )
         ],
-        ["tests/node/test_joining*.py", "tests/replica/test_member*.py", "tests/client/test_member*.py"],
+        [
+            "tests/node/start/test_joining.py",
+            "tests/node/start/test_newcomer.py",
+            "tests/replica/members/test_member*.py",
+            "tests/client/test_member*.py",
+        ],
         ("upgrade_protocol", "transfer_leadership", "snapshot", "backup", "_node", "_snapshot_at"),
     ),
-    "classes": Area(["raftplug/classes/*.py", "raftplug/classes/*/*.py"], ["tests/classes/test_*.py"]),
-    "typed": Area(["raftplug/typed/*.py"], ["tests/classes/test_*types.py", "tests/classes/test_conversion.py"]),
+    "classes": Area(["raftplug/classes/*.py", "raftplug/classes/*/*.py"], ["tests/classes/**/test_*.py"]),
+    "typed": Area(["raftplug/typed/*.py"], ["tests/typed/test_*.py"]),
     # The record of outcomes, and the agreement on them.
     "outcomes": Area(
         ["raftplug/storage/outcome*.py", "raftplug/replica/agreement/*.py"],
         [
-            "tests/storage/test_outcomes*.py",
-            *(f"tests/replica/test_{name}.py" for name in ("agreement*", "checkpoints", "replay", "skips")),
+            "tests/storage/test_outcome*.py",
+            *(f"tests/replica/**/test_{name}.py" for name in ("agreement*", "checkpoints", "replay", "skips")),
         ],
     ),
     "founding": Area(
-        [f"raftplug/node/{name}.py" for name in ("deciding", "founding", "group_list")],
+        [f"raftplug/node/{name}.py" for name in ("registry/deciding", "start/founding", "registry/group_list")],
         [
             "tests/identity/test_rivals.py",
             *(
-                f"tests/node/test_{name}.py"
-                for name in ("bootstrap", "deciding", "description", "founding_guards*", "group_list")
+                f"tests/node/*/test_{name}.py"
+                for name in ("bootstrap", "deciding", "description", "new_groups", "start", "group_list")
             ),
         ],
     ),

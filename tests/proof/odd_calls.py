@@ -28,7 +28,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftplug import core as cores
-from raftplug.constants import APPEND, LIMIT, TRANSITION, Limits
+from raftplug._base.constants import APPEND, LIMIT, TRANSITION, Limits
 
 _WATCHED_BYTES = 4096
 

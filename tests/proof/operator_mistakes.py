@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from operator_lives import THEMES, Life
 from raftplug import Client
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, Unavailable
-from raftplug.node.recovery import recover
+from raftplug.node.start.recovery import recover
 from support import seeded
 from support.deployment import Deployment, Ledger, Shredder
 

@@ -13,7 +13,7 @@ from raftplug_primitives import Primitives
 
 from mutants import MUTANTS
 from mutants.mutant import Mutant
-from raftplug.constants import (
+from raftplug._base.constants import (
     APPEND,
     APPEND_RESPONSE,
     CANDIDATE,
@@ -28,6 +28,7 @@ from raftplug.constants import (
     VOTE,
     VOTE_RESPONSE,
 )
+from raftplug._base.operations import Administer
 from raftplug.core.future import Future
 from raftplug.errors import (
     ChangeRefused,
@@ -37,7 +38,6 @@ from raftplug.errors import (
     RaftplugError,
     WrongDirectory,
 )
-from raftplug.operations import Administer
 from rules import ELECTION, HEARTBEAT, Disk, Net, mutated
 from support.world import GROUP, IDS, World
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftplug import codec
-from raftplug.constants import (
+from raftplug._base.constants import (
     APPEND,
     APPEND_RESPONSE,
     CANDIDATE,

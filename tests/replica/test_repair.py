@@ -10,12 +10,12 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import Node
+from raftplug._base.constants import LEADER
+from raftplug._base.settings import Settings
 from raftplug.cli import main
-from raftplug.constants import LEADER
 from raftplug.errors import Corrupt
-from raftplug.node.recovery import commit, sole_voter
-from raftplug.replica.membership import plan
-from raftplug.settings import Settings
+from raftplug.node.start.recovery import commit, sole_voter
+from raftplug.replica.members.membership import plan
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import Put
 from support.waiting import wait_until

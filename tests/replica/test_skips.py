@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
+from raftplug._base.constants import STALE, TRANSITION
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import StateMachine
 from raftplug._util.foreign import described
-from raftplug.constants import STALE, TRANSITION
 from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, TransitionFailed
-from raftplug.node.registry import Declared
+from raftplug.node.registry.registry import Declared
 from raftplug.replica.skips import mark
-from raftplug.settings import Settings
-from raftplug.state_machine import StateMachine
 from raftplug.storage.records import RecordStorage
 from support.world import GROUP, IDS, Counter, World
 

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftplug import codec
-from raftplug.constants import FRAGMENT, OK, RECEIPT, REPLY
+from raftplug._base.constants import FRAGMENT, OK, RECEIPT, REPLY
+from raftplug._base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import MalformedMessage
-from raftplug.settings import Settings
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import SnapshotDownload
 from raftplug.testing.simulation.network import Bandwidth

@@ -1,7 +1,7 @@
 import pytest
 
 from raftplug.errors import LocalFailure, MissingDependency
-from raftplug.replica.results import stopping
+from raftplug.replica.apply.results import stopping
 
 
 @pytest.mark.parametrize(("kind", "is_storage"), [(LocalFailure, True), (MissingDependency, False)])

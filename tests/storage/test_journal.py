@@ -16,7 +16,7 @@ import pytest
 
 import disk_states
 from raftplug import core, errors
-from raftplug.constants import TRANSITION
+from raftplug._base.constants import TRANSITION
 from raftplug.storage import journal
 from raftplug.storage.files import Files
 from raftplug.storage.interface import Write

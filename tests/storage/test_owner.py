@@ -7,9 +7,9 @@ import shutil
 import pytest
 
 from raftplug import Client, Node, Snapshot, StateMachine
+from raftplug._compat.migration import DATABASE
 from raftplug.errors import StorageFailed
 from raftplug.storage.disk import DirectoryStorage
-from raftplug.storage.migration import DATABASE
 from support.earlier_releases import unpack
 from support.processes import invoke, succeeded
 

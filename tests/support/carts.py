@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 import raftplug
 from raftplug import logged
-from raftplug.adapters import attached
-from raftplug.apply_context import ApplyContext, Tick
-from raftplug.failures import stops
+from raftplug._machine.adapters import attached
+from raftplug._machine.apply_context import ApplyContext, Tick
+from raftplug._machine.failures import stops
 
 
 class Size(enum.Enum):

@@ -11,8 +11,8 @@ from typing import Any
 from unittest import mock
 
 from raftplug import Client, Node, Settings
+from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.errors import RaftplugError
-from raftplug.state_machine import Snapshot, StateMachine
 from raftplug.testing.clock import VirtualClock
 from raftplug.transport.memory import MemoryHub
 

@@ -10,10 +10,10 @@ import msgpack
 import pytest
 
 from raftplug import codec
+from raftplug._base.constants import FAILED, OK, REFUSED_NOT_LEADER, REPLY, REQUEST
+from raftplug._base.ids import group_number
 from raftplug.client.client import Client
-from raftplug.constants import FAILED, OK, REFUSED_NOT_LEADER, REPLY, REQUEST
 from raftplug.core import Sessions
-from raftplug.ids import group_number
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from raftplug.wire.frames import Sender, addressed, decode_frame

@@ -1,8 +1,8 @@
 """A `World` whose nodes are restarted with other code."""
 
+from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.node.shutdown import Shutdown
 from raftplug.replica.agreement.entries import seals_in
-from raftplug.state_machine import Snapshot, StateMachine
 from support.world import IDS, World
 
 

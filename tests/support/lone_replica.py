@@ -8,8 +8,10 @@ from types import SimpleNamespace as Fake
 from unittest.mock import Mock
 
 from raftplug import codec, core
-from raftplug.constants import FOLLOWER, LEADER, NEVER, NOOP, SEAL, SESSION_TRANSITION, TRANSITION
-from raftplug.fingerprint import STABLE, Code
+from raftplug._base.constants import FOLLOWER, LEADER, NEVER, NOOP, SEAL, SESSION_TRANSITION, TRANSITION
+from raftplug._base.settings import Settings
+from raftplug._base.statuses import Status
+from raftplug._machine.fingerprint import STABLE, Code
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
 from raftplug.replica.agreement.entries import Act, Seal, Sums
@@ -17,8 +19,6 @@ from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Report, Reports
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
-from raftplug.settings import Settings
-from raftplug.statuses import Status
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes
 

@@ -8,16 +8,16 @@ from typing import Any
 
 from raftplug import codec
 from raftplug import core as chosen_core
-from raftplug.constants import (
+from raftplug._base.constants import (
     SESSION_TRANSITION,
     TRANSITION,
 )
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import StateMachine
 from raftplug.core import encode_transition
 from raftplug.errors import TransitionFailed
-from raftplug.replica.applier import Applier
-from raftplug.replica.results import Results
-from raftplug.settings import Settings
-from raftplug.state_machine import StateMachine
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.results import Results
 from raftplug.testing.simulation import Batching
 from support.world import GROUP, IDS, Counter, World
 

@@ -9,9 +9,9 @@ from typing import NamedTuple
 import pydantic
 
 from raftplug import codec
-from raftplug.adapters import driven
-from raftplug.apply_context import Tick
-from raftplug.constants import FAILED, TICK, TRANSITION
+from raftplug._base.constants import FAILED, TICK, TRANSITION
+from raftplug._machine.adapters import driven
+from raftplug._machine.apply_context import Tick
 from raftplug.testing.kits.replica import TERM, Replica
 
 

@@ -7,16 +7,16 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftplug import codec
+from raftplug._base.constants import LEADER, LINEARIZABLE
+from raftplug._base.ids import names_digest
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
-from raftplug.constants import LEADER, LINEARIZABLE
 from raftplug.core import Future
-from raftplug.ids import names_digest
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver
-from raftplug.settings import Settings
-from raftplug.state_machine import Snapshot, StateMachine
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.rows import MemoryRows, Put
 from raftplug.transport.memory import MemoryCluster, MemoryHub

@@ -30,9 +30,9 @@ from pathlib import Path
 from raftplug_kv import KV, DistributedDict
 
 from raftplug import Client
+from raftplug._base.version import VERSION
 from raftplug.testing import NodeProcesses
 from raftplug.testing.linearizability import Operation, check
-from raftplug.version import VERSION
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 

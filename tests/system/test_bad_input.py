@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import redis
 
-from raftplug.ids import names_digest
+from raftplug._base.ids import names_digest
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.ports import REFUSED, REFUSED_URL
 from support.processes import Cluster, Running, raftplug, refused, succeeded

@@ -19,10 +19,10 @@ import pytest
 import redis
 
 from raftplug import Client, Node
+from raftplug._base.constants import SESSION_CLOSE, TICK
+from raftplug._base.protocol import Protocol
 from raftplug.cli import built_in_commands, main
 from raftplug.cli.log import _shown
-from raftplug.constants import SESSION_CLOSE, TICK
-from raftplug.protocol import Protocol
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.ports import REFUSED, REFUSED_URL
 from support.processes import LOG_LINE, PEERS, Cluster, Running, invoke, raftplug, refused, succeeded

@@ -12,11 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftplug import Settings, cli, urls
+from raftplug._base.settings import OPTIONS
 from raftplug.cli import node
 from raftplug.cli.config import Config, without_deployment
 from raftplug.cli.repeated import refuse_repeated
 from raftplug.errors import InvalidArgument
-from raftplug.settings import OPTIONS
 from support.processes import invoke, refused, succeeded
 
 BASE = 'redis = "memory://"\ndata_dir = "data/${id}"\nmachine = "kv"\n'

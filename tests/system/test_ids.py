@@ -10,10 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 import raftplug
+from raftplug._base.ids import as_known, check_group, check_id, check_ids, parse_id
+from raftplug._machine.state_machine import StateMachine
 from raftplug.cli import main, options
 from raftplug.errors import InvalidArgument
-from raftplug.ids import as_known, check_group, check_id, check_ids, parse_id
-from raftplug.state_machine import StateMachine
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.processes import Cluster, invoke, server, succeeded

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftplug import codec
+from raftplug._base.constants import TRANSITION
 from raftplug.cli import main
-from raftplug.constants import TRANSITION
 from raftplug.core import log as log_module
 from raftplug.core.log import Log
 from raftplug.storage.disk import DirectoryStorage

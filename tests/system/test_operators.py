@@ -24,11 +24,11 @@ import pytest
 import redis
 
 import raftplug
+from raftplug._base.ids import names_digest
 from raftplug.cli import output
 from raftplug.client.status import has_quorum
 from raftplug.errors import InvalidArgument, TransportError, Unavailable, WrongDirectory
-from raftplug.ids import names_digest
-from raftplug.node.founding import Founding
+from raftplug.node.start.founding import Founding
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftplug import Cluster, hookimpl
-from raftplug.ids import Id
+from raftplug._base.ids import Id
 from raftplug.plugins import Plugins
 from raftplug.testing.kits import FAILED, PASSED, Check, run
 from raftplug.testing.kits import transport as kit

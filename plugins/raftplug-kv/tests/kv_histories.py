@@ -20,9 +20,9 @@ from typing import Any
 import click
 from raftplug_kv import Machine
 
+from raftplug._base.settings import Settings
 from raftplug.errors import ClusterError, Overloaded, Unavailable
 from raftplug.facade import Steps
-from raftplug.settings import Settings
 
 sys.path.append(str(Path(__file__).parents[3] / "tests"))
 sys.path.append(str(Path(__file__).parent))

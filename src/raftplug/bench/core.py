@@ -16,9 +16,9 @@ from time import perf_counter
 from typing import Any, Final
 
 from raftplug import core as cores
+from raftplug._base.constants import TRANSITION, Limits
+from raftplug._base.settings import Settings
 from raftplug.bench.record import Report, present_cores, rounds
-from raftplug.constants import TRANSITION, Limits
-from raftplug.settings import Settings
 
 WINDOWS: Final = (1, 64, 1024)
 PAYLOADS: Final = (16, 256)

@@ -14,12 +14,12 @@ from pathlib import Path
 from time import perf_counter, process_time
 from typing import Final
 
+from raftplug._base.constants import ENTRY_HEADER_BYTES
 from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
 from raftplug.bench.members import GROUP, Members
 from raftplug.bench.record import Report, present_cores
 from raftplug.client.client import Client
-from raftplug.constants import ENTRY_HEADER_BYTES
 from raftplug.transport.embedded_server import EmbeddedServer
 
 WINDOWS: Final = (64, 1024, 10_000)

@@ -21,10 +21,10 @@ from time import perf_counter
 from typing import Any
 
 from raftplug import codec
+from raftplug._machine.state_machine import Snapshot, StateMachine
 from raftplug.core import Future
 from raftplug.errors import RaftplugError, TransitionFailed
 from raftplug.node.node import Node
-from raftplug.state_machine import Snapshot, StateMachine
 
 OPTIONS_VARIABLE = "BENCH_NODE_OPTIONS"
 _PATIENCE_S = 10.0

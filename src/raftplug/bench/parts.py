@@ -11,9 +11,9 @@ from time import thread_time_ns
 from typing import Any, Final
 
 from raftplug import core as cores
+from raftplug._base.constants import APPEND, APPEND_RESPONSE, ENTRY_HEADER_BYTES, TRANSITION
 from raftplug.bench.core import PAYLOADS, Group, filled
 from raftplug.bench.record import Report, present_cores, rounds
-from raftplug.constants import APPEND, APPEND_RESPONSE, ENTRY_HEADER_BYTES, TRANSITION
 
 VOTERS: Final = (3, 5, 7, 9)
 _ENTRIES: Final = 1024

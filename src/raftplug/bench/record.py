@@ -14,8 +14,8 @@ from statistics import median
 from typing import Any
 
 from raftplug import core as cores
+from raftplug._base.version import VERSION
 from raftplug.errors import InvalidArgument
-from raftplug.version import VERSION
 
 
 @dataclass(frozen=True)

@@ -12,11 +12,11 @@ from functools import cache
 from types import CodeType
 from typing import Any, Final
 
+from raftplug._machine.adapters import HOOK, Adapter
+from raftplug._machine.state_machine import Snapshot
 from raftplug._util.foreign import type_name
-from raftplug.adapters import HOOK, Adapter
 from raftplug.classes.calls import call_in
-from raftplug.classes.sharing import containers_in, counterparts, link, links_in, replaced
-from raftplug.state_machine import Snapshot
+from raftplug.classes.tracking.sharing import containers_in, counterparts, link, links_in, replaced
 
 PLAIN: Final = (type(None), bool, int, float, str, bytes, list, dict)
 NAMES: Final = "_replicated_methods"

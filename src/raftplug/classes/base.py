@@ -8,13 +8,14 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, ClassVar, TypeVar
 
-from raftplug.adapters import HOOK
-from raftplug.classes import definition, local, safety
+from raftplug._machine.adapters import HOOK
+from raftplug.classes import definition, local
 from raftplug.classes.calls import MARK
-from raftplug.classes.commit import MACHINE_TAG
-from raftplug.classes.current import Tracked, here, may_change
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.classes.scan import UNCHECKED
+from raftplug.classes.scan import safety
+from raftplug.classes.scan.scan import UNCHECKED
+from raftplug.classes.tracking.commit import MACHINE_TAG
+from raftplug.classes.tracking.current import Tracked, here, may_change
 from raftplug.errors import InvalidArgument, ReadOnlyState
 
 F = TypeVar("F", bound=Callable[..., Any])

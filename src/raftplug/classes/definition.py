@@ -9,14 +9,14 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
+from raftplug._base.protocol import NO_MACHINE_VERSION
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.classes import bare
 from raftplug.classes.calls import MARK
-from raftplug.classes.safety import require_safe
-from raftplug.classes.scan import Scan
+from raftplug.classes.scan.safety import require_safe
+from raftplug.classes.scan.scan import Scan
 from raftplug.errors import InvalidArgument
-from raftplug.protocol import NO_MACHINE_VERSION
 from raftplug.typed.machine import DECLARED
 from raftplug.typed.shapes import annotated, is_value_class, shape_of
 from raftplug.typed.types import Types, is_implied

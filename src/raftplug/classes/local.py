@@ -6,7 +6,7 @@ import os
 import time
 from typing import Any
 
-from raftplug.apply_context import ApplyContext, Tick
+from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug.classes.calls import TYPED
 from raftplug.classes.machine import ReplicatedMachine
 

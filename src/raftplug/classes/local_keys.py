@@ -7,8 +7,8 @@ import traceback
 import weakref
 from typing import Final
 
-from raftplug.adapters import HOOK
-from raftplug.classes.current import here
+from raftplug._machine.adapters import HOOK
+from raftplug.classes.tracking.current import here
 
 _keys: Final[dict[int, str]] = {}
 

@@ -15,27 +15,27 @@ from typing import Any, Final, Self
 from zlib import crc32
 
 from raftplug import codec
+from raftplug._base.constants import LARGEST_RESULT
+from raftplug._machine.adapters import Adapter, MigrationFailed
+from raftplug._machine.apply_context import ApplyContext
+from raftplug._machine.failures import stops
+from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, log_raised, type_name
 from raftplug._util.libraries import is_library
-from raftplug.adapters import Adapter, MigrationFailed
-from raftplug.apply_context import ApplyContext
 from raftplug.arguments import finite
 from raftplug.classes import bare, calls
 from raftplug.classes.calls import CALL, TYPED, call_in
-from raftplug.classes.current import Entry, here
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.ledger.ledger import OTHER, Ledger
 from raftplug.classes.ledger.receipts import digest_of
-from raftplug.classes.sharing import counterparts, replaced
-from raftplug.classes.sizes import UNLIMITED
 from raftplug.classes.state import BARE, State
 from raftplug.classes.store import Frames, Store
-from raftplug.constants import LARGEST_RESULT
+from raftplug.classes.tracking.current import Entry, here
+from raftplug.classes.tracking.sharing import counterparts, replaced
+from raftplug.classes.tracking.sizes import UNLIMITED
 from raftplug.errors import InvalidArgument, InvalidTransition, QuotaExceeded, TooLarge, UpgradePending
-from raftplug.failures import stops
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
-from raftplug.state_machine import Snapshot, Wait
 from raftplug.typed.exceptions import attach_fields
 from raftplug.typed.types import ATOMS, Types, Undeclared
 

@@ -12,6 +12,7 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from raftplug import codec
+from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
@@ -20,7 +21,6 @@ from raftplug.classes import bare
 from raftplug.classes.base import Replicated
 from raftplug.classes.calls import CALL, ONCE, SEALED, TYPED, UNKNOWN, VERSION, WAIT, checked_key, request_of
 from raftplug.classes.definition import OPERATORS, definition_of
-from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.errors import (
     InvalidArgument,
     InvalidTransition,

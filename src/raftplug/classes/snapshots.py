@@ -24,14 +24,14 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftplug import codec
-from raftplug.classes.additions import Additions, early_fields
-from raftplug.classes.aside import Aside
-from raftplug.classes.carried import CarriedRecord, CarriedValue, carried_class, reached
-from raftplug.classes.commit import immutable_form
-from raftplug.classes.containers import TRACKED, TrackedDict, TrackedList, option_of
-from raftplug.classes.current import Tracked
+from raftplug.classes.evolution.additions import Additions, early_fields
+from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
-from raftplug.classes.records import Record, new_record
+from raftplug.classes.tracking.carried import CarriedRecord, CarriedValue, carried_class, reached
+from raftplug.classes.tracking.commit import immutable_form
+from raftplug.classes.tracking.containers import TRACKED, TrackedDict, TrackedList, option_of
+from raftplug.classes.tracking.current import Tracked
+from raftplug.classes.tracking.records import Record, new_record
 from raftplug.errors import InvalidTransition, MalformedMessage
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed, is_parsed, reloads_zone
 from raftplug.typed.sets import SortedFrozenSet, in_order

@@ -10,23 +10,24 @@ from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from typing import Any, Final, TypeVar
 
+from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import type_name
-from raftplug.apply_context import ApplyContext
-from raftplug.classes import collector, edits
-from raftplug.classes.additions import Additions, early_fields
-from raftplug.classes.aside import Aside
-from raftplug.classes.carried import reached
-from raftplug.classes.commit import MASK, Admit, Commit, roll_back
-from raftplug.classes.constants import Constants
-from raftplug.classes.containers import TrackedDict
-from raftplug.classes.current import Entry, here
 from raftplug.classes.definition import definition_of
+from raftplug.classes.evolution import edits
+from raftplug.classes.evolution.additions import Additions, early_fields
+from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories, frozen_constants
-from raftplug.classes.records import Record
-from raftplug.classes.sharing import counterparts
-from raftplug.classes.sizes import Size
 from raftplug.classes.snapshots import Capture, Loader, legacy_interface, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
+from raftplug.classes.tracking import collector
+from raftplug.classes.tracking.carried import reached
+from raftplug.classes.tracking.commit import MASK, Admit, Commit, roll_back
+from raftplug.classes.tracking.constants import Constants
+from raftplug.classes.tracking.containers import TrackedDict
+from raftplug.classes.tracking.current import Entry, here
+from raftplug.classes.tracking.records import Record
+from raftplug.classes.tracking.sharing import counterparts
+from raftplug.classes.tracking.sizes import Size
 from raftplug.errors import InvalidArgument, InvalidTransition
 
 T = TypeVar("T")

@@ -189,7 +189,7 @@ def _help_of(command: click.Command) -> str:
 
 def _print_version(ctx: click.Context, parameter: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
-        from raftplug.version import VERSION
+        from raftplug._base.version import VERSION
 
         click.echo(f"raftplug {VERSION}")
         ctx.exit()

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftplug._base.ids import Id, listed
 from raftplug.cli import options, output
 from raftplug.cli.many_groups import ManyGroups, configured_group
 from raftplug.cli.status_search import Search
 from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
-from raftplug.ids import Id, listed
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client

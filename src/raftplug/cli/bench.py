@@ -192,8 +192,8 @@ def command(
 
 def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str, ...]) -> Workload:
     """The machine with the given transitions, or with examples for its initial state."""
-    from raftplug import machine_factory
-    from raftplug.adapters import driven
+    from raftplug._machine import machine_factory
+    from raftplug._machine.adapters import driven
     from raftplug.bench.members import GROUP, Workload
     from raftplug.plugins import default
     from raftplug.testing.kits.history import examples

@@ -20,11 +20,11 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from raftplug import reading, urls
+from raftplug._base.ids import check_group, parse_id
+from raftplug._base.settings import CONFIG_VARIABLE, OPTIONS, Refuse, read_table, throw
 from raftplug._util.foreign import short
 from raftplug.cli.config_paths import Anchor, Kind
 from raftplug.errors import InvalidArgument
-from raftplug.ids import check_group, parse_id
-from raftplug.settings import CONFIG_VARIABLE, OPTIONS, Refuse, read_table, throw
 from raftplug.wire import cluster_key
 
 VARIABLES: Final = {name: f"RAFTPLUG_{name.upper()}" for name in OPTIONS}

@@ -12,14 +12,15 @@ from typing import Any, Final
 
 import click
 
-from raftplug import machine_factory, urls
+from raftplug import urls
+from raftplug._base.ids import Id, check_cluster_name
+from raftplug._base.settings import CONFIG_VARIABLE, Settings, load_valid
+from raftplug._machine import machine_factory
 from raftplug._util.foreign import described
 from raftplug.cli import node, options, output
 from raftplug.cli.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument, RaftplugError
-from raftplug.ids import Id, check_cluster_name
 from raftplug.plugins import default, without_secrets
-from raftplug.settings import CONFIG_VARIABLE, Settings, load_valid
 from raftplug.storage.directory import missing, os_errors, path_of
 from raftplug.storage.owner import refuse_planted
 from raftplug.transport.cluster import room_in_messages, transport_url
@@ -175,7 +176,7 @@ class _Check:
 
     def _check_names(self) -> None:
         from raftplug.identity.facts import Declared
-        from raftplug.node.founding import warn_of_case
+        from raftplug.node.start.founding import warn_of_case
 
         values = self._values
         for key, validate in (("cluster", check_cluster_name), ("renamed", node.renames_of)):

@@ -97,8 +97,8 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
     if url is None:
         yield _Check("redis", _NOTE, "not checked", "give its URL with --redis")
         return
+    from raftplug._base.settings import Settings
     from raftplug.plugins import default
-    from raftplug.settings import Settings
 
     signed = key is not None or VARIABLE in os.environ
     cluster = with_defaults(

@@ -36,7 +36,7 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
       raftplug log n1 --group accounts --from 1200
     """
     from raftplug import core
-    from raftplug.replica.replay import tie_to_log
+    from raftplug.replica.apply.replay import tie_to_log
     from raftplug.storage.disk import DirectoryStorage
     from raftplug.storage.records import entries_in
 
@@ -86,10 +86,11 @@ def _notes(record: GroupOutcomes, log: Any) -> dict[int, str]:
 
 def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     """The name of an entry's kind, and what it says as plain data."""
-    from raftplug import codec, constants
-    from raftplug.apply_context import Tick
+    from raftplug import codec
+    from raftplug._base import constants
+    from raftplug._base.protocol import FENCES, Protocol, StateLimits
+    from raftplug._machine.apply_context import Tick
     from raftplug.core import decode_open, decode_transition
-    from raftplug.protocol import FENCES, Protocol, StateLimits
     from raftplug.replica.agreement.entries import Seal
     from raftplug.replica.skips import decision_in
 

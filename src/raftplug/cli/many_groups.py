@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from raftplug._base.ids import Id, listed
+from raftplug._base.settings import Settings
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, Unavailable, Unconfirmed
-from raftplug.ids import Id, listed
-from raftplug.settings import Settings
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client

@@ -6,10 +6,10 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftplug._base.ids import Id, listed
 from raftplug.cli import output
 from raftplug.cli.many_groups import ManyGroups
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id, listed
 from raftplug.outcomes import may_take_effect
 
 if TYPE_CHECKING:

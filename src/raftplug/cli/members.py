@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from raftplug._base.ids import Id, listed
 from raftplug.cli import options, output
 from raftplug.cli.many_groups import ManyGroups
 from raftplug.cli.member_changes import MemberChanges, Roles
 from raftplug.errors import RaftplugError, Unavailable, Unconfirmed
-from raftplug.ids import Id, listed
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -268,7 +268,7 @@ def recover(id: Id, data_dir: Path, unsafe: bool, as_json: bool) -> None:
       raftplug members recover --id n1 --data-dir n1 --unsafe
     """
     click.echo(_WHAT_IS_LOST.format(id=id, data_dir=data_dir), err=True)
-    from raftplug.node.recovery import Scope, recover, survey
+    from raftplug.node.start.recovery import Scope, recover, survey
 
     covered: dict[str, Any] = {}
 

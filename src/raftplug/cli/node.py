@@ -18,18 +18,18 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.core import ParameterSource
 
+from raftplug._base.ids import Id, check_group
+from raftplug._base.version import VERSION
 from raftplug._util import threads
 from raftplug._util.foreign import described, text_of
 from raftplug.cli import file_limit, memory, options, output
 from raftplug.cli.systemd import Notifier
 from raftplug.errors import InvalidArgument, RaftplugError, Removed, StorageFailed, TransportError
-from raftplug.ids import Id, check_group
 from raftplug.urls import REDIS_SCHEMES, scheme_of
-from raftplug.version import VERSION
 from raftplug.wire.cluster_key import cluster_keys, read_key_file
 
 if TYPE_CHECKING:
-    from raftplug.node.events import Event
+    from raftplug.node.monitoring.events import Event
     from raftplug.node.node import Node
 
 _logger = logging.getLogger("raftplug")
@@ -264,9 +264,9 @@ def _run_node(
 ) -> None:
     """Run the node until a signal stops it, or it ends; `more` are the arguments of `Node`."""
     from raftplug import core as chosen
+    from raftplug._base.settings import Settings
     from raftplug.node.node import Node
     from raftplug.plugins import default
-    from raftplug.settings import Settings
 
     settings = Settings.load()
     if no_repair:
@@ -308,7 +308,7 @@ def _run_node(
 
 def _start(node: Node, control: _Control, transport: str) -> bool:
     """Start the node as soon as its transport is usable; returns False if a signal came before."""
-    from raftplug.node.founding import ClusterNotFound
+    from raftplug.node.start.founding import ClusterNotFound
 
     pause, logged = _BACKOFF_S[0], "starting"
     with node.standby(lambda: logged):

@@ -15,12 +15,12 @@ import click
 from click.core import ParameterSource
 
 from raftplug import reading
+from raftplug._base.ids import Id, check_cluster_name, check_group, check_id, parse_id
+from raftplug._base.settings import CONFIG_VARIABLE, Settings
 from raftplug._util.foreign import short
 from raftplug.cli import output
 from raftplug.cli.config import VARIABLES, Config
 from raftplug.errors import InvalidArgument, RaftplugError
-from raftplug.ids import Id, check_cluster_name, check_group, check_id, parse_id
-from raftplug.settings import CONFIG_VARIABLE, Settings
 from raftplug.wire.cluster_key import read_key_file
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])

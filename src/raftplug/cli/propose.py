@@ -101,7 +101,7 @@ class _Load:
     """Proposes the lines of a file.  A line's number is its sequence in the session."""
 
     def __init__(self, source: IO[bytes], timeout: float, window: int, session: str) -> None:
-        from raftplug.settings import Settings
+        from raftplug._base.settings import Settings
 
         self.session = session
         self._limit = Settings.load().max_transition_bytes

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
+from raftplug._base.constants import Consistency
 from raftplug.cli import options, output
-from raftplug.constants import Consistency
 
 
 @click.command("read")

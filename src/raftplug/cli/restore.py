@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
+from raftplug._base.ids import Id
 from raftplug.cli import options, output
-from raftplug.ids import Id
 
 
 @click.command("restore")
@@ -52,8 +52,8 @@ def command(
       raftplug restore accounts.backup --id n1 --peers n1,n2,n3 --data-dir n1
       raftplug node --id n1 --redis redis://localhost:6379 --group accounts --machine kv --data-dir n1
     """
+    from raftplug._base.settings import Settings
     from raftplug.client.restore import restore
-    from raftplug.settings import Settings
 
     sources = [sys.stdin.buffer if file == "-" else file for file in files]
     with output.progress(f"restore of {id}") as progress:

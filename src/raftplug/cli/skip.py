@@ -50,7 +50,7 @@ def command(data_dirs: tuple[Path, ...], group: str, entries: tuple[int, ...], f
       raftplug skip n1 --group accounts --entry 1207
     """
     from raftplug import core
-    from raftplug.replica.replay import tie_to_log
+    from raftplug.replica.apply.replay import tie_to_log
     from raftplug.replica.skips import mark
     from raftplug.storage.directory import os_errors
     from raftplug.storage.disk import DirectoryStorage

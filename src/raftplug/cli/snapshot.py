@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
+from raftplug._base.ids import Id
 from raftplug.cli import options, output
 from raftplug.errors import Unavailable, Unconfirmed
-from raftplug.ids import Id
 
 
 @click.command("snapshot")

@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
+from raftplug._base.settings import Settings
 from raftplug.cli import options
 from raftplug.client.status import has_quorum
 from raftplug.client.status_conflicts import with_conflicts
 from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
-from raftplug.settings import Settings
 from raftplug.wire.overview import MOST_ROWS, STATES, GroupRow
 
 if TYPE_CHECKING:

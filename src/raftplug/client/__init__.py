@@ -6,9 +6,9 @@ answers; `discovery` finds the nodes of the group.  `download` fetches a snapsho
 answers, `status_groups` their summaries of all groups.  `admin` changes members and leadership.
 `status_conflicts` finds groups with two logs, `status_rivals` clusters that serve the same group.
 `assembly` makes the loop and its parts.
-`groups` lists the groups of a cluster.  `deprecated_loop` is the `ClientLoop` of earlier releases.
+`groups` lists the groups of a cluster.
 """
 
-from raftplug._compat import moved
+from raftplug._compat.aliases import moved
 
 __getattr__ = moved(__name__)

@@ -7,19 +7,19 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, Final
 
+from raftplug._base.constants import LIMIT
+from raftplug._base.ids import Id, as_known, check_group, check_id
+from raftplug._base.operations import CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
+from raftplug._base.protocol import CLOSES_SESSIONS
+from raftplug._base.settings import Settings
 from raftplug._util.foreign import short
 from raftplug.arguments import seconds
 from raftplug.client.backup import Archive, File, describe
 from raftplug.client.connection import Runner
 from raftplug.client.download import Download
-from raftplug.constants import LIMIT
 from raftplug.core import Future
 from raftplug.errors import ChangeRefused, InvalidArgument, Overloaded, RaftplugError, Unavailable, Unconfirmed
-from raftplug.ids import Id, as_known, check_group, check_id
-from raftplug.operations import CloseSession, MakeSnapshot, ReadIndex, ShowLeadership, TransferLeadership
 from raftplug.outcomes import may_take_effect, unconfirmed
-from raftplug.protocol import CLOSES_SESSIONS
-from raftplug.settings import Settings
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import from_fields
 from raftplug.wire import administration as requests

@@ -8,13 +8,13 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug import core as chosen_core
+from raftplug._base.ids import NO_CLUSTER, Id
+from raftplug._base.settings import Settings
 from raftplug.client.discovery import Discovery
 from raftplug.client.loop import ClientLoop
 from raftplug.client.status import info_in
 from raftplug.client.status_request import StatusRequest
 from raftplug.client.waiting import Waiting
-from raftplug.ids import NO_CLUSTER, Id
-from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster, trust
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.frames import decode_frame

@@ -12,6 +12,9 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from raftplug._base.constants import LINEARIZABLE, Consistency
+from raftplug._base.ids import Id, check_group, check_id, is_client
+from raftplug._base.settings import Settings, settings_of
 from raftplug._util import forks, threads
 from raftplug._util.foreign import short
 from raftplug.arguments import check_consistency, seconds
@@ -21,14 +24,11 @@ from raftplug.client.connection import Connection, Parameters, Runner
 from raftplug.client.loop import ClientLoop
 from raftplug.client.pipeline import Pipeline
 from raftplug.client.watch import Watch
-from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, Requester, encode, ends_at, now_us
 from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.ids import Id, check_group, check_id, is_client
 from raftplug.problems import Problem, coded
-from raftplug.settings import Settings, settings_of
 from raftplug.transport.cluster import Cluster, Servers, room_in_messages, transport_url
 from raftplug.transport.key_policy import require_key
 from raftplug.transport.memory import clock_of

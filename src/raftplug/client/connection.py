@@ -13,15 +13,15 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug import urls
+from raftplug._base.constants import NEVER, TEND_S
+from raftplug._base.ids import NO_CLUSTER
+from raftplug._base.settings import Settings
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, log_raised
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
-from raftplug.constants import NEVER, TEND_S
 from raftplug.core import Loan, now_us
 from raftplug.errors import RaftplugError
-from raftplug.ids import NO_CLUSTER
-from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster, with_defaults
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from raftplug.wire.cluster_key import Key

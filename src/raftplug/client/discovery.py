@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import permutations
 from typing import Any, Final
 
+from raftplug._base.ids import NO_CLUSTER, Id, listed
 from raftplug.identity.lineage import Ground, prevails
-from raftplug.ids import NO_CLUSTER, Id, listed
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record

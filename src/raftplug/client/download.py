@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
 from raftplug.core import Future
 from raftplug.errors import MalformedMessage, RaftplugError, Unavailable
-from raftplug.ids import Id
-from raftplug.settings import Settings
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import SnapshotDownload, decode_piece, encode_end, encode_request
 

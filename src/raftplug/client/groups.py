@@ -6,10 +6,10 @@ import os
 from contextlib import closing
 from typing import Any, Final
 
+from raftplug._base.ids import NO_CLUSTER, Id, listed
+from raftplug._base.settings import Settings, settings_of
 from raftplug.errors import InvalidArgument, Unavailable
-from raftplug.ids import NO_CLUSTER, Id, listed
 from raftplug.plugins import default
-from raftplug.settings import Settings, settings_of
 from raftplug.transport.cluster import Servers, transport_url, trust, with_defaults
 from raftplug.transport.key_policy import require_key
 from raftplug.transport.memory import clock_of

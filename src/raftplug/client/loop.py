@@ -9,8 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftplug._util.foreign import described
-from raftplug.constants import (
+from raftplug._base.constants import (
     FRAGMENT,
     LINEARIZABLE,
     NO_GROUP,
@@ -24,11 +23,12 @@ from raftplug.constants import (
     REQUEST,
     UNKNOWN,
 )
+from raftplug._base.ids import NO_CLUSTER, Id, Name, as_known, group_number
+from raftplug._base.operations import Ask, Operation, ShowStatus
+from raftplug._base.settings import Settings
+from raftplug._util.foreign import described
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
-from raftplug.ids import NO_CLUSTER, Id, Name, as_known, group_number
-from raftplug.operations import Ask, Operation, ShowStatus
-from raftplug.settings import Settings
 
 if not cython.compiled:
     from raftplug.client.discovery import Discovery

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any
 
+from raftplug._base.constants import LINEARIZABLE, Consistency
+from raftplug._base.ids import Id, check_id
+from raftplug._base.settings import Settings
 from raftplug.arguments import check_consistency
 from raftplug.client.loop import ClientLoop
-from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.core import Future, encode
 from raftplug.core.bulk import Request, gather
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
-from raftplug.ids import Id, check_id
-from raftplug.settings import Settings
 
 __all__ = ["Pipeline"]
 

@@ -1,7 +1,7 @@
 """Makes a new cluster of a backup, without any connection.
 
 The new cluster has other members and another id, so nodes of the old one and of the new one refuse each other's frames.
-Its state is marked as restored, so its first leader logs a new epoch: see `raftplug.protocol`.
+Its state is marked as restored, so its first leader logs a new epoch: see `raftplug._base.protocol`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from typing import Any, BinaryIO, Final, cast
 import msgpack
 
 from raftplug import codec, core
+from raftplug._base.ids import NO_CLUSTER, Id, check_id, check_ids, listed
+from raftplug._base.protocol import HAS_EPOCHS, Protocol
+from raftplug._base.settings import Settings, settings_of
 from raftplug.client.backup import Backup, File, Progress, ignore, name_of, verified
 from raftplug.errors import InvalidArgument
 from raftplug.identity.lineage import restored_mark
-from raftplug.ids import NO_CLUSTER, Id, check_id, check_ids, listed
-from raftplug.protocol import HAS_EPOCHS, Protocol
-from raftplug.settings import Settings, settings_of
 from raftplug.storage import owner, snapshot_format
 from raftplug.storage.directory import Directory, missing, os_errors, path_of, remove_empty, room, sync
 from raftplug.storage.disk import DirectoryStorage

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
+from raftplug._base.ids import Id
 from raftplug.client.status_conflicts import conflict_in, with_conflicts
 from raftplug.client.status_groups import Summary, merge_groups, summaries_in, views_of_groups
-from raftplug.ids import Id
 from raftplug.problems import Problem, coded, columns, fitted, problems_in
 from raftplug.wire.overview import GroupRow
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from itertools import combinations
 from typing import Any
 
-from raftplug.ids import Id, listed
+from raftplug._base.ids import Id, listed
 from raftplug.problems import CODES
 from raftplug.wire.overview import GroupRow
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from raftplug.ids import Id
+from raftplug._base.ids import Id
 from raftplug.problems import Problem, fitted
 from raftplug.wire.overview import MOST_ROWS, STATES, UNAVAILABLE, GroupRow, rank, read_row
 

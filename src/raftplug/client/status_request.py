@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from raftplug._base.ids import Id
+from raftplug._base.operations import ShowStatus
 from raftplug.client.status import is_heard, members_in, merge_status
 from raftplug.client.status_groups import is_pending
 from raftplug.core import Future, Requester
 from raftplug.errors import RaftplugError, Unavailable
-from raftplug.ids import Id
-from raftplug.operations import ShowStatus
 
 
 class StatusRequest:

@@ -9,9 +9,9 @@ from itertools import combinations
 from types import SimpleNamespace
 from typing import Any, Final
 
+from raftplug._base.ids import Id, listed
 from raftplug.client.client import Client
 from raftplug.client.status_conflicts import conflict
-from raftplug.ids import Id, listed
 from raftplug.plugins import default
 from raftplug.transport.cluster import Cluster, Servers, with_defaults
 from raftplug.wire.cluster_key import KeyInput, cluster_keys

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from typing import Any, Final, Protocol
 
+from raftplug._base.operations import Await
 from raftplug.core import Future, Requester, decode
 from raftplug.errors import MalformedMessage, RaftplugError, Unavailable
-from raftplug.operations import Await
 
 _HOLD_US: Final = 4_000_000
 _EACH_US: Final = 10_000

@@ -11,7 +11,8 @@ from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
 
-from raftplug.constants import WINDOW
+from raftplug._base.constants import WINDOW
+from raftplug._base.settings import Settings
 from raftplug.core import Future, encode
 from raftplug.errors import (
     ClusterError,
@@ -24,7 +25,6 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps
 from raftplug.outcomes import unconfirmed
-from raftplug.settings import Settings
 
 Request = tuple[Any, ...]
 """Its encoding, its future, and what its sender needs besides."""

@@ -7,9 +7,9 @@ of both.  Learners receive all entries and do not vote.
 from typing import Any
 
 from raftplug import codec
+from raftplug._base.protocol import FENCES
 from raftplug.core import _cy as cython
 from raftplug.errors import InvalidArgument, MalformedMessage
-from raftplug.protocol import FENCES
 
 _FIELDS = 7  # Of `Configuration.plain`.
 _MOST_NOTES = 256  # Former members, and the description.
@@ -27,9 +27,9 @@ class Configuration:
         directory_ids: the uuid (bytes) of each member's data directory, as far as it is known; other ids are dropped.
         witnesses: ids of present or future voters that vote and acknowledge but never lead; other ids are dropped.
         cluster_id: the id of the cluster, 16 bytes; empty until the first leader has fixed it: see
-            `raftplug.replica.cluster_identity`.
+            `raftplug.replica.members.cluster_identity`.
         departed: a note (bytes) on each of the latest former members, by the text of its id: see
-            `raftplug.replica.replacement`.
+            `raftplug.replica.members.replacement`.
         description: the cluster's description, encoded, or empty: see `raftplug.wire.description`.
 
     Raises:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftplug.constants import ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT
+from raftplug._base.constants import ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT
+from raftplug._base.ids import Id
 from raftplug.errors import InvalidArgument, InvariantViolated, MalformedBlock, MalformedMessage, TooLarge
-from raftplug.ids import Id
 
 LARGEST_INDEX: Final = LIMIT - 2
 """The next index, as an exclusive end, is then below LIMIT too."""

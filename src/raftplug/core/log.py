@@ -15,7 +15,7 @@ from struct import Struct
 from typing import Any, final
 from zlib import crc32
 
-from raftplug.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT, PROBE
+from raftplug._base.constants import APPEND, ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT, PROBE
 from raftplug.core import error_texts as refusals
 
 _HEADER = Struct("<QQBII")

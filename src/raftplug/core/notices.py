@@ -6,7 +6,7 @@ Like the rules this is written in Cython's pure-Python mode, and both cores have
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 

@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftplug._base.constants import CONFIGURATION, ENTRY_HEADER_BYTES, FAILED, NEVER, OK, TRANSITION
 from raftplug.arguments import LONGEST_S, Seconds, seconds
-from raftplug.constants import CONFIGURATION, ENTRY_HEADER_BYTES, FAILED, NEVER, OK, TRANSITION
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 

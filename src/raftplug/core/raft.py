@@ -37,7 +37,7 @@ moves the requests to `_reads`, and they leave with `Ready.reads`.  A leader tha
 
 from typing import Any
 
-from raftplug.constants import (
+from raftplug._base.constants import (
     APPEND,
     APPEND_RESPONSE,
     CANDIDATE,
@@ -481,7 +481,7 @@ class Raft:
     def quiesce(self) -> None:
         """If idle, send no heartbeats, check no quorum and start no election until `unquiesce`.
 
-        The driver then watches nodes instead of groups: see `raftplug.replica.quiescence`.
+        The driver then watches nodes instead of groups: see `raftplug.replica.leader.quiescence`.
         """
         if self.is_idle():
             self.quiesced = True

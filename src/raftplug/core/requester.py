@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple
 
-from raftplug.constants import (
+from raftplug._base.constants import (
     ALREADY,
     FAILED,
     LIMIT,
@@ -41,6 +41,10 @@ from raftplug.constants import (
     UNDELIVERABLE,
     WINDOW,
 )
+from raftplug._base.ids import Id
+from raftplug._base.operations import Operation, name_of
+from raftplug._base.settings import Settings
+from raftplug._machine.failures import error_of
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 from raftplug.errors import (
@@ -58,10 +62,6 @@ from raftplug.errors import (
     TransitionFailed,
     Unavailable,
 )
-from raftplug.failures import error_of
-from raftplug.ids import Id
-from raftplug.operations import Operation, name_of
-from raftplug.settings import Settings
 
 if not cython.compiled:
     from raftplug.codec import decode, pack

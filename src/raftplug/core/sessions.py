@@ -23,9 +23,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug._util.foreign import type_name
-from raftplug.apply_context import NO_TICK, Tick
-from raftplug.constants import (
+from raftplug._base.constants import (
     ALREADY,
     FAILED,
     LIMIT,
@@ -42,10 +40,12 @@ from raftplug.constants import (
     UNDER_WAY,
     UNKNOWN,
 )
+from raftplug._base.protocol import FIRST, Protocol, StateLimits
+from raftplug._machine.apply_context import NO_TICK, Tick
+from raftplug._util.foreign import type_name
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 from raftplug.errors import InvalidArgument, InvariantViolated, MalformedMessage
-from raftplug.protocol import FIRST, Protocol, StateLimits
 
 _SEQUENCE_BYTES: Final = 100
 """The cost of an executed sequence besides its result; the bound on the bytes of results holds for these costs, too."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raftplug._base.ids import listed, names_digest
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.identity.facts import Declared, Disk, Life, Observed, Place, Stage
 from raftplug.identity.lineage import Ground, Side, prevails, seniority
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Verdict, Wait
-from raftplug.ids import listed, names_digest
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord
 

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
+from raftplug._base.ids import Id, names_digest
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id, names_digest
 from raftplug.wire.directory_record import NodeRecord
 
 Stage = Enum("Stage", "NEW BLANK USED")  # No directory yet; neither entries nor a cluster id; either of them.

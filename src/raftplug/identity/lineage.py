@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Sequence
 from enum import StrEnum
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
 from raftplug.wire.directory_record import NodeRecord
 
 Side = Sequence[NodeRecord]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
+from raftplug._base.ids import Id
 from raftplug.identity.facts import Life, Observed
-from raftplug.ids import Id
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_farewell, read_record
 

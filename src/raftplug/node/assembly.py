@@ -9,43 +9,43 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._base.ids import Id, group_number
+from raftplug._base.settings import Settings
+from raftplug._machine.adapters import subject_of
 from raftplug._util.threads import Executor, run_here
-from raftplug.adapters import subject_of
 from raftplug.errors import (
     InvalidArgument,
 )
 from raftplug.identity import facts
-from raftplug.ids import Id, group_number
-from raftplug.node.admission import Admission
-from raftplug.node.announcements import Announcements
-from raftplug.node.campaigns import Campaigns
 from raftplug.node.deadlines import Agenda
-from raftplug.node.founding import first_group
 from raftplug.node.group_commit import GroupCommit
-from raftplug.node.group_list import GroupList
-from raftplug.node.handshake import Handshake
 from raftplug.node.housekeeping import Owner
-from raftplug.node.incarnations import Incarnations
-from raftplug.node.joining import Joining
-from raftplug.node.lateness import Lateness
-from raftplug.node.measurements import Measurements
-from raftplug.node.outsiders import Outsiders
-from raftplug.node.peers import Peers
-from raftplug.node.probes import Probes
-from raftplug.node.profiles import Profiles
-from raftplug.node.refusals import Refusals
-from raftplug.node.registry import Declared, Registry
-from raftplug.node.rest import Rest
-from raftplug.node.stored_members import unstarted_groups
-from raftplug.node.succession import Succession
+from raftplug.node.monitoring.measurements import Measurements
+from raftplug.node.peers.campaigns import Campaigns
+from raftplug.node.peers.lateness import Lateness
+from raftplug.node.peers.peers import Peers
+from raftplug.node.peers.probes import Probes
+from raftplug.node.peers.rest import Rest
+from raftplug.node.peers.succession import Succession
+from raftplug.node.registry.announcements import Announcements
+from raftplug.node.registry.group_list import GroupList
+from raftplug.node.registry.outsiders import Outsiders
+from raftplug.node.registry.profiles import Profiles
+from raftplug.node.registry.registry import Declared, Registry
+from raftplug.node.registry.stored_members import unstarted_groups
+from raftplug.node.start.founding import first_group
+from raftplug.node.start.joining import Joining
+from raftplug.node.trust.admission import Admission
+from raftplug.node.trust.handshake import Handshake
+from raftplug.node.trust.incarnations import Incarnations
+from raftplug.node.trust.refusals import Refusals
 from raftplug.node.turn import Turn
-from raftplug.replica import liveness
+from raftplug.replica.apply.pace import Used
+from raftplug.replica.apply.results import undeliverable
 from raftplug.replica.assembly import make_driver
-from raftplug.replica.cluster_identity import ClusterIdentity
 from raftplug.replica.environment import Environment, NodeView
-from raftplug.replica.pace import Used
-from raftplug.replica.results import undeliverable
-from raftplug.settings import Settings
+from raftplug.replica.members import liveness
+from raftplug.replica.members.cluster_identity import ClusterIdentity
 from raftplug.storage.interface import Storage, Write
 from raftplug.storage.outcomes import Outcomes
 from raftplug.transport.cluster import room_in_messages, trust

@@ -7,9 +7,9 @@ heartbeat, leaves the entry in the heap; when the entry is due, the group's pres
 import heapq
 from collections.abc import Callable
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
+from raftplug._base.ids import Name
 from raftplug.core import _cy as cython
-from raftplug.ids import Name
 
 
 @cython.final

@@ -6,7 +6,7 @@ delay in the network.  Written in Cython's pure-Python mode; both cores run it.
 
 from typing import Any
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
 from raftplug.core import _cy as cython
 
 if not cython.compiled:

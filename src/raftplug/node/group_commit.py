@@ -3,14 +3,14 @@
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftplug._base.constants import FAST_US, NEVER
+from raftplug._base.ids import Name
 from raftplug._util.threads import Done, Executor
-from raftplug.constants import FAST_US, NEVER
 from raftplug.core import _cy as cython
-from raftplug.ids import Name
 
 if not cython.compiled:
     from raftplug.core import Durations
-    from raftplug.node.incarnations import Incarnations
+    from raftplug.node.trust.incarnations import Incarnations
     from raftplug.replica.driver import Driver
     from raftplug.storage.interface import Storage, Write
 

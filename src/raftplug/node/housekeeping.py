@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from raftplug._base.ids import Id
 from raftplug._util.threads import Executor
-from raftplug.ids import Id
-from raftplug.node.overview import Overview
+from raftplug.node.monitoring.overview import Overview
 from raftplug.replica.driver import Driver
 from raftplug.transport.cluster import Cluster
 from raftplug.wire.lanes import Lanes

@@ -12,9 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftplug import core as chosen_core
-from raftplug._util.foreign import described, type_name
-from raftplug._util.threads import Executor
-from raftplug.constants import (
+from raftplug._base.constants import (
     GREETING,
     INCARNATIONS,
     LEADER,
@@ -22,6 +20,12 @@ from raftplug.constants import (
     NO_GROUP,
     NODE_HEARTBEAT,
 )
+from raftplug._base.ids import NO_CLUSTER, Id, is_client
+from raftplug._base.settings import Settings
+from raftplug._base.statuses import Status
+from raftplug._base.version import VERSION
+from raftplug._util.foreign import described, type_name
+from raftplug._util.threads import Executor
 from raftplug.core import Future
 from raftplug.errors import (
     DiskFull,
@@ -30,25 +34,21 @@ from raftplug.errors import (
     Removed,
     StorageFailed,
 )
-from raftplug.ids import NO_CLUSTER, Id, is_client
 from raftplug.node import offline
 from raftplug.node.assembly import Executors as Executors
 from raftplug.node.assembly import Parts
-from raftplug.node.balance import Balance
 from raftplug.node.group_commit import IDLE, WAITING_FOR_SPACE
-from raftplug.node.health import Health
-from raftplug.node.incarnations import incarnations_item
-from raftplug.node.overview import Overview
-from raftplug.node.registry import Declared
+from raftplug.node.monitoring.health import Health
+from raftplug.node.monitoring.overview import Overview
+from raftplug.node.peers.balance import Balance
+from raftplug.node.registry.registry import Declared
+from raftplug.node.trust.incarnations import incarnations_item
 from raftplug.problems import Problem
-from raftplug.replica.cluster_identity import greeting
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import ignore
-from raftplug.settings import Settings
-from raftplug.statuses import Status
+from raftplug.replica.members.cluster_identity import greeting
 from raftplug.storage.interface import Storage, Write
 from raftplug.transport.cluster import Cluster, trust
-from raftplug.version import VERSION
 from raftplug.wire.cluster_key import Key
 
 _logger = logging.getLogger("raftplug")

@@ -11,12 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raftplug import machine_factory
+from raftplug._base.ids import Id, listed
+from raftplug._machine import machine_factory
+from raftplug._machine.state_machine import abilities
 from raftplug._util.foreign import described, short
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id, listed
 from raftplug.plugins import Plugins
-from raftplug.state_machine import abilities
 from raftplug.storage import owner
 from raftplug.storage.directory import Directory, missing, os_errors, remove_empty, sync
 

@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, Any
 
 from raftplug import codec
 from raftplug import core as chosen_core
-from raftplug._compat import StatusRow
+from raftplug._base.constants import LINEARIZABLE, NEVER, Consistency
+from raftplug._base.ids import Id, as_known, check_group, check_id, check_ids, listed
+from raftplug._base.settings import Settings, settings_of
+from raftplug._compat.deprecations import StatusRow
+from raftplug._machine.adapters import view_of
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, notes_of, short, text_of, type_name
 from raftplug._util.reporters import Reporter, collecting
 from raftplug._util.threads import Executor, Worker
-from raftplug.adapters import view_of
 from raftplug.arguments import check_consistency, seconds
-from raftplug.constants import LINEARIZABLE, NEVER, Consistency
 from raftplug.core import Future, decode, encode, ends_at
 from raftplug.core.bulk import Request, gather, proposals
 from raftplug.errors import (
@@ -35,24 +37,22 @@ from raftplug.errors import (
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.identity import facts
 from raftplug.identity.verdicts import Join, Restart
-from raftplug.ids import Id, as_known, check_group, check_id, check_ids, listed
 from raftplug.node.assembly import Executors
-from raftplug.node.events import Event, Events, Subscription
-from raftplug.node.founding import Founding, looks
-from raftplug.node.health import Host
-from raftplug.node.joining import ClusterFound
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.machines import Machines
-from raftplug.node.registry import Declared
+from raftplug.node.monitoring.events import Event, Events, Subscription
+from raftplug.node.monitoring.health import Host
+from raftplug.node.registry.registry import Declared
 from raftplug.node.shutdown import LIMIT_US, Shutdown
+from raftplug.node.start.founding import Founding, looks
+from raftplug.node.start.joining import ClusterFound
 from raftplug.plugins import Plugins, default
 from raftplug.problems import Problem
-from raftplug.replica import results
-from raftplug.replica.applier import Query
+from raftplug.replica.apply import results
+from raftplug.replica.apply.applier import Query
+from raftplug.replica.apply.pace import used_by_thread
 from raftplug.replica.driver import Driver
-from raftplug.replica.pace import used_by_thread
-from raftplug.settings import Settings, settings_of
 from raftplug.storage.directory import path_of
 from raftplug.storage.interface import Storage
 from raftplug.storage.place import note_place
@@ -637,7 +637,7 @@ class Node(forks.OfOneProcess):
         return future
 
     def subscribe(self, *kinds: str, callback: Callable[[Event], object] | None = None) -> Subscription:
-        """Subscribe to this node's events; see `raftplug.node.events`.  It may be called before `start`.
+        """Subscribe to this node's events; see `raftplug.Event`.  It may be called before `start`.
 
         Args:
             kinds: kinds of events, such as "leader_changed"; by default all.

@@ -9,9 +9,9 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from raftplug._base.constants import LEADER, NEVER
 from raftplug._util.foreign import log_raised
 from raftplug.codec import encode
-from raftplug.constants import LEADER, NEVER
 from raftplug.core import Future
 from raftplug.problems import coded
 from raftplug.replica.driver import Driver

@@ -18,11 +18,11 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from raftplug import urls
+from raftplug._base.ids import Id, listed
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, trace_of
 from raftplug._util.reporters import Reporter, collecting
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id, listed
 from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets
 from raftplug.problems import Problem

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftplug.constants import LEADER, NEVER
-from raftplug.fingerprint import STABLE
+from raftplug._base.constants import LEADER, NEVER
+from raftplug._base.statuses import Status
+from raftplug._machine.fingerprint import STABLE
 from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver
-from raftplug.statuses import Status
 
 LIMIT_US: Final = 10_000_000
 """The time for all groups together."""

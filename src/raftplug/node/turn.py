@@ -9,20 +9,20 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftplug._base.constants import FRAGMENT, LEADER, NEXT_CALL_S, PIECE, RECEIPT, REPLY, REQUEST
+from raftplug._base.ids import Id, Name, group_number, is_client
 from raftplug._util.threads import Done, Executor, Job, here, release_waiting
-from raftplug.constants import FRAGMENT, LEADER, NEXT_CALL_S, PIECE, RECEIPT, REPLY, REQUEST
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
-from raftplug.ids import Id, Name, group_number, is_client
 
 if not cython.compiled:
     from raftplug.core import Calls, CommitLatency, Durations, Outbox, Sender
-    from raftplug.node.admission import Admission, Process
     from raftplug.node.deadlines import Agenda
     from raftplug.node.gathering import Gathering
     from raftplug.node.group_commit import COLLECTING, IDLE, GroupCommit
     from raftplug.node.housekeeping import Housekeeping
-    from raftplug.node.measurements import Measurements
+    from raftplug.node.monitoring.measurements import Measurements
+    from raftplug.node.trust.admission import Admission, Process
     from raftplug.replica.driver import Driver
     from raftplug.replica.environment import Send
     from raftplug.transport.cluster import Cluster

@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any, Generic, Self, TypeVar, overload
 
+from raftplug._base.ids import listed
+from raftplug._machine.adapters import subject_of
 from raftplug._util.foreign import short
-from raftplug.adapters import subject_of
 from raftplug.classes import calls
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.client.backup import Backup, File
 from raftplug.client.restore import chosen_groups
 from raftplug.errors import InvalidArgument
-from raftplug.ids import listed
 from raftplug.rehearsal.replica import LocalReplica, Machine, explained, groups_in, recorded
 
 T = TypeVar("T")

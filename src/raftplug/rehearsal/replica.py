@@ -11,23 +11,24 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, Any, Final
 
-from raftplug import codec, core, machine_factory
+from raftplug import codec, core
+from raftplug._base.constants import TICK
+from raftplug._base.settings import Settings
+from raftplug._machine import machine_factory
+from raftplug._machine.adapters import MigrationFailed
+from raftplug._machine.apply_context import ApplyContext, Tick
+from raftplug._machine.state_machine import keeps_index
 from raftplug._util.foreign import described, is_interrupt, text_of
-from raftplug.adapters import MigrationFailed
-from raftplug.apply_context import ApplyContext, Tick
 from raftplug.classes.base import Replicated
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.keyed.machine import KeyedMachine, keyed
 from raftplug.classes.store import Frames
 from raftplug.client.backup import Backup, File, name_of, verified
 from raftplug.client.restore import seekable
-from raftplug.constants import TICK
 from raftplug.errors import InvalidArgument, MachineFailed
 from raftplug.plugins import default
-from raftplug.replica.applier import Applier
-from raftplug.replica.results import Results
-from raftplug.settings import Settings
-from raftplug.state_machine import keeps_index
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.results import Results
 from raftplug.storage import snapshot_format
 from raftplug.storage.snapshot_format import Reader, SnapshotBuilder
 from raftplug.wire.description import MachineName, description_of

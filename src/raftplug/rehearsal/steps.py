@@ -10,7 +10,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import IO, Any, Final
 
-from raftplug.adapters import subject_of
+from raftplug._machine.adapters import subject_of
 from raftplug.classes import calls
 from raftplug.classes.keyed.inspected import InspectedMachine
 from raftplug.classes.machine import ReplicatedMachine

@@ -6,33 +6,33 @@ from functools import partial
 from typing import Any
 
 from raftplug import core as chosen_core
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
+from raftplug._machine.fingerprint import code_of
 from raftplug.errors import MachineFailed, MissingDependency
-from raftplug.fingerprint import code_of
-from raftplug.ids import Id
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
 from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
-from raftplug.replica.checkpoints import Checkpoints
-from raftplug.replica.compaction import Compaction
-from raftplug.replica.concurrent_reads import ConcurrentReads
-from raftplug.replica.directory_ids import DirectoryIds
+from raftplug.replica.apply.replay import Replay
+from raftplug.replica.apply.results import Results
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import Context, Environment, NodeView
 from raftplug.replica.failure import Failure
-from raftplug.replica.install import Installer
-from raftplug.replica.membership import Membership
-from raftplug.replica.replay import Replay
-from raftplug.replica.results import Results
+from raftplug.replica.leader.upgrades import Upgrades
+from raftplug.replica.members.directory_ids import DirectoryIds
+from raftplug.replica.members.membership import Membership
+from raftplug.replica.requests.concurrent_reads import ConcurrentReads
+from raftplug.replica.requests.waits import Waits
 from raftplug.replica.skips import Skips
-from raftplug.replica.snapshots import ReadPiece, Snapshots
+from raftplug.replica.snapshots.checkpoints import Checkpoints
+from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.install import Installer
+from raftplug.replica.snapshots.snapshots import ReadPiece, Snapshots
 from raftplug.replica.startup import recover, resume, rules
 from raftplug.replica.status import inspect, status
-from raftplug.replica.upgrades import Upgrades
-from raftplug.replica.waits import Waits
-from raftplug.settings import Settings
 from raftplug.storage.interface import StoredGroup
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftplug import codec
-from raftplug.constants import (
+from raftplug._base.constants import (
     APPEND,
     APPEND_RESPONSE,
     DIGESTS,
@@ -32,6 +32,10 @@ from raftplug.constants import (
     TRANSITION,
     VOTE_RESPONSE,
 )
+from raftplug._base.ids import Id, Name
+from raftplug._base.settings import Settings
+from raftplug._base.statuses import Status
+from raftplug._machine.state_machine import Abilities
 from raftplug.core import _cy as cython
 from raftplug.errors import (
     MalformedMessage,
@@ -39,10 +43,6 @@ from raftplug.errors import (
     Overloaded,
     Unavailable,
 )
-from raftplug.ids import Id, Name
-from raftplug.settings import Settings
-from raftplug.state_machine import Abilities
-from raftplug.statuses import Status
 from raftplug.storage.interface import NO_OTHERS, Repair, Write
 
 if not cython.compiled:
@@ -50,31 +50,31 @@ if not cython.compiled:
     from raftplug.core import Future as AnyFuture
     from raftplug.replica.agreement.agreement import Agreement
     from raftplug.replica.agreement.divergences import Divergence, Divergences
-    from raftplug.replica.applier import Applier, Query
-    from raftplug.replica.compaction import Compaction
-    from raftplug.replica.directory_ids import DirectoryIds
+    from raftplug.replica.apply.applier import Applier, Query
+    from raftplug.replica.apply.job import MachineJob
+    from raftplug.replica.apply.replay import Replay
+    from raftplug.replica.apply.transition_states import TransitionStates
+    from raftplug.replica.dispatch import Requests
     from raftplug.replica.environment import Environment, NodeView, Send
     from raftplug.replica.execution import Execution
     from raftplug.replica.failure import Failure
-    from raftplug.replica.install import Installer
-    from raftplug.replica.job import MachineJob
-    from raftplug.replica.leadership import Leadership
-    from raftplug.replica.membership import Membership
-    from raftplug.replica.proposals import Proposals
-    from raftplug.replica.quiescence import Quiescence
-    from raftplug.replica.reads import Reads
-    from raftplug.replica.replay import Replay
-    from raftplug.replica.requests import Requests
+    from raftplug.replica.leader.leadership import Leadership
+    from raftplug.replica.leader.quiescence import Quiescence
+    from raftplug.replica.leader.stuck import Stuck
+    from raftplug.replica.leader.ticks import Ticks
+    from raftplug.replica.leader.upgrades import Upgrades
+    from raftplug.replica.leader.versions import Versions
+    from raftplug.replica.members.directory_ids import DirectoryIds
+    from raftplug.replica.members.membership import Membership
+    from raftplug.replica.requests.proposals import Proposals
+    from raftplug.replica.requests.reads import Reads
+    from raftplug.replica.requests.waits import Waits
     from raftplug.replica.skips import Skips
-    from raftplug.replica.snapshots import Snapshots
+    from raftplug.replica.snapshots.compaction import Compaction
+    from raftplug.replica.snapshots.install import Installer
+    from raftplug.replica.snapshots.snapshots import Snapshots
     from raftplug.replica.standing import Standing
     from raftplug.replica.status import DriverView
-    from raftplug.replica.stuck import Stuck
-    from raftplug.replica.ticks import Ticks
-    from raftplug.replica.transition_states import TransitionStates
-    from raftplug.replica.upgrades import Upgrades
-    from raftplug.replica.versions import Versions
-    from raftplug.replica.waits import Waits
     from raftplug.wire.frames import address
     from raftplug.wire.remote_caller import decode_reply
 

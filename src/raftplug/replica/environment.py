@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
 from raftplug._util.threads import Executor, run_here
-from raftplug.ids import Id
-from raftplug.replica.cluster_identity import ClusterIdentity
-from raftplug.replica.pace import Used
-from raftplug.replica.results import Results
-from raftplug.settings import Settings
+from raftplug.replica.apply.pace import Used
+from raftplug.replica.apply.results import Results
+from raftplug.replica.members.cluster_identity import ClusterIdentity
 from raftplug.storage.outcomes import Outcomes
 from raftplug.wire.description import Description, description_of
 from raftplug.wire.frames import Send as Send
@@ -63,7 +63,7 @@ class Environment:
 
 
 class Groups(Protocol):
-    """The cluster's list of groups: see `raftplug.node.group_list`."""
+    """The cluster's list of groups: see `raftplug.node.registry.group_list`."""
 
     def rows(self, configuration: Configuration) -> list[list[Any]]: ...
     def change(

@@ -3,33 +3,42 @@
 from collections.abc import Callable
 from typing import Any
 
-from raftplug.constants import CONFIGURATION, JOB_ENTRIES, LEADER, NOOP, PUT_OFF_ENTRIES, PUT_OFF_US, SEAL, TRANSITION
+from raftplug._base.constants import (
+    CONFIGURATION,
+    JOB_ENTRIES,
+    LEADER,
+    NOOP,
+    PUT_OFF_ENTRIES,
+    PUT_OFF_US,
+    SEAL,
+    TRANSITION,
+)
+from raftplug._base.ids import Name
+from raftplug._base.settings import Settings
+from raftplug._base.statuses import Status
 from raftplug.core import _cy as cython
 from raftplug.errors import Corrupt, MachineFailed, MalformedMessage
-from raftplug.ids import Name
-from raftplug.settings import Settings
-from raftplug.statuses import Status
 from raftplug.storage.interface import WITNESS
 
 if not cython.compiled:
     from raftplug.core import Raft
     from raftplug.replica.agreement.agreement import Agreement
     from raftplug.replica.agreement.healing import Healing
-    from raftplug.replica.agreement.trail import Trail
-    from raftplug.replica.applier import Applier, Outcome
-    from raftplug.replica.compaction import Compaction
+    from raftplug.replica.apply.applier import Applier, Outcome
+    from raftplug.replica.apply.job import MachineJob
+    from raftplug.replica.apply.replay import Replay
+    from raftplug.replica.apply.trail import Trail
+    from raftplug.replica.apply.transition_states import TransitionStates
     from raftplug.replica.environment import Context
     from raftplug.replica.failure import Failure
-    from raftplug.replica.install import Installer, SnapshotInstall
-    from raftplug.replica.job import MachineJob
-    from raftplug.replica.membership import Membership
-    from raftplug.replica.proposals import Proposals
-    from raftplug.replica.reads import Reads
-    from raftplug.replica.replay import Replay
+    from raftplug.replica.members.membership import Membership
+    from raftplug.replica.requests.proposals import Proposals
+    from raftplug.replica.requests.reads import Reads
+    from raftplug.replica.requests.waits import Waits
     from raftplug.replica.skips import Skips
+    from raftplug.replica.snapshots.compaction import Compaction
+    from raftplug.replica.snapshots.install import Installer, SnapshotInstall
     from raftplug.replica.standing import Standing
-    from raftplug.replica.transition_states import TransitionStates
-    from raftplug.replica.waits import Waits
     from raftplug.storage.outcomes import GroupOutcomes
     from raftplug.storage.snapshot_format import Reader
 

@@ -14,8 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
+from raftplug._base.constants import LEADER, NEVER
+from raftplug._base.statuses import Status
 from raftplug._util.foreign import is_a, is_interrupt, notes_of, text_of, type_name
-from raftplug.constants import LEADER, NEVER
 from raftplug.errors import (
     ChangeRefused,
     InvariantViolated,
@@ -27,19 +28,18 @@ from raftplug.errors import (
 )
 from raftplug.problems import Problem
 from raftplug.replica.environment import Context
-from raftplug.statuses import Status
 
 if TYPE_CHECKING:
     from raftplug.core import Requester
-    from raftplug.replica.compaction import Compaction
-    from raftplug.replica.install import Installer
-    from raftplug.replica.job import MachineJob
-    from raftplug.replica.proposals import Proposals
-    from raftplug.replica.quiescence import Quiescence
-    from raftplug.replica.reads import Reads
-    from raftplug.replica.replay import Replay
-    from raftplug.replica.snapshots import Snapshots
-    from raftplug.replica.waits import Waits
+    from raftplug.replica.apply.job import MachineJob
+    from raftplug.replica.apply.replay import Replay
+    from raftplug.replica.leader.quiescence import Quiescence
+    from raftplug.replica.requests.proposals import Proposals
+    from raftplug.replica.requests.reads import Reads
+    from raftplug.replica.requests.waits import Waits
+    from raftplug.replica.snapshots.compaction import Compaction
+    from raftplug.replica.snapshots.install import Installer
+    from raftplug.replica.snapshots.snapshots import Snapshots
 
 _logger = logging.getLogger("raftplug")
 _RETRY_US: Final = 1_000_000

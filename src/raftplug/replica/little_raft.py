@@ -18,14 +18,14 @@ from typing import Any
 
 from raftplug import codec
 from raftplug import core as chosen_core
+from raftplug._base.constants import LEADER, REPLY, REQUEST
+from raftplug._base.ids import Id, check_id, check_ids, group_number, names_digest
+from raftplug._base.settings import MOST, Settings
 from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.arguments import finite, whole
-from raftplug.constants import LEADER, REPLY, REQUEST
 from raftplug.errors import InvalidArgument, InvalidTransition, MachineFailed, MalformedMessage, Overloaded
-from raftplug.ids import Id, check_id, check_ids, group_number, names_digest
 from raftplug.replica.assembly import make_driver
 from raftplug.replica.environment import Environment, NodeView
-from raftplug.settings import MOST, Settings
 from raftplug.storage.interface import Storage
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.cluster import Cluster

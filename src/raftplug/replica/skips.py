@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Any, Final
 
-from raftplug.constants import HOLD, LEADER, NEVER, NOOP, SESSION_TRANSITION, TRANSITION
+from raftplug._base.constants import HOLD, LEADER, NEVER, NOOP, SESSION_TRANSITION, TRANSITION
+from raftplug._base.ids import Id, listed
+from raftplug._base.statuses import Status
 from raftplug.errors import InvalidArgument, MachineFailed, MalformedMessage
-from raftplug.ids import Id, listed
-from raftplug.replica.applier import Applier
-from raftplug.replica.compaction import Compaction
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
-from raftplug.replica.replay import Replay
-from raftplug.statuses import Status
+from raftplug.replica.snapshots.compaction import Compaction
 from raftplug.storage.outcomes import MOST_NOTED, GroupOutcomes
 
 _logger = logging.getLogger("raftplug")

@@ -1,12 +1,12 @@
-"""The present status of one replica, and its permissions in a form that is quick to read: see `raftplug.statuses`."""
+"""The present status of one replica, and its permissions in a form that is quick to read: see `_base.statuses`."""
 
 from collections.abc import Callable
 from typing import Any
 
-from raftplug.constants import STALE
+from raftplug._base.constants import STALE
+from raftplug._base.statuses import FIRST_STATUSES, May, Status, permissions_of, statuses_after
 from raftplug.core import _cy as cython
 from raftplug.errors import RaftplugError, Unavailable
-from raftplug.statuses import FIRST_STATUSES, May, Status, permissions_of, statuses_after
 
 Refusal = Callable[[], RaftplugError]
 """Makes the error that says why this replica refuses a caller."""

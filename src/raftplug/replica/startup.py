@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftplug.constants import Limits
+from raftplug._base.constants import Limits
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
 from raftplug.errors import Corrupt, MalformedMessage
-from raftplug.ids import Id
-from raftplug.replica.applier import Applier
-from raftplug.replica.checkpoints import Checkpoints
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context, Environment, NodeView
-from raftplug.replica.membership import Membership
-from raftplug.replica.replay import Replay
+from raftplug.replica.members.membership import Membership
 from raftplug.replica.skips import SKIP, decisions_in
-from raftplug.replica.snapshots import Snapshots
-from raftplug.settings import Settings
+from raftplug.replica.snapshots.checkpoints import Checkpoints
+from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage import snapshot_format
 from raftplug.storage.interface import StoredGroup, Write
 from raftplug.storage.snapshot_format import Reader

@@ -7,39 +7,39 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from raftplug.constants import FOLLOWER, LEADER, LIMIT, ROLE_NAMES
+from raftplug._base.constants import FOLLOWER, LEADER, LIMIT, ROLE_NAMES
+from raftplug._base.ids import Id
+from raftplug._base.statuses import Status
 from raftplug.core.error_texts import DIVERGED_REMEDY
-from raftplug.ids import Id
 from raftplug.problems import Problem, coded, columns, fitted
 from raftplug.replica.agreement.divergences import Divergence
-from raftplug.replica.replay import entries_named
-from raftplug.replica.stuck import TIMEOUTS
-from raftplug.statuses import Status
+from raftplug.replica.apply.replay import entries_named
+from raftplug.replica.leader.stuck import TIMEOUTS
 from raftplug.storage.interface import StoredSnapshot
 
 if TYPE_CHECKING:
+    from raftplug._base.settings import Settings
     from raftplug.core import Raft, Requester, Standing
     from raftplug.replica.agreement.agreement import Agreement
     from raftplug.replica.agreement.divergences import Divergences
-    from raftplug.replica.applier import Applier
-    from raftplug.replica.compaction import Compaction
-    from raftplug.replica.directory_ids import DirectoryIds
+    from raftplug.replica.apply.applier import Applier
+    from raftplug.replica.apply.job import MachineJob
+    from raftplug.replica.apply.transition_states import TransitionStates
+    from raftplug.replica.dispatch import Requests
     from raftplug.replica.failure import Failure
-    from raftplug.replica.install import Installer
-    from raftplug.replica.job import MachineJob
-    from raftplug.replica.leadership import Leadership
-    from raftplug.replica.membership import Membership
-    from raftplug.replica.proposals import Proposals
-    from raftplug.replica.quiescence import Quiescence
-    from raftplug.replica.reads import Reads
-    from raftplug.replica.requests import Requests
+    from raftplug.replica.leader.leadership import Leadership
+    from raftplug.replica.leader.quiescence import Quiescence
+    from raftplug.replica.leader.ticks import Ticks
+    from raftplug.replica.leader.versions import Versions
+    from raftplug.replica.members.directory_ids import DirectoryIds
+    from raftplug.replica.members.membership import Membership
+    from raftplug.replica.requests.proposals import Proposals
+    from raftplug.replica.requests.reads import Reads
+    from raftplug.replica.requests.waits import Waits
     from raftplug.replica.skips import Skips
-    from raftplug.replica.snapshots import Snapshots
-    from raftplug.replica.ticks import Ticks
-    from raftplug.replica.transition_states import TransitionStates
-    from raftplug.replica.versions import Versions
-    from raftplug.replica.waits import Waits
-    from raftplug.settings import Settings
+    from raftplug.replica.snapshots.compaction import Compaction
+    from raftplug.replica.snapshots.install import Installer
+    from raftplug.replica.snapshots.snapshots import Snapshots
 
 _MOST_OF_MACHINE: Final = 10
 

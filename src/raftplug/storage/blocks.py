@@ -10,7 +10,7 @@ from struct import Struct
 from typing import Final
 from zlib import crc32
 
-from raftplug.constants import BLOCK_BYTES
+from raftplug._base.constants import BLOCK_BYTES
 from raftplug.core import error_texts as refusals
 
 RECORD: Final = Struct("<4sIQIIIQQ")  # Magic, body length, the fields of a Stamp; then a checksum.

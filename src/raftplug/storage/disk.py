@@ -8,19 +8,19 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from raftplug._compat.migration import DATABASE, WAL, clean_up, migrate, open_format_2
 from raftplug._util.forks import follow
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed, WrongDirectory
 from raftplug.storage.directory import PID_NAME, Directory, exists, os_errors, parts, path_of, room
 from raftplug.storage.files import Files
 from raftplug.storage.journal import Journal
-from raftplug.storage.migration import DATABASE, WAL, clean_up, migrate, open_format_2
 from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
 from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
 from raftplug.storage.records import RecordStorage, new_directory
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Transactional
 
 if TYPE_CHECKING:
-    from raftplug.storage.format2 import SQLiteRows
+    from raftplug._compat.format2 import SQLiteRows
 
 _LOOK_S: Final = 0.05
 """Seconds for which commits rely on the last check of the files; a check costs as much as ten system calls."""

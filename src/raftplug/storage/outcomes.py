@@ -18,9 +18,9 @@ from zlib import crc32
 
 import msgpack
 
-from raftplug.constants import CLAIM
+from raftplug._base.constants import CLAIM
+from raftplug._base.ids import group_number
 from raftplug.core import _cy as cython
-from raftplug.ids import group_number
 
 if not cython.compiled:
     from raftplug.storage.outcome_file import OutcomeFile

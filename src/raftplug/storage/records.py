@@ -37,7 +37,8 @@ from zlib import crc32
 import msgpack
 
 from raftplug import core
-from raftplug.constants import ENTRY_HEADER_BYTES, LIMIT
+from raftplug._base.constants import ENTRY_HEADER_BYTES, LIMIT
+from raftplug._base.ids import as_known, cluster_id_of
 from raftplug.errors import (
     Corrupt,
     DiskFull,
@@ -48,7 +49,6 @@ from raftplug.errors import (
     StorageFailed,
     WrongDirectory,
 )
-from raftplug.ids import as_known, cluster_id_of
 from raftplug.storage.interface import (
     NO_OTHERS,
     Discarded,

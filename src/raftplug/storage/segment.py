@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from raftplug import core
-from raftplug.constants import BLOCK_BYTES
+from raftplug._base.constants import BLOCK_BYTES
 from raftplug.storage.blocks import (
     CHANGE,
     CHECKSUM,

@@ -13,8 +13,8 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import codec
+from raftplug._base.constants import HIGHEST
 from raftplug._util.foreign import type_name
-from raftplug.constants import HIGHEST
 from raftplug.core import Sessions
 from raftplug.errors import MalformedMessage
 from raftplug.storage.interface import PLAIN as PLAIN

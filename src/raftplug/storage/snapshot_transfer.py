@@ -13,9 +13,9 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
+from raftplug._base.ids import Id
 from raftplug.errors import MalformedMessage
-from raftplug.ids import Id
 from raftplug.storage.interface import Piece, StoredSnapshot
 from raftplug.storage.snapshot_format import LARGEST_PIECE, checked
 from raftplug.wire.window import Window

@@ -24,8 +24,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from raftplug._base.constants import NEVER
 from raftplug._util.threads import Clock, here
-from raftplug.constants import NEVER
 
 _logger = logging.getLogger("raftplug")
 _SWITCH_US: Final = 10  # What a switch of threads takes, so that time also passes for threads that are always ready.

@@ -9,14 +9,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
+from raftplug._machine.machine_factory import for_node
 from raftplug.client.client import Client
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id
-from raftplug.machine_factory import for_node
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import LoopThread
 from raftplug.node.node import Node
-from raftplug.settings import Settings
 from raftplug.transport.memory import MemoryHub
 
 _IDS: Final = ("n1", "n2", "n3")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, TypeVar
 
+from raftplug._machine.adapters import driven
 from raftplug._util.foreign import short
-from raftplug.adapters import driven
 from raftplug.classes import calls, local, local_keys
 from raftplug.classes.base import Replicated
 from raftplug.errors import InvalidArgument

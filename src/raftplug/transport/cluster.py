@@ -13,11 +13,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, Union
 
 from raftplug import urls
+from raftplug._base.constants import LARGEST_MESSAGE, MESSAGE_OVERHEAD
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
 from raftplug._util.foreign import type_name
-from raftplug.constants import LARGEST_MESSAGE, MESSAGE_OVERHEAD
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id
-from raftplug.settings import Settings
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.directory_record import is_authentic
 

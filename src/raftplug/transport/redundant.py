@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug import core
+from raftplug._base.constants import TEND_S
+from raftplug._base.ids import Id
 from raftplug._util.forks import follow
-from raftplug.constants import TEND_S
 from raftplug.errors import TransportError
-from raftplug.ids import Id
 from raftplug.problems import Problem, coded
 from raftplug.transport.cluster import POLL_S, Cluster, with_defaults
 

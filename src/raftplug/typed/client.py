@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util.foreign import short
-from raftplug.constants import LINEARIZABLE, Consistency
 from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.exceptions import as_declared

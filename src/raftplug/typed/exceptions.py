@@ -7,8 +7,8 @@ from functools import cache
 from typing import Any, Final, Protocol
 
 from raftplug import codec
+from raftplug._machine.failures import FIELDS
 from raftplug.errors import InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
-from raftplug.failures import FIELDS
 from raftplug.typed.shapes import Unannounced
 
 _MOST_BYTES: Final = 64 << 10

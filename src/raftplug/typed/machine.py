@@ -10,9 +10,9 @@ from inspect import iscoroutinefunction, isgeneratorfunction
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug.adapters import HOOK, Adapter
+from raftplug._machine.adapters import HOOK, Adapter
+from raftplug._machine.state_machine import Snapshot, StateMachine, Wait
 from raftplug.errors import InvalidTransition
-from raftplug.state_machine import Snapshot, StateMachine, Wait
 from raftplug.typed.exceptions import Codec, attach_fields
 
 DECLARED: Final = "_raftplug_types"

@@ -12,9 +12,9 @@ from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, Generic, TypeVar
 
+from raftplug._machine.failures import stops
 from raftplug._util.foreign import SECRET, described, type_name
 from raftplug.errors import InvalidArgument, InvalidTransition
-from raftplug.failures import stops
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.shapes import VALUE, is_value_class, shape_of
 

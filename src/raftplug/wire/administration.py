@@ -9,9 +9,9 @@ from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
+from raftplug._base.ids import Id, check_id
+from raftplug._base.operations import Administer
 from raftplug.errors import InvalidArgument
-from raftplug.ids import Id, check_id
-from raftplug.operations import Administer
 
 _PREFIXES: Final = {(True, False): "force:", (False, True): "check:", (True, True): "plan:", (False, False): ""}
 _GROUP_FIELDS: Final = ("name", "machine", "state", "nodes")

@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftplug import reading
+from raftplug._base.constants import MAC_BYTES as MAC_BYTES
 from raftplug._util.foreign import type_name
-from raftplug.constants import MAC_BYTES as MAC_BYTES
 from raftplug.errors import InvalidArgument
 from raftplug.wire import signing
 from raftplug.wire.signing import is_signed as is_signed

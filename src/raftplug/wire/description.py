@@ -2,7 +2,7 @@
 
 A description is a field of a group's configuration, so it is replicated with the members, and is part of snapshots and
 backups.  Every group describes its own machine and the cluster's name.  A few groups also hold the list of all groups
-and the addresses; `raftplug.node.registry` keeps those up to date.
+and the addresses; `raftplug.node.registry.registry` keeps those up to date.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug import codec
+from raftplug._base.ids import check_cluster_name
 from raftplug._util.foreign import short_name
 from raftplug.errors import MalformedMessage
-from raftplug.ids import check_cluster_name
 
 if TYPE_CHECKING:
     from raftplug.core import Configuration
@@ -101,7 +101,7 @@ class GroupEntry(NamedTuple):
 
 
 class Decider(NamedTuple):
-    """The group that chooses the founders of new groups: see `raftplug.node.deciding`.
+    """The group that chooses the founders of new groups: see `raftplug.node.registry.deciding`.
 
     Attributes:
         epoch: 1 for the cluster's first one, and one more for each successor; 0 if none is known.

@@ -10,8 +10,8 @@ import json
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftplug._base.ids import NO_CLUSTER, Id, check_id, is_client
 from raftplug.errors import InvalidArgument
-from raftplug.ids import NO_CLUSTER, Id, check_id, is_client
 from raftplug.wire.cluster_key import Key, is_signed
 from raftplug.wire.description import texts_in
 

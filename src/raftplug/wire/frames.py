@@ -19,10 +19,10 @@ from typing import Final, NamedTuple
 import msgpack
 
 from raftplug import core
-from raftplug.constants import LIMIT, MAC_BYTES, NO_MAC
+from raftplug._base.constants import LIMIT, MAC_BYTES, NO_MAC
+from raftplug._base.ids import Id
 from raftplug.core import Sender as Sender
 from raftplug.errors import MalformedMessage
-from raftplug.ids import Id
 from raftplug.wire.cluster_key import Key
 from raftplug.wire.framing import HEADER, MAGIC, VERSION
 from raftplug.wire.outbox import address as address

@@ -14,10 +14,10 @@ from collections.abc import Callable
 from struct import Struct
 from typing import Any, Final
 
-from raftplug.constants import APPEND, FRAGMENT, LARGEST_MESSAGE, NO_GROUP, PIECE, RECEIPT, REPLY, REQUEST
+from raftplug._base.constants import APPEND, FRAGMENT, LARGEST_MESSAGE, NO_GROUP, PIECE, RECEIPT, REPLY, REQUEST
+from raftplug._base.ids import Id, is_client
 from raftplug.core import Message
 from raftplug.errors import MalformedMessage
-from raftplug.ids import Id, is_client
 from raftplug.wire.window import LEAST_BYTES, Window
 
 LANE_BYTES: Final = 32 << 20

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgpack
 
-from raftplug.constants import FRAME_PURPOSE, NO_MAC, REPLY
+from raftplug._base.constants import FRAME_PURPOSE, NO_MAC, REPLY
 from raftplug.core import _cy as cython
 from raftplug.core import error_texts as refusals
 

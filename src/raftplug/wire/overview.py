@@ -1,11 +1,11 @@
-"""A group as one node sees it: a row of the summary that `raftplug.node.overview` makes."""
+"""A group as one node sees it: a row of the summary that `raftplug.node.monitoring.overview` makes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from raftplug.ids import Id
+from raftplug._base.ids import Id
 
 MOST_ROWS: Final = 100
 MOST_PROBLEMS: Final = 3  # Of one row.

@@ -13,11 +13,11 @@ from contextlib import suppress
 from struct import Struct
 from typing import Any, Final
 
+from raftplug._base.ids import Id, is_client
+from raftplug._base.protocol import SUPPORTED
 from raftplug.core import decode, encode
 from raftplug.errors import MalformedMessage
-from raftplug.ids import Id, is_client
 from raftplug.problems import LASTS_S, coded
-from raftplug.protocol import SUPPORTED
 
 _logger = logging.getLogger("raftplug")
 _BODY: Final = Struct("<I?")  # The sender's protocol version, and whether it asks for the receiver's.

@@ -4,10 +4,10 @@ from typing import Any
 
 import msgpack
 
-from raftplug.constants import FAILED, LIMIT, OK, REPLY
+from raftplug._base.constants import FAILED, LIMIT, OK, REPLY
+from raftplug._base.ids import Id
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
-from raftplug.ids import Id
 
 if not cython.compiled:
     from raftplug.core import pack

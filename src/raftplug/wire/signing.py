@@ -6,7 +6,7 @@ from hashlib import blake2b
 from hmac import compare_digest
 from typing import Any
 
-from raftplug.constants import FRAME_PURPOSE, MAC_BYTES
+from raftplug._base.constants import FRAME_PURPOSE, MAC_BYTES
 from raftplug.core import _cy as cython
 
 

@@ -5,9 +5,9 @@ from mutants.mutant import Mutant
 VERIFIER, SEALER = "replica/agreement/verifier.py", "replica/agreement/sealer.py"
 REPORTS = "replica/agreement/reports.py"
 TESTS = (
-    "tests/replica/test_agreement.py::test_the_last_leader_with_a_code_yields_also_while_a_member_is_away",
-    "tests/replica/test_agreement.py::test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session",
-    "tests/replica/test_agreement.py::test_the_jobs_of_a_backlog_share_a_seal",
+    "tests/replica/agreement/test_agreement.py::test_the_last_leader_with_a_code_yields_also_while_a_member_is_away",
+    "tests/replica/agreement/test_agreement.py::test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session",
+    "tests/replica/agreement/test_agreement.py::test_the_jobs_of_a_backlog_share_a_seal",
 )
 
 MUTANTS = tuple(
@@ -26,7 +26,7 @@ MUTANTS = tuple(
         ),
         (
             "follow: reads do not wait",
-            "statuses.py",
+            "_base/statuses.py",
             "",
             "VERIFYING: _ALL ^ May.ANSWER ^ May.SAVE,\n    Status.UNSEALED: _ALL ^ May.ANSWER",
             "VERIFYING: _ALL ^ May.SAVE,\n    Status.UNSEALED: _ALL",
@@ -69,7 +69,7 @@ MUTANTS = tuple(
         ("complete: any record counts", VERIFIER, "Verifier.shown", "if not record.is_complete:", "if False:", "any"),
         (
             "save: no unsealed state at a stop",
-            "statuses.py",
+            "_base/statuses.py",
             "permissions_of",
             "Status.STOPPING in statuses",
             "False",
@@ -93,7 +93,7 @@ MUTANTS += tuple(
         ("yield: an absent voter does not count", SEALER, "Sealer._other_majority", "away.count(code)", "0"),
         (
             "yield: a session is opened meanwhile",
-            "replica/leadership.py",
+            "replica/leader/leadership.py",
             "Leadership.require_proposals",
             "not self.takes_proposals()",
             "self._raft.role != LEADER",

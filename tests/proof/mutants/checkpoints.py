@@ -2,13 +2,13 @@
 
 from mutants.mutant import Mutant
 
-LAST = "replica/checkpoints.py", "Checkpoints.last"
-COVERS = "replica/replay.py", "Replay.covers"
+LAST = "replica/snapshots/checkpoints.py", "Checkpoints.last"
+COVERS = "replica/apply/replay.py", "Replay.covers"
 RESUME = "replica/startup.py", "resume"
-COMPACTION, VERIFIER = "replica/compaction.py", "replica/agreement/verifier.py"
+COMPACTION, VERIFIER = "replica/snapshots/compaction.py", "replica/agreement/verifier.py"
 
 MUTANTS = tuple(
-    Mutant(f"checkpoint: {name}", *fields, tests=("tests/replica/test_checkpoints.py",))
+    Mutant(f"checkpoint: {name}", *fields, tests=("tests/replica/snapshots/test_checkpoints.py",))
     for name, *fields in (
         ("of other code", *LAST, "code != self._code.id", "False"),
         ("of another log", *LAST, "self._raft.log.checksum_at(index) != checksum", "False"),

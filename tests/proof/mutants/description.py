@@ -2,11 +2,15 @@
 
 from mutants.mutant import Mutant
 
-_REGISTRY, _GROUPS, _QUORUM = "node/registry.py", "node/group_list.py", "replica/live_quorum.py"
-_DESCRIPTION = "tests/node/test_description.py::test_"
-_LIST = "tests/node/test_group_list.py::test_"
-_DECIDING = "tests/node/test_deciding.py::test_"
-_LIVE = "tests/replica/test_live_quorum.py::test_"
+_REGISTRY, _GROUPS, _QUORUM = (
+    "node/registry/registry.py",
+    "node/registry/group_list.py",
+    "replica/members/live_quorum.py",
+)
+_DESCRIPTION = "tests/node/registry/test_description.py::test_"
+_LIST = "tests/node/registry/test_group_list.py::test_"
+_DECIDING = "tests/node/registry/test_deciding.py::test_"
+_LIVE = "tests/replica/members/test_live_quorum.py::test_"
 
 MUTANTS = (
     Mutant(
@@ -75,19 +79,19 @@ MUTANTS = (
     ),
     Mutant(
         "a new directory counts for its member",
-        "replica/liveness.py",
+        "replica/members/liveness.py",
         "Liveness.answering",
         " and self._is_known(id)",
         "",
         tests=(
             _LIVE + "a_voter_that_waits_on_a_new_volume_counts_as_dead",
-            "tests/replica/test_member_replacement.py::"
+            "tests/replica/members/test_member_replacement.py::"
             "test_a_member_is_removed_once_its_directory_was_silent_for_three_timeouts",
         ),
     ),
     Mutant(
         "a copy takes its original for its own predecessor",
-        "node/founding.py",
+        "node/start/founding.py",
         "Founding.check_used",
         "path is not None and not is_in_place(path)",
         "False",

@@ -58,7 +58,7 @@ MUTANTS = (
     ),
     Mutant(
         "a start writes before it can be refused",
-        "node/founding.py",
+        "node/start/founding.py",
         "Founding.open",
         ", begin=False)\n        if not is_new",
         ")\n        if not is_new",

@@ -2,11 +2,11 @@
 
 from mutants.mutant import Mutant
 
-QUIESCENCE = "replica/quiescence.py"
+QUIESCENCE = "replica/leader/quiescence.py"
 DRIVER = "replica/driver.py"
-APPLY = "replica/applier.py"
-OWN_CALLER = "tests/replica/test_answers.py::test_a_replica_that_has_diverged_tells_its_own_caller_no_result"
-DIVERGENCE = "replica/agreement/vote.py"
+APPLY = "replica/apply/applier.py"
+OWN_CALLER = "tests/replica/requests/test_answers.py::test_a_replica_that_has_diverged_tells_its_own_caller_no_result"
+DIVERGENCE = "_compat/vote.py"
 REPLICA = "replica/little_raft.py"
 
 MUTANTS = (
@@ -48,7 +48,7 @@ MUTANTS = (
     ),
     Mutant(
         "read answered before its index is applied",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.may_look",
         "return bool(self.waiting) and self.waiting[0].index <= applied",
         "return bool(self.waiting)",
@@ -60,22 +60,22 @@ MUTANTS = (
         " and not self._is_turn_of_writes()",
         "",
         tests=(
-            "tests/replica/test_fair_shares.py::test_a_backlog_of_stale_reads_is_served_in_order_and_delays_no_write",
+            "tests/replica/requests/test_fair_shares.py::test_a_backlog_of_stale_reads_is_served_in_order_and_delays_no_write",
         ),
     ),
     Mutant(
         "a slow query ends while its caller waits",
-        "replica/requests.py",
+        "replica/dispatch.py",
         "Requests._answer",
         "self._reads.keep(caller)",
         "pass",
         tests=(
-            "tests/replica/test_fair_shares.py::test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on",
+            "tests/replica/requests/test_fair_shares.py::test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on",
         ),
     ),
     Mutant(
         "a read that an error took from the rules has no answer",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.close",
         "*self.confirming, ",
         "",
@@ -86,14 +86,14 @@ MUTANTS = (
     ),
     Mutant(
         "snapshot without configuration",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction.begin.capture",
         "contents(configuration, applier.sessions.snapshot(), kind, machine, agreement)",
         "contents([['n1'], [], [], [], []], applier.sessions.snapshot(), kind, machine, agreement)",
     ),
     Mutant(
         "session table not in the snapshot",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction.begin.capture",
         "contents(configuration, applier.sessions.snapshot(), kind, machine, agreement)",
         "contents(configuration, type(applier.sessions)().snapshot(), kind, machine, agreement)",
@@ -104,11 +104,13 @@ MUTANTS = (
         "Driver.written",
         "self.installer.written()\n",
         "self.installer.written()\n        if (install := self.installer.loading) is not None:\n            self.applier.load(install.reader)\n            self.execution._end_load(install)\n",
-        tests=("tests/replica/test_apply.py::test_a_snapshot_is_installed_only_once_the_machine_has_finished[python]",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_a_snapshot_is_installed_only_once_the_machine_has_finished[python]",
+        ),
     ),
     Mutant(
         "queue unbounded",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.room",
         "settings.max_pending - len(self.pending)",
         "1 << 40",
@@ -120,12 +122,12 @@ MUTANTS = (
         "kind != APPEND or not self.execution.is_behind()",
         "True",
         tests=(
-            "tests/replica/test_apply.py::test_a_follower_whose_machine_is_behind_takes_no_more_entries_and_stays_a_follower[python]",
+            "tests/replica/apply/test_apply.py::test_a_follower_whose_machine_is_behind_takes_no_more_entries_and_stays_a_follower[python]",
         ),
     ),
     Mutant(
         "a leader takes transitions though its machine is too far behind",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.room",
         "if self._is_behind():",
         "if False:",
@@ -139,7 +141,7 @@ MUTANTS = (
     ),
     Mutant(
         "the log is compacted before its snapshot is durable",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction.writes",
         "return writes",
         "if made := writes.made:\n"
@@ -148,7 +150,7 @@ MUTANTS = (
     ),
     Mutant(
         "a snapshot leaves no entries to who is a little behind",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction.written",
         "self._entries_to_keep(made.index)",
         "0",
@@ -158,17 +160,17 @@ MUTANTS = (
     ),
     Mutant(
         "a change of the members is answered when the one before it is over",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership.apply",
         "if first <= index:",
         "if True:",
         tests=(
-            "tests/replica/test_apply.py::test_a_change_of_members_is_answered_when_it_is_over_and_not_when_the_one_before_it_is[python]",
+            "tests/replica/apply/test_apply.py::test_a_change_of_members_is_answered_when_it_is_over_and_not_when_the_one_before_it_is[python]",
         ),
     ),
     Mutant(
         "uncommitted bytes unbounded",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.room",
         "settings.max_uncommitted_bytes - uncommitted",
         "1 << 40",
@@ -178,24 +180,24 @@ MUTANTS = (
     ),
     Mutant(
         "answers of a lost disk are counted",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds.counts",
         "if self._is_known(answer, source, directory_id):",
         "if True:",
     ),
     Mutant(
         "a snapshot is loaded while a newer one takes its place",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer.is_overtaken",
         "return self.coming.stage in (Stage.ACCEPTED, Stage.WRITING)",
         "return False",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place[python]",
+            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_is_not_loaded_while_a_newer_one_takes_its_place[python]",
         ),
     ),
     Mutant(
         "a new member is known by its old disk",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds.change",
         "self.heard.items() if id in stay}",
         "self.heard.items()}",
@@ -210,7 +212,7 @@ MUTANTS = (
     ),
     Mutant(
         "a late answer tells by which directory a member is known",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds._is_known",
         "answer.term != raft.term or ",
         "",
@@ -220,7 +222,7 @@ MUTANTS = (
     ),
     Mutant(
         "what a removed directory said tells by which one its member is known",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds._is_known",
         "(answer.term != raft.term or raft.is_early(answer, source))",
         "answer.term != raft.term",
@@ -230,39 +232,41 @@ MUTANTS = (
     ),
     Mutant(
         "snapshot with a later configuration",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction.begin",
         "raft.configuration_at(index)",
         "raft.configuration",
     ),
     Mutant(
         "snapshot shown to the rules before its digest is verified",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer._verify",
         "snapshot_format.verify(snapshot, map(read, range(snapshot.count)))",
         "iter(())",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew[python]",
+            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew[python]",
         ),
     ),
     Mutant(
         "logged time runs before the election is noticed",
-        "replica/leadership.py",
+        "replica/leader/leadership.py",
         "Leadership.logged_us",
         "if raft.term != self._term:",
         "if raft.term != self._term and self.elected_us:",
     ),
     Mutant(
         "a new directory takes the role of its predecessor",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership._means_this_directory",
         "self._standing.is_witness is not None",
         "True",
-        tests=("tests/replica/test_former_roles.py::test_an_id_returns_in_the_other_role[witness-add-join-snapshot]",),
+        tests=(
+            "tests/replica/members/test_former_roles.py::test_an_id_returns_in_the_other_role[witness-add-join-snapshot]",
+        ),
     ),
     Mutant(
         "a restarted survivor gives its old snapshot",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction.ask",
         "max(applied, self._replay.until)",
         "applied",
@@ -270,18 +274,18 @@ MUTANTS = (
     ),
     Mutant(
         "a witness executes",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership.check_witness",
         "found = id in configuration.witnesses",
         "found = False",
     ),
     Mutant(
         "a new member executes before it knows whether it is a witness",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership.check_witness",
         "return",
         "self._standing.change(Status.JOINING, False)\n            return",
-        tests=("tests/node/test_description.py::test_a_witness_may_have_any_machine",),
+        tests=("tests/node/registry/test_description.py::test_a_witness_may_have_any_machine",),
     ),
     Mutant(
         "snapshot without its index",
@@ -345,16 +349,18 @@ MUTANTS = (
         "Digests.judge",
         "known.items() if digest != right]",
         "known.items() if False]",
-        tests=("tests/replica/test_apply.py::test_the_one_replica_that_has_diverged_is_named_on_it_and_on_the_leader",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_the_one_replica_that_has_diverged_is_named_on_it_and_on_the_leader",
+        ),
     ),
     Mutant(
         "what a snapshot covers passes for not executed",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.cover",
         "OutcomeUnknown(text), UNKNOWN",
         "NotLeader(text), REFUSED_UNAVAILABLE",
         tests=(
-            "tests/replica/test_answers.py::test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over",
+            "tests/replica/requests/test_answers.py::test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over",
         ),
     ),
     Mutant(
@@ -363,11 +369,11 @@ MUTANTS = (
         "Driver._on_message",
         "counts = self.directory_ids.counts(",
         "self.directory_ids.counts(",
-        tests=("tests/replica/test_answers.py::test_the_rejection_by_another_directory_confirms_no_read",),
+        tests=("tests/replica/requests/test_answers.py::test_the_rejection_by_another_directory_confirms_no_read",),
     ),
     Mutant(
         "a diverged replica answers its own callers",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.answer",
         "elif not self._standing.may_write:",
         "elif not self._standing.may_write and isinstance(caller, RemoteCaller):",
@@ -375,20 +381,22 @@ MUTANTS = (
     ),
     Mutant(
         "a diverged replica answers clients",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.answer",
         "elif not self._standing.may_write:",
         "elif not self._standing.may_write and isinstance(caller, Future):",
-        tests=("tests/replica/test_answers.py::test_a_client_is_not_told_the_result_of_a_replica_that_has_diverged",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_a_client_is_not_told_the_result_of_a_replica_that_has_diverged",
+        ),
     ),
     Mutant(
         "a diverged replica shows its state",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.end_to_look",
         "if refusal is not None:",
         "if False:",
         tests=(
-            "tests/replica/test_answers.py::test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wrong",
+            "tests/replica/requests/test_answers.py::test_what_was_read_of_a_state_is_not_told_once_the_state_is_known_to_be_wrong",
         ),
     ),
     Mutant(
@@ -397,21 +405,21 @@ MUTANTS = (
         "Vote._hand_over",
         "if others:",
         "if False:",
-        tests=("tests/replica/test_apply.py::test_a_diverged_replica_serves_nothing_and_the_others_go_on",),
+        tests=("tests/replica/apply/test_apply.py::test_a_diverged_replica_serves_nothing_and_the_others_go_on",),
     ),
     Mutant(
         "a diverged replica makes snapshots",
-        "statuses.py",
+        "_base/statuses.py",
         "",
         "Status.OUTVOTED: May.VOTE",
         "Status.OUTVOTED: May.SAVE | May.VOTE",
         tests=(
-            "tests/replica/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
+            "tests/replica/apply/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
         ),
     ),
     Mutant(
         "an overwritten transition is answered with what took its place",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.answer",
         "if proposed_term != term:",
         "if False:",
@@ -419,7 +427,7 @@ MUTANTS = (
     ),
     Mutant(
         "a proposal that timed out passes for not executed",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.expire",
         'OutcomeUnknown("no quorum confirmed the transition in time")',
         'Overloaded("no quorum confirmed the transition in time")',
@@ -427,7 +435,7 @@ MUTANTS = (
     ),
     Mutant(
         "after a deadline none is watched any more",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.expire",
         "self.expires_at = min(deadlines, default=NEVER)",
         "self.expires_at = NEVER",
@@ -435,7 +443,7 @@ MUTANTS = (
     ),
     Mutant(
         "the deadline of a proposal is not watched",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.append_all",
         "self.expires_at = min(self.expires_at, soonest)",
         "pass",
@@ -443,15 +451,15 @@ MUTANTS = (
     ),
     Mutant(
         "a read that looks at the machine has no deadline",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.expire",
         "late = [read for read in (*self.confirming, *self.waiting, *self.looking)",
         "late = [read for read in (*self.confirming, *self.waiting)",
-        tests=("tests/replica/test_answers.py::test_a_read_that_looks_at_the_machine_ends_at_its_deadline",),
+        tests=("tests/replica/requests/test_answers.py::test_a_read_that_looks_at_the_machine_ends_at_its_deadline",),
     ),
     Mutant(
         "a leader that steps down refuses what it has appended",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.step_down",
         'OutcomeUnknown("the leader stepped down before the answer"), UNKNOWN',
         'OutcomeUnknown("the leader stepped down before the answer"), REFUSED_UNAVAILABLE',
@@ -459,27 +467,29 @@ MUTANTS = (
     ),
     Mutant(
         "at a stop what is pending passes for not executed",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.close",
         "OutcomeUnknown(reason)",
         "Overloaded(reason)",
-        tests=("tests/replica/test_answers.py::test_when_a_node_stops_everybody_who_waits_is_told_what_is_known",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_when_a_node_stops_everybody_who_waits_is_told_what_is_known",
+        ),
     ),
     Mutant(
         "at a stop a read under way has no answer",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.close",
         "*failed, *self.confirming, *self.waiting, *self.looking)",
         "*failed, *self.waiting)",
-        tests=("tests/replica/test_answers.py::test_when_a_node_stops_a_read_that_looks_at_the_machine_ends",),
+        tests=("tests/replica/requests/test_answers.py::test_when_a_node_stops_a_read_that_looks_at_the_machine_ends",),
     ),
     Mutant(
         "at a stop what is pending has no answer",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.close",
         "[each[2] for each in self.pending.values()]",
         "[]",
-        tests=("tests/replica/test_apply.py::test_a_closed_replica_takes_no_result_any_more",),
+        tests=("tests/replica/apply/test_apply.py::test_a_closed_replica_takes_no_result_any_more",),
     ),
     Mutant(
         "a leader that hands over takes more transitions",
@@ -491,7 +501,7 @@ MUTANTS = (
     ),
     Mutant(
         "a request to an earlier incarnation is taken",
-        "replica/requests.py",
+        "replica/dispatch.py",
         "Requests.receive",
         "if addressee not in (0, self._nonce):",
         "if False:",
@@ -505,19 +515,19 @@ MUTANTS = (
         "Driver._on_reply",
         "if nonce == self.nonce:",
         "if True:",
-        tests=("tests/replica/test_answers.py::test_an_answer_to_an_earlier_life_of_a_node_is_not_taken",),
+        tests=("tests/replica/requests/test_answers.py::test_an_answer_to_an_earlier_life_of_a_node_is_not_taken",),
     ),
     Mutant(
         "what waits for a successor is unbounded",
-        "replica/requests.py",
+        "replica/dispatch.py",
         "Requests.receive",
         "if self._leadership.is_moving() and len(self.held) < self._settings.max_pending:",
         "if self._leadership.is_moving():",
-        tests=("tests/replica/test_answers.py::test_what_waits_for_a_successor_is_bounded",),
+        tests=("tests/replica/requests/test_answers.py::test_what_waits_for_a_successor_is_bounded",),
     ),
     Mutant(
         "what waits for a successor waits until this node leads",
-        "replica/requests.py",
+        "replica/dispatch.py",
         "Requests.turn",
         "if self.held and not self._leadership.is_moving():",
         "if self.held and self._raft.role == 3:",
@@ -525,15 +535,17 @@ MUTANTS = (
     ),
     Mutant(
         "who asks again for a change is answered before it is committed",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership._reach",
         "elif raft.commit < raft.configuration_index:",
         "elif False:",
-        tests=("tests/replica/test_apply.py::test_who_asks_again_for_a_change_that_is_not_committed_waits_for_it",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_who_asks_again_for_a_change_that_is_not_committed_waits_for_it",
+        ),
     ),
     Mutant(
         "a change is answered while it is joint",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership.apply",
         "if configuration.outgoing:",
         "if False:",
@@ -541,7 +553,7 @@ MUTANTS = (
     ),
     Mutant(
         "a follower reads before it has what its leader has",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads._take_index",
         "read.index = index.result(0)",
         "read.index = 0",
@@ -549,15 +561,17 @@ MUTANTS = (
     ),
     Mutant(
         "a read index that was not confirmed is given",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.answer_index.finish",
         "if error is None:",
         "if True:",
-        tests=("tests/replica/test_answers.py::test_when_a_node_stops_everybody_who_waits_is_told_what_is_known",),
+        tests=(
+            "tests/replica/requests/test_answers.py::test_when_a_node_stops_everybody_who_waits_is_told_what_is_known",
+        ),
     ),
     Mutant(
         "a read of a follower is answered by the index before it is confirmed",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.confirm",
         "read.index = index",
         "read.index = 0",
@@ -565,18 +579,18 @@ MUTANTS = (
     ),
     Mutant(
         "a client's requests have no bound",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.append",
         "room < 0 or places <= 0",
         "room < 0",
     ),
     Mutant(
         "a client's transition of any size is taken",
-        "replica/requests.py",
+        "replica/dispatch.py",
         "Requests._answer",
         "len(transition) > limit",
         "False",
-        tests=("tests/replica/test_answers.py::test_what_clients_ask_counts_against_the_bounds_of_a_leader",),
+        tests=("tests/replica/requests/test_answers.py::test_what_clients_ask_counts_against_the_bounds_of_a_leader",),
     ),
     Mutant(
         "a diverged replica answers as usual",
@@ -593,7 +607,7 @@ MUTANTS = (
         "if replica not in self._known or self._known[replica].index >= index:",
         "if True:",
         tests=(
-            "tests/replica/test_apply.py::test_a_replica_that_comes_back_with_the_right_state_is_no_problem_any_more",
+            "tests/replica/apply/test_apply.py::test_a_replica_that_comes_back_with_the_right_state_is_no_problem_any_more",
         ),
     ),
     Mutant(
@@ -603,7 +617,7 @@ MUTANTS = (
         "if self._absolve(replica, index) and replica != raft.id and digest is not None:",
         "if self._absolve(replica, index) and False:",
         tests=(
-            "tests/replica/test_apply.py::test_who_was_named_by_a_leader_that_had_diverged_itself_serves_again[python]",
+            "tests/replica/apply/test_apply.py::test_who_was_named_by_a_leader_that_had_diverged_itself_serves_again[python]",
         ),
     ),
     Mutant(
@@ -613,7 +627,7 @@ MUTANTS = (
         "self._standing.change(status, False)",
         "pass",
         tests=(
-            "tests/replica/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
+            "tests/replica/apply/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
         ),
     ),
     Mutant(
@@ -623,7 +637,7 @@ MUTANTS = (
         "self._divergences.known.pop(self._raft.id, None)",
         "pass",
         tests=(
-            "tests/replica/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
+            "tests/replica/apply/test_apply.py::test_a_diverged_replica_makes_no_snapshot_and_serves_again_after_one_of_the_leaders[python]",
         ),
     ),
     Mutant(
@@ -633,37 +647,37 @@ MUTANTS = (
         "self._proposals.cover(index)",
         "pass",
         tests=(
-            "tests/replica/test_answers.py::test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over",
+            "tests/replica/requests/test_answers.py::test_what_a_snapshot_covers_ends_as_unknown_as_soon_as_it_is_taken_over",
         ),
     ),
     Mutant(
         "the log after a snapshot that is fetched is dropped",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction._entries_to_keep",
         "if held is None or",
         "if True or",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it",
+            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it",
         ),
     ),
     Mutant(
         "reads of a deposed leader have no answer",
-        "replica/reads.py",
+        "replica/requests/reads.py",
         "Reads.fail",
         "for read in reads:",
         "for read in ():",
         tests=(
-            "tests/replica/test_answers.py::test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown",
+            "tests/replica/requests/test_answers.py::test_a_leader_that_steps_down_says_of_what_it_appended_that_it_is_unknown",
         ),
     ),
     Mutant(
         "a committed change is answered only if it is the last one",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership.apply",
         "if first <= index:",
         "if first == index:",
         tests=(
-            "tests/replica/test_apply.py::test_a_change_of_members_is_answered_when_it_is_over_and_not_when_the_one_before_it_is",
+            "tests/replica/apply/test_apply.py::test_a_change_of_members_is_answered_when_it_is_over_and_not_when_the_one_before_it_is",
         ),
     ),
     Mutant(
@@ -672,7 +686,7 @@ MUTANTS = (
         "Applier._keep",
         "result[0], result[1]",
         "OK, result[1]",
-        tests=("tests/replica/test_apply.py::test_who_repeats_what_failed_is_told_the_same_failure",),
+        tests=("tests/replica/apply/test_apply.py::test_who_repeats_what_failed_is_told_the_same_failure",),
     ),
     Mutant(
         "what a machine has on its disk passes for a result",
@@ -681,7 +695,7 @@ MUTANTS = (
         'known or (UNKNOWN, b"")',
         "known or (OK, codec.encode(None))",
         tests=(
-            "tests/replica/test_snapshots.py::test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read",
+            "tests/replica/snapshots/test_snapshots.py::test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read",
         ),
     ),
     Mutant(
@@ -691,7 +705,7 @@ MUTANTS = (
         'self.sessions.record(session, sequence, UNKNOWN, b"")',
         "pass",
         tests=(
-            "tests/replica/test_snapshots.py::test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read",
+            "tests/replica/snapshots/test_snapshots.py::test_what_a_machine_on_disk_has_is_executed_for_good_and_its_table_of_sessions_can_be_read",
         ),
     ),
     Mutant(
@@ -701,7 +715,7 @@ MUTANTS = (
         "self._set_applied_index(index)",
         "pass",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_machine_on_disk_that_is_far_behind_is_given_a_snapshot_and_told_its_index",
+            "tests/replica/snapshots/test_snapshots.py::test_a_machine_on_disk_that_is_far_behind_is_given_a_snapshot_and_told_its_index",
         ),
     ),
     Mutant(
@@ -710,7 +724,9 @@ MUTANTS = (
         "Applier.apply",
         "self._set_applied_index(self.applied)",
         "self._set_applied_index(self.applied + 1)",
-        tests=("tests/replica/test_snapshots.py::test_a_machine_on_disk_is_given_only_what_it_does_not_have",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_a_machine_on_disk_is_given_only_what_it_does_not_have",
+        ),
     ),
     Mutant(
         "a snapshot is made of a state that is ahead",
@@ -719,7 +735,7 @@ MUTANTS = (
         "return self.applied < self.on_disk",
         "return False",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared",
+            "tests/replica/snapshots/test_snapshots.py::test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared",
         ),
     ),
     Mutant(
@@ -728,7 +744,7 @@ MUTANTS = (
         "Applier.apply",
         "end = min(end, done + self._digest_entries - self.applied % self._digest_entries)",
         "pass",
-        tests=("tests/replica/test_apply.py::test_digests_are_taken_at_the_same_indexes_however_entries_come",),
+        tests=("tests/replica/apply/test_apply.py::test_digests_are_taken_at_the_same_indexes_however_entries_come",),
     ),
     Mutant(
         "a machine is asked for a digest while its state is ahead",
@@ -737,7 +753,7 @@ MUTANTS = (
         "if self.applied < self.on_disk:",
         "if False:",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared",
+            "tests/replica/snapshots/test_snapshots.py::test_a_state_that_is_ahead_of_the_entries_is_neither_saved_nor_compared",
         ),
     ),
     Mutant(
@@ -746,7 +762,9 @@ MUTANTS = (
         "Digests.judge",
         "if 2 * count <= len(voters):",
         "if 2 * count < len(voters):",
-        tests=("tests/replica/test_apply.py::test_half_of_the_voters_are_no_majority_then_the_leaders_state_is_right",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_half_of_the_voters_are_no_majority_then_the_leaders_state_is_right",
+        ),
     ),
     Mutant(
         "digests pile up",
@@ -754,7 +772,7 @@ MUTANTS = (
         "Digests.add",
         "while len(self._known) > KEPT:",
         "while False:",
-        tests=("tests/replica/test_apply.py::test_digests_of_few_indexes_are_remembered",),
+        tests=("tests/replica/apply/test_apply.py::test_digests_of_few_indexes_are_remembered",),
     ),
     Mutant(
         "silent voters are waited for for ever",
@@ -762,7 +780,7 @@ MUTANTS = (
         "Digests.judge",
         " and index > self._waited",
         "",
-        tests=("tests/replica/test_apply.py::test_with_two_voters_the_leaders_state_is_right",),
+        tests=("tests/replica/apply/test_apply.py::test_with_two_voters_the_leaders_state_is_right",),
     ),
     Mutant(
         "who has the first digest is right",
@@ -770,7 +788,9 @@ MUTANTS = (
         "Digests.judge",
         "right = known[self._id]",
         "pass",
-        tests=("tests/replica/test_apply.py::test_half_of_the_voters_are_no_majority_then_the_leaders_state_is_right",),
+        tests=(
+            "tests/replica/apply/test_apply.py::test_half_of_the_voters_are_no_majority_then_the_leaders_state_is_right",
+        ),
     ),
     Mutant(
         "the second write of a turn is not made",
@@ -817,7 +837,7 @@ MUTANTS = (
     ),
     Mutant(
         "a machine is told of what it was handed within the turn",
-        "replica/transition_states.py",
+        "replica/apply/transition_states.py",
         "TransitionStates.note",
         "self.notes.append((index, kind, term, payload, state))",
         "self._applier.tell(index, kind, term, payload, state)",
@@ -825,37 +845,37 @@ MUTANTS = (
     ),
     Mutant(
         "a machine is slow by the clock",
-        "replica/pace.py",
+        "replica/apply/pace.py",
         "Pace.did",
         "min(took, cpu - self._cpu)",
         "took",
         tests=(
-            "tests/replica/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
+            "tests/replica/apply/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
         ),
     ),
     Mutant(
         "a machine that waits is never slow",
-        "replica/pace.py",
+        "replica/apply/pace.py",
         "Pace.end",
         "self._waited_us = idle",
         "pass",
         tests=(
-            "tests/replica/test_apply.py::test_a_machine_that_waits_is_slow_once_it_holds_up_the_loop_or_does_so_again_and_again",
+            "tests/replica/apply/test_apply.py::test_a_machine_that_waits_is_slow_once_it_holds_up_the_loop_or_does_so_again_and_again",
         ),
     ),
     Mutant(
         "a wait of the interpreter is the machine's",
-        "replica/pace.py",
+        "replica/apply/pace.py",
         "Pace.end",
         " - (held_up_us - self._held_up_us)",
         "",
         tests=(
-            "tests/replica/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
+            "tests/replica/apply/test_apply.py::test_a_machine_is_slow_by_the_cpu_time_of_its_thread_and_not_by_the_clock",
         ),
     ),
     Mutant(
         "a concurrent read misses what one follower has shown",
-        "replica/concurrent_reads.py",
+        "replica/requests/concurrent_reads.py",
         "ConcurrentReads._end_poll",
         "max(",
         "min(",
@@ -865,7 +885,7 @@ MUTANTS = (
     ),
     Mutant(
         "a concurrent read takes a failed poll for no change",
-        "replica/concurrent_reads.py",
+        "replica/requests/concurrent_reads.py",
         "ConcurrentReads._end_poll",
         "decode(each.result(0))",
         "decode(each.result(0)) or 0",

@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "half-changed state is served",
-        "statuses.py",
+        "_base/statuses.py",
         "",
         "Status.FAILED: May(0)",
         "Status.FAILED: May.ANSWER",
@@ -41,7 +41,7 @@ MUTANTS = (
     ),
     Mutant(
         "restart forgets what a failed job has shown",
-        "replica/replay.py",
+        "replica/apply/replay.py",
         "Replay.expose",
         "self.record.is_complete = False",
         "pass",

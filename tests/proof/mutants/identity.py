@@ -2,15 +2,15 @@
 
 from mutants.mutant import Mutant
 
-FOUNDING = "replica/cluster_identity.py"
-SENDERS = "node/incarnations.py"
+FOUNDING = "replica/members/cluster_identity.py"
+SENDERS = "node/trust/incarnations.py"
 LOOP = "node/loop.py"
 RAFT = "core/raft.py"
-RECOVERY = "node/recovery.py"
-APPLY = "replica/applier.py"
+RECOVERY = "node/start/recovery.py"
+APPLY = "replica/apply/applier.py"
 
 _FOREIGN = ("foreign_frames", "crash")
-_TESTS = "tests/node/test_founding.py::test_"
+_TESTS = "tests/node/start/test_founding.py::test_"
 
 MUTANTS = (
     Mutant(
@@ -55,7 +55,7 @@ MUTANTS = (
     ),
     Mutant(
         "one frame uses up the sequences of a node",
-        "node/admission.py",
+        "node/trust/admission.py",
         "Admission._is_new",
         "process.newest += self._ahead",
         "process.newest = sequence",
@@ -63,7 +63,7 @@ MUTANTS = (
     ),
     Mutant(
         "a node whose frames are far behind is not told so",
-        "node/handshake.py",
+        "node/trust/handshake.py",
         "Handshake.renew",
         "if not is_client(source) and may_answer(items):",
         "if False:",
@@ -71,7 +71,7 @@ MUTANTS = (
     ),
     Mutant(
         "an id that the cluster had before a recovery is taken",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds.learn_cluster_id",
         "if found and (leader == self._raft.id or cluster_identity.may_be(found, leader)):",
         "if found:",
@@ -87,7 +87,7 @@ MUTANTS = (
     ),
     Mutant(
         "transitions are acknowledged before the cluster has an id",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds.awaits_cluster_id",
         "return self._cluster_identity is not None and self._cluster_identity.id is None",
         "return False",
@@ -95,7 +95,7 @@ MUTANTS = (
     ),
     Mutant(
         "a founder takes part in a cluster with another directory under its id",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds.check_founder",
         "if not self.joined and",
         "if self.joined and",
@@ -127,7 +127,7 @@ MUTANTS = (
     ),
     Mutant(
         "members are changed for any configuration",
-        "replica/membership.py",
+        "replica/members/membership.py",
         "Membership._reach",
         "if target != now and index != raft.configuration_index:",
         "if False:",
@@ -135,7 +135,7 @@ MUTANTS = (
     ),
     Mutant(
         "a request hands leadership over again within its term",
-        "replica/requests.py",
+        "replica/dispatch.py",
         "Requests._answer",
         "if (term, transfers) == (self._raft.term, leadership.transfers):",
         "if term == self._raft.term:",
@@ -175,12 +175,12 @@ MUTANTS = (
     ),
     Mutant(
         "a node that lost what it acknowledged is not told",
-        "replica/directory_ids.py",
+        "replica/members/directory_ids.py",
         "DirectoryIds.notice_loss",
         "self._send(source, DISPLACED, incarnation(directory_id, nonce))",
         "pass",
         tests=(
-            "tests/node/test_identity.py::test_a_follower_that_lost_what_it_acknowledged_is_reported_and_stops[python]",
+            "tests/node/trust/test_identity.py::test_a_follower_that_lost_what_it_acknowledged_is_reported_and_stops[python]",
         ),
     ),
     Mutant(
@@ -190,7 +190,7 @@ MUTANTS = (
         "except MalformedMessage as error:",
         "except KeyError as error:",
         tests=(
-            "tests/replica/test_apply.py::test_an_entry_that_cannot_be_decoded_stops_no_replica_also_not_at_a_restart",
+            "tests/replica/apply/test_apply.py::test_an_entry_that_cannot_be_decoded_stops_no_replica_also_not_at_a_restart",
         ),
     ),
     Mutant(
@@ -208,7 +208,7 @@ MUTANTS = (
         " or kind == INCARNATIONS",
         "",
         tests=(
-            "tests/node/test_identity.py::test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused[python]",
+            "tests/node/trust/test_identity.py::test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused[python]",
         ),
     ),
 )

@@ -2,9 +2,9 @@
 
 from mutants.mutant import Mutant
 
-_NODE, _LEADER = "node/joining.py", "replica/replacement.py"
+_NODE, _LEADER = "node/start/joining.py", "replica/members/replacement.py"
 _DECISION, _LINEAGE, _RIVALS = "identity/decision.py", "identity/lineage.py", "tests/identity/test_rivals.py::test_"
-_TESTS = "tests/node/test_joining.py::test_"
+_TESTS = "tests/node/start/test_joining.py::test_"
 _REMOVAL = (_TESTS + "a_removal_outlasts_snapshots_and_restarts_until_an_operator_adds_the_node[python-False]",)
 _CRASHES = (_TESTS + "a_replacement_keeps_the_role_though_all_crash_at_each_step[python-learner]",)
 

@@ -3,14 +3,14 @@
 from mutants.mutant import Mutant
 
 LOOP = "node/loop.py"
-PEERS = "node/peers.py"
+PEERS = "node/peers/peers.py"
 COMMIT = "node/group_commit.py"
 FRAMES = "wire/frames.py"
-SENDERS = "node/incarnations.py"
+SENDERS = "node/trust/incarnations.py"
 THREADS = "_util/threads.py"
 LOOP_THREAD = "node/loop_thread.py"
-REST = "node/rest.py"
-RESTS = "tests/node/test_rest.py::"
+REST = "node/peers/rest.py"
+RESTS = "tests/node/peers/test_rest.py::"
 AGENDA = "node/deadlines.py"
 
 MUTANTS = (
@@ -88,7 +88,7 @@ MUTANTS = (
         "told = _nonce_told(frame, boot) if frame.boot > boot else -1",
         "told = _nonce_told(frame, boot) if frame.boot > boot else nonce if frame.boot == boot else -1",
         tests=(
-            "tests/node/test_identity.py::test_a_copy_that_was_started_as_often_as_the_original_is_refused[python]",
+            "tests/node/trust/test_identity.py::test_a_copy_that_was_started_as_often_as_the_original_is_refused[python]",
         ),
     ),
     Mutant(
@@ -97,7 +97,9 @@ MUTANTS = (
         "Incarnations._judge_incarnation",
         "told = _nonce_told(frame, boot) if frame.boot > boot else -1",
         "told = nonce if frame.boot > boot else -1",
-        tests=("tests/node/test_identity.py::test_an_older_file_is_refused_however_often_it_was_started[python]",),
+        tests=(
+            "tests/node/trust/test_identity.py::test_an_older_file_is_refused_however_often_it_was_started[python]",
+        ),
     ),
     Mutant(
         "whose directory is older is not told",
@@ -106,7 +108,7 @@ MUTANTS = (
         "return Verdict(False, reason, DISPLACED, incarnation(frame.directory_id, frame.nonce))",
         "return Verdict(False, reason)",
         tests=(
-            "tests/node/test_identity.py::test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_what_to_do",
+            "tests/node/trust/test_identity.py::test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_what_to_do",
         ),
     ),
     Mutant(
@@ -233,7 +235,7 @@ MUTANTS = (
     ),
     Mutant(
         "a node that waits to join says nothing to those that watch it",
-        "node/admission.py",
+        "node/trust/admission.py",
         "Admission._take_node_items",
         "self._peers.unwatched[process.source] = None",
         "pass",
@@ -241,7 +243,7 @@ MUTANTS = (
     ),
     Mutant(
         "a leader that hears nothing asks its followers to quiesce",
-        "replica/quiescence.py",
+        "replica/leader/quiescence.py",
         "Quiescence.turn",
         " and progress.contact >= recent",
         "",

@@ -2,17 +2,22 @@
 
 from mutants.mutant import Mutant
 
-_REPLAY = "tests/replica/test_replay.py::test_"
+_REPLAY = "tests/replica/apply/test_replay.py::test_"
 _SKIPS = "tests/replica/test_skips.py::test_"
 DIFFERS = (_REPLAY + "a_replay_that_differs_stops_before_it_is_served_or_saved",)
 
 MUTANTS = (
     Mutant(
-        "changed outcome accepted", "replica/replay.py", "Replay._compare", "not self._accepts", "False", tests=DIFFERS
+        "changed outcome accepted",
+        "replica/apply/replay.py",
+        "Replay._compare",
+        "not self._accepts",
+        "False",
+        tests=DIFFERS,
     ),
     Mutant(
         "snapshot of an unverified replay",
-        "replica/compaction.py",
+        "replica/snapshots/compaction.py",
         "Compaction._is_snapshot_due",
         "self._replay.until",
         "0",
@@ -20,7 +25,7 @@ MUTANTS = (
     ),
     Mutant(
         "read during a replay",
-        "statuses.py",
+        "_base/statuses.py",
         "",
         "Status.REPLAYING: _ALL ^ May.ANSWER",
         "Status.REPLAYING: _ALL",

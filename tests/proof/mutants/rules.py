@@ -543,20 +543,20 @@ MUTANTS = (
     ),
     Mutant(
         "a report shortens a candidate's wait despite leases",
-        "node/succession.py",
+        "node/peers/succession.py",
         "Succession.on_report",
         " and not self._settings.lease_ms",
         "",
-        tests=("tests/node/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
+        tests=("tests/node/peers/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
     ),
     Mutant(
         "each voter times the rounds of a succession alone",
-        "node/succession.py",
+        "node/peers/succession.py",
         "Succession.receive",
         "group in self._drivers",
         "False",
         tests=(
-            "tests/node/test_failover.py::test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes",
+            "tests/node/peers/test_failover.py::test_voters_that_notice_the_loss_at_different_times_do_not_split_their_votes",
         ),
     ),
     Mutant(
@@ -565,7 +565,7 @@ MUTANTS = (
         "Subscriber.report_late",
         "in self._nonces",
         "in ()",
-        tests=("tests/node/test_lateness.py::test_a_waiting_request_reveals_the_end_of_an_idle_leader",),
+        tests=("tests/node/peers/test_lateness.py::test_a_waiting_request_reveals_the_end_of_an_idle_leader",),
     ),
     Mutant(
         "a doubt shortens a voter's refusal despite leases",
@@ -573,6 +573,6 @@ MUTANTS = (
         "Raft.doubt_leader",
         "not self._lease",
         "True",
-        tests=("tests/node/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
+        tests=("tests/node/peers/test_failover.py::test_with_leases_a_report_shortens_no_wait",),
     ),
 )

@@ -26,9 +26,7 @@ MUTANTS = (
         "Sessions.admit",
         "self._drop(session)\n            return SESSION_EXPIRED, None",
         "found.results.clear()",
-        tests=(
-            "tests/replica/test_sessions.py::test_an_idle_session_expires_by_logged_time_and_is_never_executed_again",
-        ),
+        tests=("tests/core/test_sessions.py::test_an_idle_session_expires_by_logged_time_and_is_never_executed_again",),
     ),
     Mutant(
         "calls under way unbounded",
@@ -62,7 +60,7 @@ MUTANTS = (
         "table.move_to_end(session)",
         "pass",
         tests=(
-            "tests/replica/test_sessions.py::test_the_least_recently_used_session_makes_room_and_names_have_a_room_of_their_own",
+            "tests/core/test_sessions.py::test_the_least_recently_used_session_makes_room_and_names_have_a_room_of_their_own",
         ),
     ),
     Mutant(
@@ -72,7 +70,7 @@ MUTANTS = (
         "if sequence < found.watermark:",
         "if sequence <= found.watermark:",
         tests=(
-            "tests/replica/test_sessions.py::test_sequences_out_of_order_are_each_executed_once_and_each_retry_gets_its_own_result",
+            "tests/core/test_sessions.py::test_sequences_out_of_order_are_each_executed_once_and_each_retry_gets_its_own_result",
         ),
     ),
     Mutant(
@@ -82,7 +80,7 @@ MUTANTS = (
         "found.size += len(value)",
         "pass",
         tests=(
-            "tests/replica/test_sessions.py::test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_executed_again",
+            "tests/core/test_sessions.py::test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_executed_again",
         ),
     ),
     Mutant(
@@ -92,7 +90,7 @@ MUTANTS = (
         "found.size -= freed",
         "pass",
         tests=(
-            "tests/replica/test_sessions.py::test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_executed_again",
+            "tests/core/test_sessions.py::test_a_result_beyond_the_bytes_that_a_session_keeps_is_not_kept_and_not_executed_again",
         ),
     ),
     Mutant(
@@ -101,7 +99,7 @@ MUTANTS = (
         "Sessions.open",
         "self._expire()",
         "pass",
-        tests=("tests/replica/test_sessions.py::test_opening_a_session_drops_those_that_were_idle_too_long",),
+        tests=("tests/core/test_sessions.py::test_opening_a_session_drops_those_that_were_idle_too_long",),
     ),
     Mutant(
         "a watermark is not restored",
@@ -109,7 +107,7 @@ MUTANTS = (
         "Sessions._load",
         "loaded.watermark = _number(watermark)",
         "loaded.watermark = 0",
-        tests=("tests/replica/test_sessions.py::test_the_table_does_what_the_model_says",),
+        tests=("tests/core/test_sessions.py::test_the_table_does_what_the_model_says",),
     ),
     Mutant(
         "a restored session is as if just used",
@@ -117,7 +115,7 @@ MUTANTS = (
         "Sessions._load",
         "loaded = _Session(name, used_us)",
         "loaded = _Session(name, self.now_us)",
-        tests=("tests/replica/test_sessions.py::test_the_table_does_what_the_model_says",),
+        tests=("tests/core/test_sessions.py::test_the_table_does_what_the_model_says",),
     ),
     Mutant(
         "a named session ends as soon as one without a name",
@@ -125,9 +123,7 @@ MUTANTS = (
         "Sessions.admit",
         "timeout_us = NAMED_SESSION_TIMEOUT_US",
         "timeout_us = SESSION_TIMEOUT_US",
-        tests=(
-            "tests/replica/test_sessions.py::test_an_idle_session_expires_by_logged_time_and_is_never_executed_again",
-        ),
+        tests=("tests/core/test_sessions.py::test_an_idle_session_expires_by_logged_time_and_is_never_executed_again",),
     ),
     Mutant(
         "results below a watermark that leaps stay",
@@ -135,7 +131,7 @@ MUTANTS = (
         "_Session.raise_watermark",
         "if sequence >= below}",
         "}",
-        tests=("tests/replica/test_sessions.py::test_what_is_under_way_counts_as_if_it_had_its_result",),
+        tests=("tests/core/test_sessions.py::test_what_is_under_way_counts_as_if_it_had_its_result",),
     ),
     Mutant(
         "opening a session does not move time",
@@ -143,7 +139,7 @@ MUTANTS = (
         "Sessions.open",
         "self._advance(time_us)",
         "pass",
-        tests=("tests/replica/test_sessions.py::test_opening_a_session_drops_those_that_were_idle_too_long",),
+        tests=("tests/core/test_sessions.py::test_opening_a_session_drops_those_that_were_idle_too_long",),
     ),
     Mutant(
         "a named sequence is finished though it was not executed",
@@ -324,8 +320,8 @@ MUTANTS = (
         "self._later.append((self._admitted, found, freed))",
         "self._later.append((0, found, freed))",
         tests=(
-            "tests/replica/test_session_bounds.py::test_what_a_later_request_frees_makes_no_room_for_an_earlier_result",
-            "tests/replica/test_session_bounds.py::test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts",
+            "tests/core/test_session_bounds.py::test_what_a_later_request_frees_makes_no_room_for_an_earlier_result",
+            "tests/core/test_session_bounds.py::test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts",
         ),
     ),
     Mutant(
@@ -335,7 +331,7 @@ MUTANTS = (
         "return table if self._bounds is None else [*table, list(self._bounds)]",
         "return table",
         tests=(
-            "tests/replica/test_session_bounds.py::test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts",
+            "tests/core/test_session_bounds.py::test_what_is_kept_is_the_same_however_batches_are_cut_and_wherever_it_restarts",
         ),
     ),
     Mutant(

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-SNAPSHOTS = "replica/snapshots.py"
+SNAPSHOTS = "replica/snapshots/snapshots.py"
 MACHINES = "testing/simulation/machines.py"
 
 MUTANTS = (
@@ -22,7 +22,7 @@ MUTANTS = (
     ),
     Mutant(
         "pieces count as stored before they are",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer.written",
         "        else:\n            self._end_download(writing)",
         "        elif writing.download is not None:\n            writing.download.have = writing.snapshot.count\n            self._end_download(writing)",
@@ -43,11 +43,13 @@ MUTANTS = (
     ),
     Mutant(
         "each new offer begins a fetch again",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer._consider",
         "if download is not None and not download.is_silent(now, 4 * self._patience_us):",
         "if False:",
-        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+        ),
     ),
     Mutant(
         "pieces of a snapshot that was overtaken stay",
@@ -56,24 +58,28 @@ MUTANTS = (
         "self.discard(self.making.slot, self.making.count)",
         "pass",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
+            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
         ),
     ),
     Mutant(
         "pieces of a fetch that was given up stay",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer._abandon",
         "self._store.discard(coming.snapshot.slot, max(1, download.have) if download else coming.snapshot.count)",
         "pass",
-        tests=("tests/replica/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_with_another_digest_is_refused_and_fetched_anew",
+        ),
     ),
     Mutant(
         "a fetch does not turn to the new leader",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer._consider",
         "download.turn_to(source)",
         "pass",
-        tests=("tests/replica/test_snapshots.py::test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_turns_to_the_new_leader_when_the_old_one_is_dead",
+        ),
     ),
     Mutant(
         "pieces of the snapshot before stay",
@@ -81,7 +87,7 @@ MUTANTS = (
         "Snapshots.adopt",
         "self.discard(before.slot, before.count)",
         "pass",
-        tests=("tests/replica/test_snapshots.py::test_what_is_overtaken_leaves_nothing_on_any_disk",),
+        tests=("tests/replica/snapshots/test_snapshots.py::test_what_is_overtaken_leaves_nothing_on_any_disk",),
     ),
     Mutant(
         "pieces of a snapshot that was fetched stay",
@@ -90,7 +96,7 @@ MUTANTS = (
         "self.discard(self._previous.slot, self._previous.count)",
         "pass",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it",
+            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_stays_while_it_is_fetched_and_so_does_the_log_after_it",
         ),
     ),
     Mutant(
@@ -99,7 +105,7 @@ MUTANTS = (
         "SnapshotDownload.wanted",
         "number not in self._flying",
         "number not in self._asked",
-        tests=("tests/replica/test_snapshots.py::test_lost_pieces_are_asked_for_again",),
+        tests=("tests/replica/snapshots/test_snapshots.py::test_lost_pieces_are_asked_for_again",),
     ),
     Mutant(
         "the snapshot before is given to nobody",
@@ -107,7 +113,9 @@ MUTANTS = (
         "Snapshots.on_request",
         "for each in (self.current, self._previous)",
         "for each in (self.current,)",
-        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+        ),
     ),
     Mutant(
         "who fetches a snapshot is not noticed",
@@ -115,15 +123,17 @@ MUTANTS = (
         "Snapshots.on_request",
         "self._record_request(snapshot.slot, source, now)",
         "pass",
-        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+        ),
     ),
     Mutant(
         "a complete fetch is forgotten by a restart",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer._download",
         "self._end_download(self.coming)",
         "pass",
-        tests=("tests/replica/test_snapshots.py::test_a_fetch_that_a_restart_finds_complete_is_taken_over",),
+        tests=("tests/replica/snapshots/test_snapshots.py::test_a_fetch_that_a_restart_finds_complete_is_taken_over",),
     ),
     Mutant(
         "what a restart finds left over stays",
@@ -132,7 +142,7 @@ MUTANTS = (
         "deque(stored.leftovers)",
         "deque()",
         tests=(
-            "tests/replica/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
+            "tests/replica/snapshots/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
         ),
     ),
     Mutant(
@@ -142,7 +152,7 @@ MUTANTS = (
         "slots = [each.slot for each in stored.leftovers]",
         "slots = []",
         tests=(
-            "tests/replica/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
+            "tests/replica/snapshots/test_snapshots.py::test_what_a_restart_finds_of_a_snapshot_in_the_making_goes_and_harms_no_other",
         ),
     ),
     Mutant(
@@ -151,7 +161,7 @@ MUTANTS = (
         "Reader.stream",
         "skip = max(0, skip - len(piece))",
         "skip = 0",
-        tests=("tests/replica/test_snapshots.py::test_a_snapshot_is_read_as_it_was_made_however_it_was_cut",),
+        tests=("tests/replica/snapshots/test_snapshots.py::test_a_snapshot_is_read_as_it_was_made_however_it_was_cut",),
     ),
     Mutant(
         "who turned to another source asks nothing",
@@ -160,7 +170,7 @@ MUTANTS = (
         "source, False, None",
         "source, self.gone, None",
         tests=(
-            "tests/replica/test_snapshots.py::test_who_turns_to_another_source_asks_it_though_the_first_one_has_nothing_more",
+            "tests/replica/snapshots/test_snapshots.py::test_who_turns_to_another_source_asks_it_though_the_first_one_has_nothing_more",
         ),
     ),
     Mutant(
@@ -170,7 +180,7 @@ MUTANTS = (
         "return self._previous is None or not self._is_fetched(self._previous, now)",
         "return True",
         tests=(
-            "tests/replica/test_snapshots.py::test_no_snapshot_is_made_while_the_one_before_and_the_current_one_are_fetched",
+            "tests/replica/snapshots/test_snapshots.py::test_no_snapshot_is_made_while_the_one_before_and_the_current_one_are_fetched",
         ),
     ),
     Mutant(
@@ -179,16 +189,18 @@ MUTANTS = (
         "SnapshotDownload.on_progress",
         "self.heard_us = now",
         "pass",
-        tests=("tests/replica/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",),
+        tests=(
+            "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",
+        ),
     ),
     Mutant(
         "a snapshot in the making is not given up for one that is fetched",
-        "replica/install.py",
+        "replica/snapshots/install.py",
         "Installer._fetch",
         "self._store.abandon_making()",
         "pass",
         tests=(
-            "tests/replica/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
+            "tests/replica/snapshots/test_snapshots.py::test_a_snapshot_in_the_making_that_is_overtaken_leaves_nothing_on_the_disk",
         ),
     ),
     Mutant(
@@ -197,7 +209,7 @@ MUTANTS = (
         "verify",
         "(size, hasher.digest()) != (snapshot.size, snapshot.digest)",
         "size != snapshot.size",
-        tests=("tests/replica/test_snapshots.py::test_other_bytes_have_another_digest",),
+        tests=("tests/replica/snapshots/test_snapshots.py::test_other_bytes_have_another_digest",),
     ),
     Mutant(
         "a piece is requested again while it arrives",

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 STORAGE = "storage/records.py"
-RECOVERY = "node/recovery.py"
+RECOVERY = "node/start/recovery.py"
 BACKUP = "client/backup.py"
 RESTORE = "client/restore.py"
 JOURNAL = "storage/journal.py"
@@ -53,7 +53,7 @@ MUTANTS = (
         RESTORE,
         "restored_cluster",
         'return hashlib.blake2b(data, digest_size=16, person=b"raftplug restore").digest()',
-        "from raftplug.ids import names_digest\n\n    return names_digest(group, voters)",
+        "from raftplug._base.ids import names_digest\n\n    return names_digest(group, voters)",
         tests=("tests/client/test_backup.py::test_nodes_restored_from_one_file_hold_the_same_and_are_one_new_cluster",),
     ),
     Mutant(
@@ -295,7 +295,7 @@ MUTANTS = (
         "if found is not None and used\n            else fresh",
         "if False\n            else fresh",
         tests=(
-            "tests/node/test_founding.py::test_a_founder_that_knows_no_id_makes_a_quorum_with_one_that_does[python]",
+            "tests/node/start/test_founding.py::test_a_founder_that_knows_no_id_makes_a_quorum_with_one_that_does[python]",
         ),
     ),
     Mutant(

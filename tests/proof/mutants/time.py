@@ -2,9 +2,9 @@
 
 from mutants.mutant import Mutant
 
-APPLIER = "replica/applier.py"
-TICKS = "replica/ticks.py"
-WAITS = "replica/waits.py"
+APPLIER = "replica/apply/applier.py"
+TICKS = "replica/leader/ticks.py"
+WAITS = "replica/requests/waits.py"
 
 MUTANTS = (
     Mutant(
@@ -34,7 +34,7 @@ MUTANTS = (
     ),
     Mutant(
         "the seed is drawn when an entry is applied",
-        "apply_context.py",
+        "_machine/apply_context.py",
         "ApplyContext.set_tick",
         "self.version = tick",
         "self.version = *tick[:2], random.randbytes(8), tick.version",
@@ -86,7 +86,9 @@ MUTANTS = (
         "Execution._end_load",
         "self._waits.touch_all()",
         "pass",
-        tests=("tests/replica/test_logged_time.py::test_a_waiting_query_is_answered_after_a_snapshot_was_installed",),
+        tests=(
+            "tests/replica/leader/test_logged_time.py::test_a_waiting_query_is_answered_after_a_snapshot_was_installed",
+        ),
     ),
     Mutant(
         "a look at a busy state machine has no end",
@@ -94,14 +96,14 @@ MUTANTS = (
         "Waits._look",
         "max(query.callers[0][0], self._raft.now + self._patience_us)",
         "1 << 62",
-        tests=("tests/replica/test_logged_time.py::test_a_waiting_query_ends_although_the_state_machine_hangs",),
+        tests=("tests/replica/leader/test_logged_time.py::test_a_waiting_query_ends_although_the_state_machine_hangs",),
     ),
     Mutant(
         "refused proposals append ticks",
-        "replica/proposals.py",
+        "replica/requests/proposals.py",
         "Proposals.append_all",
         " and room >= 0 and places > 0",
         "",
-        tests=("tests/replica/test_logged_time.py::test_refused_proposals_append_no_ticks",),
+        tests=("tests/replica/leader/test_logged_time.py::test_refused_proposals_append_no_ticks",),
     ),
 )

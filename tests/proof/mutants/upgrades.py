@@ -2,29 +2,29 @@
 
 from mutants.mutant import Mutant
 
-_TESTS = "tests/replica/test_upgrades.py::test_"
+_TESTS = "tests/replica/leader/test_upgrades.py::test_"
 GATE = (_TESTS + "the_protocol_rises_only_when_the_last_member_is_upgraded",)
 CLOSE = (_TESTS + "a_closed_session_is_dropped_everywhere_unless_it_has_a_name",)
 RESTORE = (_TESTS + "serial_numbers_grow_over_each_restore_of_one_backup",)
 DEADLINE = (_TESTS + "a_deadline_passes_though_leaders_change_and_never_early",)
-_AGREEMENT = "tests/replica/test_agreement.py::test_"
+_AGREEMENT = "tests/replica/agreement/test_agreement.py::test_"
 ROLLOUT = (_AGREEMENT + "a_rollout_of_a_version_hands_out_no_number_twice",)
 UNLOADED = (_AGREEMENT + "a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_code",)
 
 MUTANTS = (
     Mutant(
         "a leader's pause counts as logged time",
-        "replica/leadership.py",
+        "replica/leader/leadership.py",
         "Leadership.leave_out",
         "-= paused_us",
         "-= 0",
         tests=(
-            "tests/replica/test_logged_time.py::test_a_leader_does_not_count_a_pause_in_which_a_deadline_would_pass",
+            "tests/replica/leader/test_logged_time.py::test_a_leader_does_not_count_a_pause_in_which_a_deadline_would_pass",
         ),
     ),
     Mutant(
         "protocol raised beside an old member",
-        "replica/upgrades.py",
+        "replica/leader/upgrades.py",
         "Upgrades.is_known",
         "all(map(self._protocol_of, self._awaited())) and not self.is_missing(version)",
         "True",
@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "protocol raised without an absent member that has data",
-        "replica/upgrades.py",
+        "replica/leader/upgrades.py",
         "Upgrades._awaited",
         "have_run.keys() & raft.configuration.members()",
         "()",
@@ -49,7 +49,7 @@ MUTANTS = (
     ),
     Mutant(
         "protocol raised by an entry that an old node skips",
-        "replica/upgrades.py",
+        "replica/leader/upgrades.py",
         "Upgrades.reach",
         "CONFIGURATION, next(fence for fence, begun in FENCES.items() if begun == version)",
         "TICK, StateLimits().encode()",
@@ -67,7 +67,7 @@ MUTANTS = (
     Mutant("restore begins no epoch", "client/restore.py", "fill", "restoring=True", "restoring=False", tests=RESTORE),
     Mutant(
         "no tick while a deadline is pending",
-        "replica/ticks.py",
+        "replica/leader/ticks.py",
         "Ticks._due",
         "min(due, self._time_us + pause_us)",
         "due",

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from raftplug.classes.sizes import Size
 from raftplug.classes.store import ROWS_AT_ONCE
+from raftplug.classes.tracking.sizes import Size
 
 # A snapshot or a checkpoint begins by writing the changed objects, which must not take an election timeout.
 _MOST_CHANGED: Final = 2_000

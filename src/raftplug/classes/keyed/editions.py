@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug.classes import edits
+from raftplug.classes.evolution import edits
 from raftplug.classes.snapshots import packed_header
 from raftplug.classes.state import State
 from raftplug.errors import InvalidArgument

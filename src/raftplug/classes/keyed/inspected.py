@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from raftplug.apply_context import ApplyContext
+from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes import local_keys
-from raftplug.classes.current import here
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.tracking.current import here
 
 
 class InspectedMachine(KeyedMachine):

@@ -15,26 +15,26 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftplug import codec
+from raftplug._machine.adapters import MigrationFailed
+from raftplug._machine.apply_context import ApplyContext, Tick
+from raftplug._machine.failures import stops
+from raftplug._machine.fingerprint import code_of
+from raftplug._machine.state_machine import Snapshot
 from raftplug._util.foreign import described, short, type_name
-from raftplug.adapters import MigrationFailed
-from raftplug.apply_context import ApplyContext, Tick
 from raftplug.arguments import whole
 from raftplug.classes import calls
 from raftplug.classes.base import Replicated
-from raftplug.classes.containers import TRACKED
-from raftplug.classes.current import Entry, here
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.classes.sizes import UNLIMITED
 from raftplug.classes.store import FILE, Frames, Row, Store, Table, opening
+from raftplug.classes.tracking.containers import TRACKED
+from raftplug.classes.tracking.current import Entry, here
+from raftplug.classes.tracking.sizes import UNLIMITED
 from raftplug.errors import InvalidArgument, LocalFailure, QuotaExceeded, TooLarge
-from raftplug.failures import stops
-from raftplug.fingerprint import code_of
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
-from raftplug.state_machine import Snapshot
 from raftplug.typed.shapes import is_value_class, shape_of
 
 LARGEST_OBJECT: Final = 1 << 20

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
+from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util.foreign import short
 from raftplug.arguments import whole
 from raftplug.classes import calls
 from raftplug.classes.base import Replicated
-from raftplug.classes.current import here
 from raftplug.classes.proxies import AsyncProxy, Calls, Proxy
-from raftplug.constants import LINEARIZABLE, Consistency
+from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
 

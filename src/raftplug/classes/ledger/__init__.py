@@ -3,5 +3,8 @@
 receipts.py  the results of calls with idempotency keys
 backlog.py   the messages that calls have emitted
 ledger.py    both, and the timers that failed: their requests, deadlines and reports
-workers.py   the application's side of messages and failed timers
 """
+
+from raftplug._compat.aliases import moved
+
+__getattr__ = moved(__name__)

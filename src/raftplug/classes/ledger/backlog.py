@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from raftplug import codec
-from raftplug.apply_context import ApplyContext
+from raftplug._machine.apply_context import ApplyContext
 from raftplug.classes.store import Store, Table
 from raftplug.errors import QuotaExceeded, TooLarge
 from raftplug.leases import Leases

@@ -6,15 +6,15 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from raftplug._machine.apply_context import ApplyContext
+from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
-from raftplug.apply_context import ApplyContext
 from raftplug.classes import calls
 from raftplug.classes.ledger.backlog import TOPIC, Backlog
 from raftplug.classes.ledger.receipts import Receipts
 from raftplug.classes.store import Store
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
-from raftplug.state_machine import Wait
 
 OTHER: Final[Any] = object()
 """The answer to a request that is not for the ledger."""

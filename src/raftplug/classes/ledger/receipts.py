@@ -8,11 +8,11 @@ from inspect import Signature
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._machine.apply_context import ApplyContext
+from raftplug._machine.failures import FIELDS, stops
 from raftplug._util.foreign import short, text_of, type_name
-from raftplug.apply_context import ApplyContext
 from raftplug.classes.store import Store, Table
 from raftplug.errors import IdempotencyConflict, RaftplugError
-from raftplug.failures import FIELDS, stops
 
 _RESULT, _ERROR = 0, 1
 _DIGEST_BYTES: Final = 16

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftplug._base.ids import names_digest
+from raftplug._base.settings import Settings
 from raftplug.cli import output
 from raftplug.cli.demo.screen import Screen
 from raftplug.cli.demo.workload import Load, find_workload
@@ -20,9 +22,7 @@ from raftplug.cli.processes import LocalNodes
 from raftplug.client.client import Client
 from raftplug.core import Future
 from raftplug.errors import RaftplugError, Unavailable
-from raftplug.ids import names_digest
 from raftplug.plugins import default
-from raftplug.settings import Settings
 from raftplug.transport.cluster import transport_url, with_defaults
 from raftplug.urls import REDIS_SCHEMES, scheme_of
 

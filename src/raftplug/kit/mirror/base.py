@@ -12,8 +12,8 @@ from typing import Any, Final, Generic, Self, TypeVar
 from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug.arguments import seconds
-from raftplug.classes.containers import tracked_copy
-from raftplug.classes.current import MIRRORED
+from raftplug.classes.tracking.containers import tracked_copy
+from raftplug.classes.tracking.current import MIRRORED
 from raftplug.core import Future
 from raftplug.errors import ClusterError, InvalidArgument, Stale, Unavailable
 from raftplug.kit.mirror.follower import Follower, Source

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, NamedTuple, TypeVar, TypeVarTuple, overload
 
 from raftplug import codec
+from raftplug._base.constants import LARGEST_RESULT
 from raftplug.arguments import seconds, whole
 from raftplug.classes.calls import WAIT
-from raftplug.classes.containers import tracked_copy
-from raftplug.classes.current import MIRRORED
 from raftplug.classes.proxies import read_of
-from raftplug.constants import LARGEST_RESULT
+from raftplug.classes.tracking.containers import tracked_copy
+from raftplug.classes.tracking.current import MIRRORED
 from raftplug.core import Future
 from raftplug.errors import QueryFailed, TooLarge, Unavailable, UpgradePending
 from raftplug.kit.mirror.base import Mirror

@@ -6,20 +6,20 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftplug.constants import LEADER, NEVER, REPORT
+from raftplug._base.constants import LEADER, NEVER, REPORT
+from raftplug._base.ids import Id
+from raftplug._base.statuses import Status
+from raftplug._compat.vote import Vote
 from raftplug.errors import Diverged, MachineFailed
-from raftplug.ids import Id
 from raftplug.problems import Problem
 from raftplug.replica.agreement.divergences import Divergences
 from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
-from raftplug.replica.agreement.vote import Vote
-from raftplug.replica.compaction import Compaction
+from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
-from raftplug.replica.replay import Replay
-from raftplug.statuses import Status
+from raftplug.replica.snapshots.compaction import Compaction
 
 _logger = logging.getLogger("raftplug")
 _EQUAL_CODE: Final = (

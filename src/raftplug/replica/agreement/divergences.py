@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from raftplug.ids import Id
+from raftplug._base.ids import Id
 from raftplug.replica.environment import Context
 
 _logger = logging.getLogger("raftplug")

@@ -8,9 +8,9 @@ from enum import IntEnum
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from raftplug.constants import FIRST_CHANGING_ACT, SEAL
+from raftplug._base.constants import FIRST_CHANGING_ACT, SEAL
+from raftplug._machine.fingerprint import Code
 from raftplug.errors import MalformedMessage
-from raftplug.fingerprint import Code
 
 _ENTRY: Final = Struct("<Bqqqq?8s")
 

@@ -10,18 +10,18 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from raftplug._base.constants import LEADER, NEVER
+from raftplug._base.ids import Id
+from raftplug._base.statuses import Status
+from raftplug._machine.failures import stops
+from raftplug._machine.fingerprint import Code
 from raftplug._util.foreign import described
-from raftplug.constants import LEADER, NEVER
 from raftplug.errors import Diverged, MachineFailed
-from raftplug.failures import stops
-from raftplug.fingerprint import Code
-from raftplug.ids import Id
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.environment import Context
-from raftplug.replica.install import Installer
-from raftplug.statuses import Status
+from raftplug.replica.snapshots.install import Installer
 from raftplug.storage import snapshot_transfer
 from raftplug.storage.snapshot_format import Reader
 

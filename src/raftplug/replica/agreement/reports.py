@@ -10,16 +10,16 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from raftplug import codec
-from raftplug.constants import LEADER, LIMIT, REPORT
+from raftplug._base.constants import LEADER, LIMIT, REPORT
+from raftplug._base.ids import Id
+from raftplug._base.statuses import Status
 from raftplug.errors import MalformedMessage
-from raftplug.ids import Id
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.entries import Sums
 from raftplug.replica.agreement.verifier import Verifier
-from raftplug.replica.compaction import Compaction
 from raftplug.replica.environment import Context
-from raftplug.replica.snapshots import Snapshots
-from raftplug.statuses import Status
+from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage import snapshot_transfer
 
 

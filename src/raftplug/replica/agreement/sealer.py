@@ -7,20 +7,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from raftplug.constants import CONFIGURATION, LEADER, NEVER, SESSION_TRANSITION, TRANSITION
-from raftplug.constants import SEAL as SEAL_ENTRY
-from raftplug.fingerprint import STABLE, Code
-from raftplug.ids import Id
-from raftplug.protocol import HAS_SEALS
+from raftplug._base.constants import CONFIGURATION, LEADER, NEVER, SESSION_TRANSITION, TRANSITION
+from raftplug._base.constants import SEAL as SEAL_ENTRY
+from raftplug._base.ids import Id
+from raftplug._base.protocol import HAS_SEALS
+from raftplug._base.statuses import Status
+from raftplug._machine.fingerprint import STABLE, Code
 from raftplug.replica.agreement.entries import Act, Seal, Sums
 from raftplug.replica.agreement.healing import PATIENCE_TIMEOUTS, Healing
 from raftplug.replica.agreement.reports import Report, Reports
 from raftplug.replica.agreement.seals import Grant
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.environment import Context
-from raftplug.replica.stuck import heard
-from raftplug.replica.upgrades import Upgrades
-from raftplug.statuses import Status
+from raftplug.replica.leader.stuck import heard
+from raftplug.replica.leader.upgrades import Upgrades
 
 if TYPE_CHECKING:
     from raftplug.core import Configuration, Leadership, Proposals, Versions

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final, NamedTuple
 
-from raftplug.constants import NEVER
-from raftplug.fingerprint import Code
+from raftplug._base.constants import NEVER
+from raftplug._machine.fingerprint import Code
 from raftplug.replica.agreement.entries import Act, Seal, seals_in
 
 NO_CODE: Final = Code(bytes(8), "")

@@ -10,17 +10,17 @@ from collections.abc import Callable
 from struct import pack
 from typing import TYPE_CHECKING, Any, Final
 
-from raftplug.constants import CLAIM, LEADER, NEVER, SEAL
+from raftplug._base.constants import CLAIM, LEADER, NEVER, SEAL
+from raftplug._base.statuses import Status
+from raftplug._machine.fingerprint import STABLE, Code
 from raftplug.errors import Diverged, MalformedMessage
-from raftplug.fingerprint import STABLE, Code
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
 from raftplug.replica.agreement.seals import NO_CODE, Seals
-from raftplug.replica.compaction import Compaction
+from raftplug.replica.apply.replay import Replay, entries_named
 from raftplug.replica.environment import Context
-from raftplug.replica.replay import Replay, entries_named
 from raftplug.replica.skips import Skips
-from raftplug.statuses import Status
+from raftplug.replica.snapshots.compaction import Compaction
 
 if TYPE_CHECKING:
     from raftplug.core import Applier, Trail

@@ -11,11 +11,11 @@ from random import Random
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._base.constants import NEVER, NOOP, SESSION_OPEN, SESSION_TRANSITION, TRANSITION
+from raftplug._machine.adapters import subject_of
 from raftplug._util.foreign import described, is_interrupt, short, type_name
-from raftplug.adapters import subject_of
 from raftplug.classes.keyed.machine import KeyedMachine
 from raftplug.classes.machine import ReplicatedMachine
-from raftplug.constants import NEVER, NOOP, SESSION_OPEN, SESSION_TRANSITION, TRANSITION
 from raftplug.core import decode_transition, encode_open, encode_transition
 from raftplug.errors import InvalidArgument
 from raftplug.testing.kits.calls import example_call

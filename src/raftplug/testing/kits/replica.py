@@ -9,17 +9,17 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug import core as chosen_core
+from raftplug._base.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
+from raftplug._base.settings import Settings
+from raftplug._machine.apply_context import Tick
+from raftplug._machine.failures import error_of
+from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import short, text_of, type_name
-from raftplug.apply_context import Tick
 from raftplug.classes.keyed.machine import KeyedMachine
-from raftplug.constants import FAILED, NEVER, SESSION_TRANSITION, TICK
 from raftplug.errors import TransitionFailed
-from raftplug.failures import error_of
-from raftplug.replica import results
-from raftplug.replica.applier import Applier
-from raftplug.replica.results import Results
-from raftplug.settings import Settings
-from raftplug.state_machine import Wait
+from raftplug.replica.apply import results
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.apply.results import Results
 from raftplug.storage import snapshot_format
 from raftplug.storage.interface import StoredSnapshot
 

@@ -21,14 +21,14 @@ from functools import partial
 from typing import Any, Final
 from unittest import SkipTest
 
+from raftplug._base.ids import Id, is_client, names_digest
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import StateMachine
 from raftplug._util.foreign import described, short
 from raftplug.client.client import Client
 from raftplug.errors import RaftplugError
-from raftplug.ids import Id, is_client, names_digest
 from raftplug.node.node import Node
 from raftplug.plugins import Plugins, default
-from raftplug.settings import Settings
-from raftplug.state_machine import StateMachine
 from raftplug.testing.kits import Check, CheckFailed
 from raftplug.transport.cluster import Cluster, Servers, transport_url, trust, with_defaults
 from raftplug.wire.cluster_key import cluster_keys

@@ -9,10 +9,10 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
-from raftplug.constants import CONFIGURATION
+from raftplug._base.constants import CONFIGURATION
+from raftplug._base.ids import Id
 from raftplug.core import Configuration, Raft
 from raftplug.errors import MalformedMessage, RaftplugError
-from raftplug.ids import Id
 from raftplug.storage import snapshot_format
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage

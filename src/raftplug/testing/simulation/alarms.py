@@ -8,8 +8,8 @@ from typing import Any, Protocol
 from zlib import crc32
 
 from raftplug import codec
-from raftplug.apply_context import ApplyContext
-from raftplug.state_machine import Snapshot, Wait
+from raftplug._machine.apply_context import ApplyContext
+from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug.testing.simulation.machines import WRONG, DiskRegister, Log, Register, StreamRegister
 
 EVENTS_TOPIC = "events"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from raftplug.constants import LEASE, LINEARIZABLE, STALE
+from raftplug._base.constants import LEASE, LINEARIZABLE, STALE
+from raftplug._base.ids import Id
 from raftplug.core import Future
-from raftplug.ids import Id
 from raftplug.replica.driver import Driver
 from raftplug.testing import linearizability
 from raftplug.testing.simulation.machines import is_wrong

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
 from raftplug.core import Future
-from raftplug.replica.stuck import TIMEOUTS
+from raftplug.replica.leader.stuck import TIMEOUTS
 from raftplug.testing.simulation.invariants import is_quorum
 from raftplug.testing.simulation.plan import KEYS, MS
 from raftplug.testing.simulation.report import Violation

@@ -6,11 +6,11 @@ import random
 from typing import Any
 
 from raftplug import codec, core
+from raftplug._base.constants import LEASE, LINEARIZABLE, NEVER
+from raftplug._base.ids import Id
 from raftplug.client.assembly import make_loop
-from raftplug.constants import LEASE, LINEARIZABLE, NEVER
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown, SessionExpired
-from raftplug.ids import Id
 from raftplug.testing.simulation.deadlines import Deadlines
 from raftplug.testing.simulation.machines import is_wrong
 from raftplug.testing.simulation.network import Link

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 from raftplug import codec
-from raftplug.constants import LEADER
+from raftplug._base.constants import LEADER
+from raftplug._base.ids import Id
 from raftplug.core import Future, Raft
-from raftplug.ids import Id
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import Component, Process, World

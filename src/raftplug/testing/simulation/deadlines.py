@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from heapq import heappop, heappush
 
+from raftplug._base.ids import Id
 from raftplug.core import Future
-from raftplug.ids import Id
 from raftplug.testing.simulation.report import Violation
 
 

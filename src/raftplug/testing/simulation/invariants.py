@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftplug.constants import (
+from raftplug._base.constants import (
     CANDIDATE,
     CONFIGURATION,
     FOLLOWER,
@@ -14,10 +14,10 @@ from raftplug.constants import (
     SESSION_TIMEOUT_US,
     TICK,
 )
+from raftplug._base.ids import Id
+from raftplug._base.protocol import FENCES, Protocol, StateLimits
 from raftplug.core import Configuration, Log, Raft, Requester, Sessions
-from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
-from raftplug.protocol import FENCES, Protocol, StateLimits
 from raftplug.replica.driver import Driver
 from raftplug.storage import snapshot_transfer
 from raftplug.testing.simulation.plan import GROUP

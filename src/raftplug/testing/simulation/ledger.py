@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftplug import codec
-from raftplug.constants import NAMED_SESSION_TIMEOUT_US
+from raftplug._base.constants import NAMED_SESSION_TIMEOUT_US
+from raftplug._base.ids import Id
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown, RaftplugError, TransitionFailed
-from raftplug.ids import Id
 from raftplug.testing.simulation.machines import is_wrong
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.run import Run

@@ -7,8 +7,8 @@ from typing import Any, Protocol
 from zlib import crc32
 
 from raftplug import codec
-from raftplug._compat import AppliedLog
-from raftplug.state_machine import Snapshot, StateMachine
+from raftplug._compat.deprecations import AppliedLog
+from raftplug._machine.state_machine import Snapshot, StateMachine
 
 WRONG = "flipped"
 """The first item of each answer from a state that a fault has changed."""

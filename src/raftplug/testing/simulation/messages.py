@@ -4,8 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 
-from raftplug.constants import NO_GROUP, NODE_HEARTBEAT, PIECE, PIECE_REQUEST, REQUEST, SNAPSHOT, VOTE, VOTE_RESPONSE
-from raftplug.ids import Id, group_number, is_client
+from raftplug._base.constants import (
+    NO_GROUP,
+    NODE_HEARTBEAT,
+    PIECE,
+    PIECE_REQUEST,
+    REQUEST,
+    SNAPSHOT,
+    VOTE,
+    VOTE_RESPONSE,
+)
+from raftplug._base.ids import Id, group_number, is_client
 from raftplug.node.loop import NodeLoop
 from raftplug.testing.simulation.disk import flipped
 from raftplug.testing.simulation.plan import MS

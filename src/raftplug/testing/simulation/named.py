@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftplug import codec
-from raftplug.constants import NAMED_SESSION_TIMEOUT_US
+from raftplug._base.constants import NAMED_SESSION_TIMEOUT_US
 from raftplug.core import Future
 from raftplug.errors import SessionExpired, TransitionFailed
 from raftplug.testing.simulation.client import GroupClient

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftplug.constants import NEVER
+from raftplug._base.constants import NEVER
+from raftplug._base.ids import Id
 from raftplug.core import Raft
-from raftplug.ids import Id
-from raftplug.node.events import LOST, Event, Subscription, call_for_each
+from raftplug.node.monitoring.events import LOST, Event, Subscription, call_for_each
 from raftplug.testing.simulation.disk import SimulatedRows
 from raftplug.testing.simulation.plan import GROUP
 from raftplug.testing.simulation.report import Violation

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftplug import codec
-from raftplug.constants import LEADER, NEVER, TICK
+from raftplug._base.constants import LEADER, NEVER, TICK
+from raftplug._machine.state_machine import Wait
 from raftplug.core import Future
 from raftplug.errors import QueryFailed
 from raftplug.replica.driver import Driver
-from raftplug.state_machine import Wait
 from raftplug.testing.simulation.alarms import Alarms
 from raftplug.testing.simulation.machines import is_wrong
 from raftplug.testing.simulation.plan import KEYS, MS

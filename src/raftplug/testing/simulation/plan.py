@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from raftplug.settings import Settings
+from raftplug._base.settings import Settings
 from raftplug.testing.simulation.alarms import (
     Alarms,
     BatchAlarms,

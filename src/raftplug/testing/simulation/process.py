@@ -10,14 +10,14 @@ from functools import partial
 from typing import Any, Final, cast
 
 from raftplug import codec
+from raftplug._base.constants import STALE
+from raftplug._base.ids import Id
 from raftplug._util.threads import Job
-from raftplug.constants import STALE
 from raftplug.core import Configuration, Log
 from raftplug.errors import Corrupt, DiskFull, Removed, StorageFailed, WrongDirectory
-from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import Superseded
-from raftplug.node.registry import Declared
+from raftplug.node.registry.registry import Declared
 from raftplug.replica.driver import Driver
 from raftplug.storage.interface import Repair, Write
 from raftplug.storage.outcome_file import OutcomeFile

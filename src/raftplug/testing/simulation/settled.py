@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftplug._base.ids import Id
 from raftplug.core import Requester
-from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
 from raftplug.storage.records import pieces_named_by
 from raftplug.testing.simulation.plan import MS

@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from raftplug._base.constants import LEADER
+from raftplug._base.ids import Id
 from raftplug.client.loop import ClientLoop
-from raftplug.constants import LEADER
 from raftplug.core import Configuration, Future, Raft, Requester
-from raftplug.ids import Id
 from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver
 from raftplug.storage.interface import StoredSnapshot, Write

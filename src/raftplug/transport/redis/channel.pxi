@@ -46,7 +46,7 @@ cdef enum:
     CHANNEL_BYTES = 65536
 
 cdef Py_ssize_t COMMAND_BYTES, SMALL_BYTES
-from raftplug.constants import COMMAND_BYTES, SMALL_BYTES
+from raftplug._base.constants import COMMAND_BYTES, SMALL_BYTES
 
 
 cdef inline Py_ssize_t resp_number(const u8 **at, const u8 *end, u8 mark) noexcept nogil:

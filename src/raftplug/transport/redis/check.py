@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 
 import hiredis
 
+from raftplug._base.settings import Settings
 from raftplug.errors import TransportError
-from raftplug.settings import Settings
 from raftplug.transport.embedded_server import server_version
 from raftplug.transport.redis.connection import Route
 from raftplug.transport.redis.errors import ANSWER_S, TOO_OLD, Lost, as_text, connect_text, may_pass, reply_text

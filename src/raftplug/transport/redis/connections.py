@@ -8,8 +8,8 @@ import select
 from collections.abc import Callable
 from typing import Final
 
+from raftplug._base.constants import TEND_S
 from raftplug._util import threads
-from raftplug.constants import TEND_S
 from raftplug.errors import Unavailable
 from raftplug.transport.redis.connection import Route
 from raftplug.transport.redis.directory import Directory

@@ -7,7 +7,7 @@ import math
 import os
 from typing import Any, Final
 
-from raftplug.ids import Id
+from raftplug._base.ids import Id
 from raftplug.problems import LASTS_S
 from raftplug.transport.redis.link import LARGE_ENTRIES, TTL_S, Link, Problems, Reply
 from raftplug.transport.redis.stream_ids import START, Cursor, FarFuture, after, last_id_of

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Container
 from typing import Any, Final, NamedTuple
 
-from raftplug.constants import COMMAND_BYTES, SMALL_BYTES
+from raftplug._base.constants import COMMAND_BYTES, SMALL_BYTES
 from raftplug.problems import LASTS_S, Problem
 from raftplug.transport.redis.connection import Route
 from raftplug.transport.redis.errors import Lost

@@ -27,9 +27,9 @@ from typing import Any, Final
 
 import hiredis
 
+from raftplug._base.ids import Id
 from raftplug._util import forks, threads
 from raftplug.errors import Unavailable
-from raftplug.ids import Id
 from raftplug.transport.redis.connection import Route
 from raftplug.transport.redis.errors import ANSWER_S, NO_REDIS, Lost, reply_text
 from raftplug.transport.redis.fake import Bridge

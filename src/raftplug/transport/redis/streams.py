@@ -37,12 +37,12 @@ from typing import Any, Final
 import hiredis
 
 from raftplug import core
+from raftplug._base.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES, TEND_S
+from raftplug._base.ids import Id, is_client
+from raftplug._base.settings import Settings
 from raftplug._util.forks import follow
-from raftplug.constants import COMMAND_BYTES, LARGEST_MESSAGE, SMALL_BYTES, TEND_S
 from raftplug.core import RedisFastPath, pack_command, take_sent
-from raftplug.ids import Id, is_client
 from raftplug.problems import Problem
-from raftplug.settings import Settings
 from raftplug.transport.cluster import Cluster
 from raftplug.transport.redis.answers import Answers
 from raftplug.transport.redis.check import examine

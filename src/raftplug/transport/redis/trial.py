@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from raftplug._base.settings import Settings
 from raftplug.errors import TransportError
-from raftplug.settings import Settings
 from raftplug.transport.redis.check import Missing, missing_commands
 from raftplug.transport.redis.connection import route
 from raftplug.transport.redis.streams import RedisStreams

@@ -9,10 +9,10 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftplug import logged
-from raftplug.apply_context import ApplyContext
+from raftplug._machine.apply_context import ApplyContext
+from raftplug._machine.state_machine import Snapshot, StateMachine, Wait
 from raftplug.classes.base import Replicated
-from raftplug.replicated_class import replicated
-from raftplug.state_machine import Snapshot, StateMachine, Wait
+from raftplug.classes.replicated_class import replicated
 
 EDITS: Final = ("edition-a", "edition-b", "edition-c")
 UPGRADE: Final = "edition-v2"

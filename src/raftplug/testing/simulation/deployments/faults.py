@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftplug.constants import PIECE
+from raftplug._base.constants import PIECE
 from raftplug.testing.simulation.deployments.editions import POISON
 from raftplug.testing.simulation.deployments.host import Host
 from raftplug.testing.simulation.deployments.load import TIMEOUT_MS, Load

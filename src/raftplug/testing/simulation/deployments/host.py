@@ -11,16 +11,16 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftplug import codec
+from raftplug._base.constants import LEADER, NEVER
+from raftplug._base.ids import names_digest
 from raftplug._util.threads import Done, Job, run_here
 from raftplug.classes.keyed.machine import keyed
-from raftplug.constants import LEADER, NEVER
 from raftplug.errors import InvalidArgument, MachineFailed, RaftplugError
-from raftplug.ids import names_digest
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.node.shutdown import LIMIT_US, Shutdown
+from raftplug.replica.apply.replay import tie_to_log
 from raftplug.replica.driver import Driver
-from raftplug.replica.replay import tie_to_log
 from raftplug.replica.skips import mark
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.records import RecordStorage, entries_in

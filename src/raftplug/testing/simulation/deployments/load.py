@@ -8,10 +8,10 @@ from random import Random
 from typing import Any
 
 from raftplug import codec, core
-from raftplug.adapters import driven
+from raftplug._base.constants import LEASE, LINEARIZABLE
+from raftplug._machine.adapters import driven
 from raftplug.classes.calls import ONCE, WAIT
 from raftplug.client.assembly import make_loop
-from raftplug.constants import LEASE, LINEARIZABLE
 from raftplug.core import Future
 from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired, TransitionFailed
 from raftplug.testing.simulation.deployments.editions import Kind

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftplug.constants import LINEARIZABLE
+from raftplug._base.constants import LINEARIZABLE
 from raftplug.core import Future
 from raftplug.testing.simulation.deployments.editions import FAILING_UPGRADE, UPGRADE, Rows
 from raftplug.testing.simulation.deployments.host import Host

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
-from raftplug.constants import NEVER
-from raftplug.settings import Settings
+from raftplug._base.constants import NEVER
+from raftplug._base.settings import Settings
 from raftplug.testing.simulation.deployments.scenarios import draw
 from raftplug.testing.simulation.network import Network
 from raftplug.testing.simulation.plan import MS

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from raftplug._base.constants import LEADER
 from raftplug.client.restore import fill, restored_cluster
-from raftplug.constants import LEADER
 from raftplug.core import Configuration
-from raftplug.node.recovery import commit, sole_voter
+from raftplug.node.start.recovery import commit, sole_voter
 from raftplug.storage.interface import Write
 from raftplug.storage.records import RecordStorage
 from raftplug.storage.snapshot_format import Reader

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftplug._base.ids import Id
+from raftplug._base.operations import operation_of
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown
-from raftplug.ids import Id
-from raftplug.operations import operation_of
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.keys import CLIENTS
 from raftplug.testing.simulation.plan import MS

@@ -1,0 +1,12 @@
+"""What serves only the programs, data and nodes of earlier releases.  Each part is used by the layer that it serves.
+
+aliases.py          module paths
+deprecations.py     arguments, fields and keys
+deprecated_loop.py  the `ClientLoop` of the first release
+format2.py          reads directory format 2, and migration.py converts it
+vote.py             the vote on digests, in a group that has a member of release 0.3.0
+"""
+
+from raftplug._compat.aliases import forwarded
+
+__getattr__ = forwarded(__name__)

@@ -1,0 +1,161 @@
+"""The module paths of earlier releases.  `raftplug` installs `Finder`, through which they still import.
+
+Every layer may import this module, so it imports nothing else of raftplug at the top.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final
+
+from raftplug._compat.deprecations import deprecated
+
+# By earlier and present package: the modules that moved whole.  "old=new" is one whose name changed as well.
+_FOLDERS: Final = {
+    ("", "_base"): "constants ids operations protocol settings statuses version",
+    ("", "_compat"): "_compat=deprecations",
+    ("", "_machine"): "adapters apply_context failures fingerprint hooks machine_factory state_machine",
+    ("", "classes"): "replicated_class",
+    ("classes", "classes.evolution"): "additions aside edits",
+    ("classes", "classes.scan"): "bytecode hazards safety scan set_order steps",
+    ("classes", "classes.tracking"): "carried collector commit constants containers current records sharing sizes",
+    ("classes.ledger", "classes"): "workers",
+    ("client", "_compat"): "deprecated_loop",
+    ("node", "node.monitoring"): "events health measurements overview",
+    ("node", "node.peers"): "balance campaigns lateness peers probes rest succession",
+    ("node", "node.registry"): "announcements deciding group_list outsiders profiles registry stored_members",
+    ("node", "node.start"): "founding joining recovery",
+    ("node", "node.trust"): "admission handshake incarnations refusals",
+    ("replica", "replica"): "requests=dispatch",
+    ("replica", "replica.apply"): "applier checksums job pace replay results transition_states",
+    ("replica", "replica.leader"): "leadership quiescence stuck ticks upgrades versions",
+    (
+        "replica",
+        "replica.members",
+    ): "backups cluster_identity directory_ids live_quorum liveness membership replacement",
+    ("replica", "replica.requests"): "concurrent_reads proposals reads waits",
+    ("replica", "replica.snapshots"): "checkpoints compaction install snapshot_steps snapshots",
+    ("replica.agreement", "_compat"): "vote",
+    ("replica.agreement", "replica.apply"): "trail",
+    ("storage", "_compat"): "format2 migration",
+}
+MODULES: Final = {
+    f"raftplug.{old}.{name.partition('=')[0]}".replace("..", "."): f"raftplug.{new}.{name.rpartition('=')[2]}"
+    for (old, new), names in _FOLDERS.items()
+    for name in names.split()
+}
+"""The present path of each module that moved.  It is the same module under both, and no warning is given."""
+
+# The modules that are gone, and what to use instead.  `MOVED` has their names.
+_DISSOLVED: Final = {
+    "raftplug.backup": "raftplug.Client.backup and the command `raftplug restore`",
+    "raftplug.cluster": "raftplug.Cluster and memory:// URLs",
+    "raftplug.embedded": "raftplug.transport.embedded_server",
+    "raftplug.events": "raftplug.Event and raftplug.Node.subscribe",
+    "raftplug.redis_streams": "a redis:// URL",
+}
+
+# By earlier module: the present modules of its names.  "old=new" is a name that changed as well.
+MOVED: Final = {
+    "backup": {"client.backup": "Backup Progress Writer", "client.restore": "Restored fill restore restored_cluster"},
+    "client": {"client.client": "Client", "_compat.deprecated_loop": "ClientLoop", "client.status": "merge_status"},
+    "cluster": {
+        "_base.ids": "Id is_client",
+        "transport.cluster": "Cluster",
+        "wire.directory_record": "read_record",
+        "transport.memory": "MemoryCluster MemoryHub open_memory",
+    },
+    "embedded": {"transport.embedded_server": "EmbeddedServer server_version"},
+    "events": {"node.monitoring.events": "KINDS LOST Event Events Subscription call_for_each"},
+    "node": {"node.loop": "NodeLoop", "node.node": "Node"},
+    "redis_streams": {"transport.redis.streams": "RedisStreams", "transport.redis.stream_ids": "START Cursor"},
+    "replica": {"replica.little_raft": "Replica"},
+    "storage": {
+        "storage.directory": "os_errors sync",
+        "storage.disk": "SQLiteStorage=DirectoryStorage",
+        "storage.interface": (
+            "Discarded Heard=PeerIncarnation Identity Incoming Piece Storage Stored=StoredGroup StoredSnapshot Write"
+        ),
+        "storage.opening": "FILE_NAME",
+        "storage.records": "MemoryStorage RecordStorage pieces_named_by",
+        "storage.rows": "Delete MemoryRows Put Transactional",
+    },
+}
+
+# What to use for a name of `MOVED` that `raftplug` itself does not export.  The others have no public replacement.
+_INSTEAD: Final = {
+    name: advice
+    for advice, names in {
+        "raftplug.transport.embedded_server.EmbeddedServer": "EmbeddedServer",
+        "raftplug.Client": "ClientLoop",
+        "raftplug.Client.backup": "Backup Writer",
+        "raftplug.Client.status": "merge_status",
+        "raftplug.Node": "NodeLoop",
+        "raftplug.Node.subscribe": "Events Subscription",
+        "the command `raftplug restore`": "Restored fill restore restored_cluster",
+        "a memory:// URL": "MemoryCluster MemoryHub open_memory",
+        "a redis:// URL": "RedisStreams",
+        "the argument data_dir of raftplug.Node": "SQLiteStorage",
+    }.items()
+    for name in names.split()
+}
+
+
+class Finder:
+    """Finds and loads the modules of `MODULES` and `_DISSOLVED`.  It is asked last, so it delays no other import."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        loader: Any = self
+        return ModuleSpec(name, loader) if name in MODULES or name in _DISSOLVED else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        name = module.__name__
+        if name in MODULES:
+            sys.modules[name] = import_module(MODULES[name])  # An import returns what it finds there afterwards.
+        else:
+            deprecated(name, _DISSOLVED[name])
+            vars(module)["__getattr__"] = moved(name)
+
+
+def moved(module: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` of a module that has lost submodules, or whose names are in `MOVED`."""
+    homes = {
+        name.partition("=")[0]: (f"raftplug.{home}", name.rpartition("=")[2])
+        for home, names in MOVED.get(module.removeprefix("raftplug."), {}).items()
+        for name in names.split()
+    }
+
+    def find(name: str) -> Any:
+        if name == "__all__":
+            return list(homes)
+        if f"{module}.{name}" in MODULES:
+            return import_module(f"{module}.{name}")
+        if name not in homes:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        home, new = homes[name]
+        deprecated(
+            f"{module}.{name}", f"raftplug.{new}" if new in sys.modules["raftplug"].__all__ else _INSTEAD.get(name)
+        )
+        return getattr(import_module(home), new)
+
+    return find
+
+
+def forwarded(package: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` of a package that has the path of an earlier module, and so must have its names."""
+
+    def find(name: str) -> Any:
+        from importlib.util import find_spec
+
+        if name.startswith("__") or find_spec(f"{package}.{name}"):  # The import of a submodule asks here first.
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(MODULES[package]), name)
+
+    return find

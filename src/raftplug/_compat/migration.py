@@ -1,0 +1,132 @@
+"""Migrates a data directory from format 2 (SQLite) to format 3 (journal).  The rows stay the same.
+
+Each step is durable before the next one begins:
+
+1. Create the marker: a journal beside it and the database is an unfinished copy.
+2. Copy the rows into a new journal.
+3. Remove the database.  This commits the migration; until then the release that wrote it can still run on it.
+4. Remove the marker.
+5. Remove the other files of format 2.  Only then is anything new written to the journal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from raftplug.errors import Corrupt
+from raftplug.storage.directory import Directory, room
+from raftplug.storage.files import Files
+from raftplug.storage.journal import Journal
+from raftplug.storage.opening import FILE_NAME
+from raftplug.storage.owner import refuse_planted
+from raftplug.storage.rows import REPLACE, Put
+
+if TYPE_CHECKING:
+    from raftplug._compat.format2 import SQLiteRows
+
+_logger = logging.getLogger("raftplug")
+DATABASE: Final = "raftplug.sqlite3"
+WAL: Final = DATABASE + "-wal"
+_MARKER: Final = DATABASE + ".migrating"
+_LOCK: Final = "lock"
+_OTHERS: Final = (_LOCK, DATABASE + "-shm", DATABASE + ".copy", WAL + ".copy", WAL)
+_TABLES: Final = ("configuration", "state", "snapshot", "piece", "log", "node")  # No copy opens without its last row.
+_BATCH_BYTES: Final = 1 << 20
+_SPARE_BYTES: Final = 1 << 20
+
+
+def open_format_2(directory: Directory) -> SQLiteRows | None:
+    """Return the rows of a locked directory if it has format 2, else None.
+
+    Raises:
+        DirectoryInUse: a process of the earlier release holds the directory.
+        Corrupt: the database is damaged or missing, or the directory holds both formats.
+        StorageFailed, OSError: a file is not readable.
+    """
+    names, path = os.listdir(directory.path), os.path.join(directory.path, DATABASE)
+    if DATABASE not in names:
+        if WAL in names and FILE_NAME not in names:
+            raise Corrupt(f"{path} is missing, though {WAL} is there: put it back, or {REPLACE}")
+        return None
+    if _MARKER not in names and any(name.startswith(FILE_NAME) for name in names):
+        text = f"{directory.path} holds both format 2 and format 3"
+        raise Corrupt(f"{text}: if the node has run on format 3, move {DATABASE}* out of the directory")
+    for name in (DATABASE, *_OTHERS):  # SQLite opens its files by path.
+        refuse_planted(os.path.join(directory.path, name))
+    if _LOCK in names:
+        directory.hold_lock_file(_LOCK)
+    from raftplug._compat.format2 import SQLiteRows  # Imported here: only a migration needs sqlite3.
+
+    return SQLiteRows(path)
+
+
+def migrate(directory: Directory, rows: SQLiteRows) -> Journal:
+    """Run steps 1 to 3, and return the journal; the caller then calls `clean_up`.
+
+    Raises:
+        DiskFull, Corrupt, StorageFailed, OSError: the directory is complete in one of the two formats.
+    """
+    _logger.warning("%s: migrating %s bytes from format 2 to format 3", directory.path, f"{rows.size:,}")
+    directory.hold_lock_file(_LOCK)
+    with contextlib.closing(Files(directory.descriptor)) as files, contextlib.ExitStack() as undo:
+        _discard_copy(files)
+        undo.callback(_discard_copy, files)
+        with room(directory.path, rows.size + _SPARE_BYTES, "the migration to format 3"):
+            files.create(_MARKER, 0, {})
+            if WAL not in files.names():
+                files.create(WAL, 0, {})  # Between steps 3 and 4 it stops the earlier release from creating a database.
+            files.sync_names()
+            Journal.make(files)
+            directory.hold()
+            journal = Journal(Files(directory.descriptor), directory.path)
+            undo.callback(journal.close)
+            journal.begin(is_new=True)
+            for batch in _batches(rows):
+                journal.apply(batch)
+            journal.finish()
+        files.remove(DATABASE)
+        undo.pop_all()
+    return journal
+
+
+def clean_up(directory: Directory) -> None:
+    """Run steps 4 and 5 in a directory of format 3, unless they are done.
+
+    Raises:
+        OSError: a file cannot be removed.
+    """
+    if {_MARKER, WAL}.isdisjoint(os.listdir(directory.descriptor)):
+        return
+    with contextlib.closing(Files(directory.descriptor)) as files:
+        files.sync_names()  # The removal of the database.
+        for name in (_MARKER, *_OTHERS):
+            files.remove(name)
+            files.sync_names()
+
+
+def _discard_copy(files: Files) -> None:
+    """Undo steps 2 and 1, unless the migration is committed."""
+    names = files.names()
+    if DATABASE in names and _MARKER in names:
+        for name in names:
+            if name.startswith(FILE_NAME):
+                files.remove(name)
+        files.sync_names()
+        files.remove(_MARKER)
+
+
+def _batches(rows: SQLiteRows) -> Iterator[list[Put]]:
+    batch: list[Put] = []
+    size = 0
+    for table in _TABLES:
+        for row in rows.select(table):
+            if size >= _BATCH_BYTES:
+                yield batch
+                batch, size = [], 0
+            batch.append(row)
+            size += len(row.value)
+    yield batch

@@ -1,0 +1,70 @@
+"""Factories of state machines that ask for `node_id`, `group`, `directory` or `options`.
+
+A factory asks by having one of these parameters without a default.  Any other factory is called without arguments, as
+in earlier releases, so its defaults and a method `close` of its machine keep their own meaning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftplug._machine.adapters import HOOK
+from raftplug._machine.state_machine import abilities
+from raftplug._util.foreign import described, is_interrupt
+from raftplug._util.signatures import signature_of
+from raftplug.errors import InvalidArgument, RaftplugError
+
+_OFFERED: Final = ("node_id", "group", "directory", "options")
+
+
+def asked(factory: Any) -> tuple[str, ...]:
+    """The arguments that a factory asks for; none if it is a state machine itself."""
+    if not callable(factory):
+        return ()
+    if not isinstance(factory, type) and any(hasattr(factory, each) for each in ("apply_transition", "apply_at", HOOK)):
+        return ()
+    try:
+        parameters = signature_of(factory).parameters.values()
+    except (TypeError, ValueError):  # Some compiled classes have no signature.
+        return ()
+    named = [p for p in parameters if p.name in _OFFERED and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
+    return tuple(p.name for p in named) if any(p.default is p.empty for p in named) else ()
+
+
+def for_node(factory: Callable[..., Any] | str) -> Any:
+    """A value for `groups=` of a node: a plugin's name or a factory that asks as it is, else a new machine."""
+    return factory if isinstance(factory, str) or asked(factory) else factory()
+
+
+def require_options(factory: Any, what: str) -> None:
+    """Raise InvalidArgument unless the factory of `what` takes options."""
+    if "options" not in asked(factory):
+        raise InvalidArgument(f"{what} takes no options: give its factory a parameter 'options' without a default")
+
+
+def make(factory: Callable[..., Any], what: str, maker: str, **offered: Any) -> Any:
+    """Call a factory with the offered arguments that it asks for.  `what` and `maker` name both in errors.
+
+    Raises:
+        InvalidArgument: it failed, or returned no state machine.
+    """
+    try:
+        machine = factory(**{name: offered[name] for name in (asked(factory) if offered else ()) if name in offered})
+        abilities(machine)
+    except RaftplugError as error:
+        raise InvalidArgument(f"{what} of {maker}: {described(error)}") from error
+    except BaseException as error:
+        if is_interrupt(error):
+            raise
+        raise InvalidArgument(f"{maker} cannot make {what}: {described(error)}") from error
+    return machine
+
+
+def close(machine: Any) -> None:
+    """Close the machine of a factory that asked.  In a `@replicated` class, `close` is an operation for clients."""
+    kind = type(machine)
+    applies = getattr(kind, "apply_transition", None) or getattr(kind, "apply_at", None)
+    is_replicated = hasattr(kind, HOOK) and (applies is None or applies.__module__.startswith("raftplug.classes."))
+    if not is_replicated and callable(getattr(machine, "close", None)):
+        machine.close()

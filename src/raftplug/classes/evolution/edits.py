@@ -1,0 +1,123 @@
+"""Compares a class with the one that made a stored state, and refuses an edit that would lose data."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from typing import Any
+
+from raftplug.classes.definition import Definition, signature_in
+from raftplug.classes.evolution.additions import is_pure
+from raftplug.classes.timers import Timers
+from raftplug.classes.tracking.current import warn
+from raftplug.errors import InvalidArgument
+from raftplug.typed.shapes import shape_of
+
+
+def check_interface(kind: type, definition: Definition, attributes: list[str], stored: Any, is_newer: bool) -> None:
+    """Check the attributes and fields.
+
+    Args:
+        kind, definition: the class.
+        attributes: those that its `__init__` makes.
+        stored: the interface in the snapshot.
+        is_newer: whether the class has a later version than the state.
+
+    Raises:
+        InvalidArgument: stored values would be lost, or a required one would be missing.
+    """
+    name, classes = kind.__name__, definition.types.classes()
+    removed = [each for each in stored["attributes"] if each not in attributes and not hasattr(kind, each)]
+    added = [each for each in attributes if each not in stored["attributes"]]
+    _check_renaming(name, removed, added)
+    changes = [f"{name}.{each}" for each in removed]
+    for title, old in stored["classes"].items():
+        if title not in classes or issubclass(classes[title], enum.Enum | Exception):
+            continue
+        shape = shape_of(classes[title])
+        removed = [each for each in old if each not in shape.names]
+        added = [each for each in shape.names if each not in old]
+        _check_renaming(title, removed, added)
+        has_room = not shape.is_frozen or (shape.kind.__dictoffset__ and not issubclass(shape.kind, tuple))
+        lost = [each for each in removed if not has_room or each in stored.get("required", {}).get(title, ())]
+        if lost and not is_newer:
+            raise InvalidArgument(f"the stored field {title}.{lost[0]} is gone: to drop it, raise {name}.version")
+        defaults = shape.defaults({}, old, is_pure)
+        required = [each for each in added if each not in defaults]
+        if required and not (is_newer and definition.migrates and not shape.is_frozen):
+            raise InvalidArgument(
+                f"stored objects lack the new field {title}.{required[0]}: give it a constant default, or raise "
+                f"{name}.version and assign it in migrate"
+            )
+        changes += [f"{title}.{each}" for each in removed]
+    if changes and not is_newer:
+        warn("the state has %s, which this code lacks: the stored values are kept, but not updated", ", ".join(changes))
+
+
+def _check_renaming(owner: str, removed: list[str], added: list[str]) -> None:
+    if removed and added:
+        raise InvalidArgument(
+            f"the state has {owner}.{removed[0]}, and the class has {added[0]} instead, which would start empty: keep "
+            f"{removed[0]} for this version, raise the version, and move the values in migrate"
+        )
+
+
+def new_timers(kind: type, keys: list[str], had: dict[str, bool] | None, timers: Timers, is_newer: bool) -> list[str]:
+    """Return the keys of the timers that `__init__` has gained.
+
+    Args:
+        kind, keys: the class, and the keys of its `InitialTimers`.
+        had: by each key that the group ever got, whether the snapshot's class sets it; None from release 0.3.0.
+        timers: the stored ones.
+        is_newer: as for `check_interface`.
+    """
+    if had is None and not is_newer:
+        return []
+    added = [key for key in keys if key not in (had or ())]
+    is_unsure = timers.table if had is None else any(is_set and key not in keys for key, is_set in had.items())
+    if not added or not is_unsure:
+        return added
+    for name in sorted({key.split()[0] for key in added} - {each[1] for each in timers.pending()}):
+        warn(
+            "__init__ sets the timer %s.%s, which the group may have had already, perhaps under another name: if it is "
+            "new, set it in migrate",
+            *(kind.__name__, name),
+        )
+    return []
+
+
+def withdraw_timers(kind: type, keys: list[str], had: dict[str, bool], table: dict[Any, Any]) -> None:
+    """After a rollback, remove the timers of an `__init__` whose methods are gone; its return sets them again."""
+    gone = {name for key in had if not hasattr(kind, name := key.split()[0])} if had.keys() >= {*keys} else set()
+    for id, timer in [(id, timer) for id, timer in table.items() if id and timer[1] in gone] if gone else ():
+        if not timer[2] and not timer[3]:  # Arguments would be lost.
+            warn("the timer %s.%s is cancelled, since this code lacks it", kind.__name__, timer[1])
+            dict.pop(table, id)
+            had.pop(f"{timer[1]} 1", None)
+
+
+def held_timers(kind: type, stored: Any, timers: Timers, is_newer: bool) -> list[str]:
+    """Return the methods of pending timers that the class lacks because a later version has set them."""
+    lacking = {each[1] for each in timers.pending() if not hasattr(kind, each[1])}
+    return sorted(lacking if stored.get("is_ahead") and not is_newer else lacking.intersection(stored.get("held", ())))
+
+
+def timer_calls(timers: Iterable[Any]) -> set[tuple[str, int, tuple[str, ...]]]:
+    """Return the method, the number of positional arguments and the keywords of these timers."""
+    return {(each[1], len(each[2]), tuple(dict(each[3]))) for each in timers}
+
+
+def check_timers(kind: type, calls: Iterable[Any]) -> None:
+    """Check that the method of each of these `timer_calls` still takes its arguments.
+
+    Raises:
+        InvalidArgument: one does not.
+    """
+    for name, count, keywords in sorted(calls):
+        try:
+            signature_in(kind, name).bind(*range(count), **dict.fromkeys(keywords))
+        except (AttributeError, TypeError) as error:
+            raise InvalidArgument(
+                f"pending timers call {kind.__name__}.{name}, which would fail ({error}): keep that method and its "
+                "parameters until they have run"
+            ) from None

@@ -1,0 +1,50 @@
+"""Refuses a class in which the scan finds hazards, or warns of them.
+
+A node must be able to run the class that wrote its data.  So the thorough scan says what is wrong, alike on every
+Python, but a class is refused only if the basic scan objects too, which is what release 0.3.0 required on this Python.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from raftplug.classes.scan.scan import Finding, Scan
+from raftplug.errors import UnsafeCode
+from raftplug.typed.machine import DECLARED
+
+_MOST_FINDINGS: Final = 10
+
+_logger = logging.getLogger("raftplug")
+_warned: WeakKeyDictionary[type, set[Finding]] = WeakKeyDictionary()
+
+
+def check(kind: type, names: Iterable[str]) -> None:
+    """Check the methods that change the state, as far as the names in them are defined by now.
+
+    Raises:
+        UnsafeCode: they have hazards.
+    """
+    declared = getattr(kind, DECLARED, None)
+    require_safe(kind, Scan(kind, names, declared.given() if declared else ()))
+
+
+def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
+    """Repeat a basic scan thoroughly; raise `UnsafeCode` for the findings, or log each once."""
+    try:
+        findings = list(scan.thorough(declared).findings)
+    except Exception as error:  # It inspects more of the application's objects, and perhaps a later Python's bytecode.
+        _logger.warning("%s was only partly checked for clocks, randomness and I/O: %r", kind.__name__, error)
+        findings = list(scan.findings)
+    if findings and scan.findings:
+        raise UnsafeCode(f"{kind.__name__} would give replicas different states:{_listed(findings)}")
+    if new := [each for each in findings if each not in _warned.get(kind, ())]:
+        _warned.setdefault(kind, set()).update(new)
+        _logger.warning("%s can give replicas different states:%s", kind.__name__, _listed(new))
+
+
+def _listed(findings: list[Finding]) -> str:
+    lines = "".join(f"\n  {each}" for each in findings[:_MOST_FINDINGS])
+    return f"{lines}\nMark a function with @raftplug.unchecked if this affects neither the state nor a result."

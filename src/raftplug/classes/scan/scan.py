@@ -1,0 +1,249 @@
+"""Reads the bytecode that some methods reach, for its hazards and for the classes that it names.
+
+It follows global names, closures, defaults and imports into the application's own code, and into a library one call
+deep.  It knows no types of local variables, so an attribute stands for the member of that name in every class seen.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import inspect
+import sys
+from collections import deque
+from collections.abc import Iterable
+from types import FunctionType, ModuleType
+from typing import Any, Final, NamedTuple
+
+from raftplug._util.libraries import is_library
+from raftplug.classes.scan import hazards
+from raftplug.classes.scan.bytecode import CONSTRUCTORS, CONTAINERS, Code
+from raftplug.classes.scan.steps import UNKNOWN
+from raftplug.errors import RaftplugError
+from raftplug.typed.shapes import annotated, is_value_class, shape_of
+from raftplug.typed.types import is_implied
+
+UNCHECKED: Final = "_raftplug_unchecked"
+"""The attribute of a function whose hazards do not count."""
+
+_NOT_IMPLIED: Final = ("__hash__", "__repr__", "__init_subclass__", "__getstate__", "__setstate__", "__annotate_func__")
+_IN_LIBRARIES: Final = (hazards.CLOCK, hazards.RANDOM)
+_MOST_CALLS: Final = 1000
+
+
+class Finding(NamedTuple):
+    """A hazard in the code."""
+
+    file: str
+    line: int
+    what: str
+    advice: str
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line}: {self.what}: {self.advice}"
+
+
+class Scan:
+    """The code that some members of a class reach.
+
+    Args:
+        machine: the class.
+        names: of the members.
+        declared: further classes whose instances the code may get.
+        is_thorough: also follow operands, arguments and results, and know more hazards.  Every new rule depends on
+            this: what the basic scan finds decides whether an existing class runs, and what it stores.
+
+    Attributes:
+        findings: the hazards.
+        classes: the value classes and exceptions that the code or its annotations name.
+        later: those, and the ones that release 0.3.0 did not declare.
+        containers: by id, the name and the value of each container outside the state that the code uses.
+        assigned: the names of the attributes that it assigns.
+    """
+
+    def __init__(
+        self, machine: type, names: Iterable[str], declared: Iterable[type] = (), is_thorough: bool = False
+    ) -> None:
+        names, declared = list(names), list(declared)
+        self.is_thorough = is_thorough
+        self._roots = names, declared
+        self._results: dict[Any, Any] = {}
+        self.findings: dict[Finding, None] = {}
+        self.classes: dict[type, None] = {}
+        self.later: dict[type, None] = {}
+        self.containers: dict[int, tuple[str, Any]] = {}
+        self.assigned: set[str] = set()
+        self.machine = machine
+        self._packages = {_package(each) for each in machine.__mro__} - {"raftplug", *sys.stdlib_module_names}
+        self._owners: dict[type, None] = {}
+        self._names: set[str] = set()
+        self._seen: dict[int, Any] = {}
+        self._pending: deque[Code] = deque()
+        for kind in (machine, *declared):
+            self._add_owner(kind)
+        self._construct(machine, _place_of(machine))
+        for name in names:
+            self.name(name)
+        while self._pending:
+            self._pending.popleft().read()
+
+    def thorough(self, declared: Iterable[type] = ()) -> Scan:
+        """The thorough scan of the same code, with further declared classes."""
+        return Scan(self.machine, self._roots[0], [*self._roots[1], *declared], is_thorough=True)
+
+    def result(self, function: Any, arguments: list[Any], keywords: dict[str, Any]) -> Any:
+        """Read a function of the application's with the arguments of one call; returns its result, if that is known."""
+        function = inspect.unwrap(function, stop=lambda each: hasattr(each, UNCHECKED))
+        if type(function) is not FunctionType or hasattr(function, UNCHECKED) or not self._is_own(function):
+            return UNKNOWN
+        names = function.__code__.co_varnames[: function.__code__.co_argcount]
+        given = dict(zip(names, arguments, strict=False), **keywords)
+        key = function, *((name, id(each)) for name, each in given.items())
+        if key not in self._results and len(self._results) < _MOST_CALLS:
+            self._results[key] = UNKNOWN  # For a recursive call.
+            self._results[key] = Code.of(self, function, given=given).read()
+        return self._results.get(key, UNKNOWN)
+
+    def name(self, name: str, is_assigned: bool = False) -> None:
+        """The code uses an attribute of that name."""
+        if is_assigned:
+            self.assigned.add(name)
+        if name not in self._names:
+            self._names.add(name)
+            for owner in list(self._owners):
+                self._member(owner, name)
+
+    def class_container(self, name: str) -> Any:
+        """The container of that name in the body of a class, unless instances have their own; else None."""
+        for owner in self._owners:
+            member = vars(owner).get(name)
+            if isinstance(member, CONTAINERS) and not name.startswith("__"):
+                is_copied = owner in self.machine.__mro__ and not name.isupper()
+                constructor = getattr(getattr(owner, "__init__", None), "__code__", None)
+                if not is_copied and name not in getattr(constructor, "co_names", ()):
+                    return member
+        return None
+
+    def _is_own(self, thing: Any) -> bool:
+        package = _package(thing)
+        return thing is self.machine or package in self._packages or not is_library(package)
+
+    def _add_owner(self, kind: type) -> None:
+        for owner in kind.__mro__:
+            if owner in self._owners or not self._is_own(owner):
+                continue
+            self._owners[owner] = None
+            is_state = is_value_class(kind) or kind is self.machine
+            for name, member in list(vars(owner).items()):
+                is_cache = isinstance(member, functools.cached_property) or hasattr(type(member), "cache_info")
+                if is_cache and is_state and not issubclass(kind, enum.Enum):
+                    what = f"the cache of {owner.__name__}.{name}"
+                    self.add(_place_of(getattr(member, "func", member)), what, "it would outlast changes; remove it")
+                is_implicit = name.startswith("__") and name not in (*CONSTRUCTORS[:-1], *_NOT_IMPLIED)
+                if name in self._names or (is_implicit and type(member) is FunctionType):
+                    self._member(owner, name)
+
+    def _member(self, owner: type, name: str) -> None:
+        member = vars(owner).get(name)
+        if member is not None and (name not in CONSTRUCTORS[:-1] or id(owner) in self._seen):
+            self.use(member, _place_of(owner), f"{owner.__name__}.{name}")
+
+    def _construct(self, kind: type, place: tuple[str, int]) -> None:
+        for owner in filter(self._is_own, kind.__mro__):
+            self._seen[id(owner)] = owner
+            for name, member in list(vars(owner).items()):
+                if name in CONSTRUCTORS or name in _validators(owner):
+                    self.use(member, place, f"{owner.__name__}.{name}")
+        if is_value_class(kind) and not issubclass(kind, enum.Enum):
+            shape = shape_of(kind)
+            for name, default in {**shape.defaults({}), **shape.factories}.items():
+                self.use(default, place, f"the default of {kind.__name__}.{name}")
+
+    def add(self, place: tuple[str, int], what: str, advice: str) -> None:
+        """Record a hazard."""
+        self.findings[Finding(*place, what, advice)] = None
+
+    def use(self, value: Any, place: tuple[str, int], what: str, within: Code | None = None) -> None:
+        """The code at `place` uses a value."""
+        advice = hazards.hazard(value, within is not None and within.is_constructor, self.is_thorough)
+        if within is not None and within.caller is not None:
+            if advice in _IN_LIBRARIES or (advice and what.endswith("uuid4")):
+                self.add(within.caller[0], f"{within.caller[1]}, which uses {what}", advice)
+        elif advice is not None:
+            self.add(place, what, advice)
+        elif isinstance(value, type):
+            self._use_class(value, place)
+        elif id(value) not in self._seen:
+            self._seen[id(value)] = value
+            self._follow(value, place, what)
+
+    def _use_class(self, kind: type, place: tuple[str, int]) -> None:
+        self._declare(kind)
+        if self._is_own(kind) and id(kind) not in self._seen:
+            self._construct(kind, place)
+
+    def _declare(self, kind: type) -> None:
+        if self._is_own(kind):
+            self._add_owner(kind)
+        is_error = issubclass(kind, Exception) and not issubclass(kind, RaftplugError)
+        is_base = _package(kind) in ("enum", "pydantic") or kind is Exception or kind in self.machine.__mro__
+        if (is_error or is_value_class(kind)) and not is_base:
+            self.classes[kind] = None
+        if not is_base and (is_error or is_implied(kind)):
+            self.later[kind] = None
+
+    def _follow(self, value: Any, place: tuple[str, int], what: str) -> None:
+        parts: Iterable[Any] = ()
+        if type(value) is FunctionType:
+            if getattr(value, UNCHECKED, False):
+                return
+            if self._is_own(value):
+                self._pending.append(Code.of(self, value))
+                for kind in annotated(value):
+                    self._declare(kind)
+            elif _package(value) not in ("raftplug", *sys.stdlib_module_names):
+                self._pending.append(Code.of(self, value, (place, what)))
+            parts = [vars(value).get("__wrapped__")]
+            if self.is_thorough and _package(value) == "functools":
+                parts = [*parts, *vars(value).get("registry", {}).values()]
+        elif isinstance(value, property):
+            parts = value.fget, value.fset, value.fdel
+        elif isinstance(value, functools.partial):
+            parts = value.func, *value.args, *(value.keywords.values() if self.is_thorough else ())
+        elif self.is_thorough and isinstance(value, functools.partialmethod | functools.singledispatchmethod):
+            parts = [value.func, getattr(value, "dispatcher", None)]
+        elif isinstance(value, dict | list | tuple):
+            parts = [each for each in (value.values() if isinstance(value, dict) else value) if callable(each)]
+        elif not isinstance(value, ModuleType):
+            self._declare(type(value))
+            is_bound = inspect.ismethod(value) or isinstance(value, staticmethod | classmethod)
+            parts = [value.__func__ if is_bound else inspect.getattr_static(value, "__wrapped__", None)]
+        for part in parts:
+            if part is not None:
+                self.use(part, place, what)
+
+
+def _validators(kind: type) -> set[str]:
+    """The names of a pydantic model's validators."""
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    return {*getattr(decorators, "field_validators", ()), *getattr(decorators, "model_validators", ())}
+
+
+def _package(thing: Any) -> str:
+    module = thing.__globals__.get("__name__") if type(thing) is FunctionType else getattr(thing, "__module__", "")
+    return str(module).partition(".")[0]
+
+
+def _place_of(thing: Any) -> tuple[str, int]:
+    code = getattr(inspect.unwrap(thing), "__code__", None)
+    if code is not None:
+        return code.co_filename, code.co_firstlineno
+    members = [each for each in vars(thing).copy().values() if type(each) is FunctionType]
+    functions = [inspect.unwrap(each) for each in members if each.__module__ == thing.__module__]
+    first = min(
+        (each.__code__ for each in functions if hasattr(each, "__code__")),
+        key=lambda each: each.co_firstlineno,
+        default=None,
+    )
+    file = getattr(sys.modules.get(thing.__module__), "__file__", None) or (first.co_filename if first else "?")
+    return file, getattr(thing, "__firstlineno__", first.co_firstlineno if first else 1)

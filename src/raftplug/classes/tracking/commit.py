@@ -1,0 +1,435 @@
+"""The end of a call: either undo its changes, or track its new values and compute the checksum of its changes.
+
+The checksum is a sum over the places that were written, each with its last value.  So it does not depend on the order
+of independent statements, nor on what a later version of the class adds before that version is in effect.
+
+Its values are fixed, since stored records hold them.  A second sum, the *detail*, covers what they miss: the order of
+the changes of one sequence, the classes of new objects, and which of the objects that entered by one path is meant.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import defaultdict
+from collections.abc import Callable
+from datetime import datetime, time
+from functools import cache
+from operator import is_
+from typing import Any, Final
+from zlib import crc32
+
+import msgpack
+
+from raftplug import codec
+from raftplug._util.foreign import short, type_name
+from raftplug.classes.tracking.carried import CarriedValue
+from raftplug.classes.tracking.containers import TRACKED, Keyed, Spliced, TrackedDefaultDict, TrackedDeque, option_of
+from raftplug.classes.tracking.current import GONE, Entry, Tracked
+from raftplug.classes.tracking.records import Record, new_record, retire
+from raftplug.errors import InvalidTransition, UpgradePending
+from raftplug.typed.scalars import SCALARS, is_parsed, keeps_zone
+from raftplug.typed.sets import in_order, sorted_key
+from raftplug.typed.shapes import is_frozen_attrs, shape_of
+from raftplug.typed.stored import standard_name
+from raftplug.typed.types import ATOMS, NEEDS_SEALS, STANDS_FOR, Types, member_name
+
+MASK: Final = (1 << 32) - 1
+MACHINE_TAG: Final = 1
+_AS_THEY_ARE: Final = frozenset({*ATOMS, *SCALARS} - {datetime, time})
+
+Admit = Callable[[list[Entry], dict[int, tuple[Any, Any]]], None]
+
+
+def roll_back(log: list[Entry]) -> None:
+    """Undo the changes of a call."""
+    deleted: dict[int, tuple[Keyed, set[Any]]] = {}
+    for target, place, old in reversed(log):
+        if old is not GONE and isinstance(target, Keyed) and target._get(place, GONE) is GONE:
+            deleted.setdefault(id(target), (target, set()))[1].add(place)
+        target._undo_(place, old)
+    for target, keys in deleted.values():
+        target.restore_order(keys)
+        target.settle()
+
+
+def immutable_form(value: Any, types: Types) -> dict[str, Any]:
+    """The tag and the parts of an immutable value that msgpack cannot pack, for its hook `default`."""
+    kind = STANDS_FOR.get(type(value), type(value))
+    if kind in SCALARS:
+        tag, write, _ = SCALARS[kind]
+        return {tag: write(value)}
+    if kind is tuple:
+        return {"~tuple": list(value)}
+    if name := types.stored_name(kind):
+        return {"~object": [name, codec.encode(types.encode_stored(value))]}
+    if isinstance(value, frozenset):
+        return {"~frozenset": list(in_order(value))}
+    if isinstance(value, enum.Enum):
+        return {"~enum": [types.name_of(kind), member_name(value)]}
+    fields = types.visible(shape_of(kind).read(value), kind)
+    return {"~object": [types.name_of(kind), list(fields), list(fields.values())]}
+
+
+@cache
+def _is_mutable(kind: Any, is_legacy: bool) -> bool:
+    if is_legacy and is_frozen_attrs(kind):
+        return True
+    return not issubclass(kind, enum.Enum | Exception) and not shape_of(kind).is_frozen
+
+
+@cache
+def _has_finalizer(kind: Any) -> bool:
+    return hasattr(kind, "__del__")
+
+
+class Commit:
+    """Ends the calls of one machine.
+
+    Args:
+        subject: the machine's object.
+        types: the declared classes.
+        accepts: says whether a `default_factory` can be stored.
+
+    Attributes:
+        types: they say which fields are hidden.
+        attributes: the `__dict__` of the machine's object.
+        hidden_attributes: those of its keys that are hidden.
+        count: of the objects that it has tracked.
+        known: the classes that the present call may store outside hidden places, see `Types.known`; None allows all.
+        detail: that of the last call.
+        is_legacy: see `State`.
+        is_initial: whether the present values are those of `__init__`, which no entry could refuse.
+    """
+
+    def __init__(self, subject: Any, types: Types, accepts: Callable[[Any], bool]) -> None:
+        self.attributes: Any = None
+        self.hidden_attributes: frozenset[str] = frozenset()
+        self.count = self.detail = 0
+        self.types, self.is_legacy = types, False
+        self.is_initial = False
+        self._subject, self._accepts = subject, accepts
+        self._origin = 0
+        self._twins: dict[int, int] = {}  # By tag, the number of new objects in this entry.
+        self._referred = 0  # The origins of the objects in the value that was packed last.
+        self._class_sums: dict[type, int] = {}
+        self._details: dict[Any, int] = {}
+        self._finalized: list[Any] = []  # Copied objects that have a `__del__`.
+        self._pack = msgpack.Packer(default=self._form, strict_types=True).pack
+        self.known: dict[str, list[str]] | None = None
+        self._check_known = msgpack.Packer(default=self._known_form, strict_types=True).pack
+        self._copies: dict[int, tuple[Any, Any]] = {}  # By the id of a new value: the value, and its tracked copy.
+        self._unfilled: list[tuple[Any, Any]] = []  # A tracked copy, and its ordinary content.
+        self._sums: set[int] = set()
+        self._shrunk: list[Keyed] = []  # Containers from which keys were deleted.
+
+    def enter(self, origin: int) -> None:
+        """New objects come from the entry at this index; with 0, their tags do not tell."""
+        self._origin = origin
+        self._twins.clear()
+
+    def substitute(self, pairs: dict[int, tuple[Any, Any]]) -> None:
+        """At the end of the present call, store the second of each pair in place of the first; the key is its id."""
+        self._copies.update(pairs)
+
+    def finish(self, log: list[Entry], admit: Admit | None = None) -> int:
+        """Track the new values in a call's changes, and return the checksum.
+
+        Args:
+            log: the changes.
+            admit: sees the finished state, the log, and the copies as for `substitute`; it raises to refuse them.
+
+        Raises:
+            InvalidTransition: a value cannot be stored; the caller rolls back.
+        """
+        try:
+            if self.types.hidden or self.hidden_attributes:  # An object that both kinds of places hold is not hidden.
+                self._take([entry for entry in log if not self._is_hidden(entry)], True)
+                self._take([entry for entry in log if self._is_hidden(entry)], False)
+            else:
+                self._take(log, True)
+            if self._copies and (len(log) > 1 or isinstance(log[0][0], Spliced)):
+                self._redo_splices(log)
+            if admit is not None:
+                admit(log, self._copies)
+            checksum = sum(self._sums) & MASK
+            self.detail = sum(self._details.values()) if self._details else 0
+            while self._finalized:
+                retire(self._finalized.pop())
+        except UnicodeEncodeError:
+            raise InvalidTransition("a str with a lone surrogate cannot be stored: use bytes") from None
+        finally:
+            self._sums.clear()
+            self._referred = 0
+            if self._details:
+                self._details = {}
+            if self._copies:
+                self._copies, self._unfilled, self._finalized = {}, [], []
+        while self._shrunk:
+            self._shrunk.pop().settle()
+        return checksum
+
+    def _is_hidden(self, entry: Entry) -> bool:
+        target, place, _ = entry
+        if target._tag_ is None:
+            return True
+        if target is self.attributes:
+            return place in self.hidden_attributes
+        return isinstance(target, Record) and place in self.types.hidden.get(target.__class__, ())
+
+    def _take(self, log: list[Entry], counts: bool) -> None:
+        pack, sums, inserted = self._pack, self._sums, 0
+        for target, place, old in log:
+            tag, origin, sequence = target._tag_ if counts else None, 0, None
+            if tag is not None and tag > MASK:
+                tag, origin = tag & MASK, tag >> 32
+            kind = type(target)  # `isinstance` would call the `__class__` property of a record.
+            if issubclass(kind, Keyed):
+                if type(place) not in _AS_THEY_ARE:
+                    self.check_key(place)
+                value = target._get(place, GONE)
+                if target._order is not None:
+                    self._shrunk.append(target)
+                if value is GONE:
+                    change = [place]
+                elif type(value) in _AS_THEY_ARE:
+                    change = [place, value]
+                elif value is old and isinstance(value, Tracked):
+                    continue  # As by `self.items += [item]`.
+                else:
+                    change = [place, self._track(value, self._tag(tag, place))]
+                    target._put(place, change[1])
+                if old is GONE:
+                    inserted += 1
+                    change.append(inserted)  # The order of the keys is a part of the state.
+            elif issubclass(kind, Spliced):
+                (start, items), sequence = place, -id(target)
+                change = [start, len(old), *self._track_items(items, tag, start)]
+            else:
+                fields = target._content_()
+                if place in fields and fields[place] is old.get(place) and isinstance(fields[place], Tracked):
+                    continue
+                tracked = self._track_fields(fields, tag, target.__class__)
+                if tracked is not fields:
+                    target._fill_(tracked)
+                change = [place, tracked[place]] if place in tracked else [place]
+            data = pack(change)
+            if tag is not None:
+                if self.known is not None:
+                    self._check_known(change)
+                sums.add(crc := crc32(data, tag))
+                if sequence:
+                    before = self._details.get(sequence, tag ^ origin)
+                    self._details[sequence] = crc32(data, (31 * before + self._referred) & MASK)
+                elif origin or self._referred:
+                    detail = crc * (origin + (self._referred << 28))
+                    self._details[detail] = detail
+            self._referred = 0
+        if self._unfilled:
+            self._fill()
+
+    def _redo_splices(self, log: list[Entry]) -> None:
+        """Put tracked copies into the sequences.  Later splices have moved the items, so all are repeated."""
+        splices = [entry for entry in log if issubclass(type(entry[0]), Spliced)]
+        for target, place, old in reversed(splices):
+            target._undo_(place, old)
+        for target, (start, items), old in splices:
+            target.replace(start, len(old), [self._copies.get(id(each), (0, each))[1] for each in items])
+
+    def _tag(self, tag: int | None, key: Any) -> int | None:
+        return None if tag is None else crc32(key.encode() if type(key) is str else self._pack(key), tag)
+
+    def _with_origin(self, tag: int | None) -> int | None:
+        if tag is None or not self._origin:
+            return tag
+        number = self._twins[tag] = self._twins.get(tag, 0) + 1
+        return tag | ((self._origin + number * 0x9E3779B) & 0xFFFFFFF) << 32
+
+    def _track_items(self, items: Any, tag: int | None, start: int = 0) -> Any:
+        if _AS_THEY_ARE.issuperset(map(type, items)):
+            return items
+        return [self._track(each, tag and (31 * tag + number) & MASK) for number, each in enumerate(items, start + 1)]
+
+    def _track_fields(self, fields: Any, tag: int | None, kind: Any = None, depth: int = codec.DEPTH) -> Any:
+        """Return `fields` itself if no value needs a tracked copy, else a new dict."""
+        if _AS_THEY_ARE.issuperset(map(type, fields.values())):
+            return fields
+        hidden, copies = self.types.hidden.get(kind, ()), {}
+        for key, value in fields.items():
+            if type(value) not in _AS_THEY_ARE and not isinstance(value, Tracked):
+                copies[key] = self._track(value, None if key in hidden else self._tag(tag, key), depth)
+        return {**fields, **copies} if copies else fields
+
+    def _track(self, value: Any, tag: int | None, depth: int = codec.DEPTH) -> Any:
+        """Return what the state holds in place of a value.  A mutable copy is filled later, which permits cycles."""
+        kind: Any = type(value)
+        if kind in _AS_THEY_ARE or isinstance(value, Tracked):
+            return value
+        known = self._copies.get(id(value))
+        if known is not None:
+            return known[1]
+        kind = STANDS_FOR.get(kind, kind)
+        if kind in TRACKED:
+            option = None if kind is list or kind is dict else option_of(value)
+            if kind is defaultdict and option is not None and not self._accepts(option):
+                raise InvalidTransition(
+                    f"a defaultdict of {short(option)} cannot be stored: use a class such as int or list, or create it "
+                    "in __init__ as an attribute"
+                )
+            made = TRACKED[kind].empty(self._with_origin(tag), option)
+            self._unfilled.append((made, value))
+        elif self._is_record(kind):
+            made = new_record(kind, self._with_origin(tag))
+            self._unfilled.append((made, shape_of(kind).read(value)))
+        else:
+            made = self._immutable(value, kind, tag, depth - 1)
+        if kind not in TRACKED and made is not value and _has_finalizer(kind):
+            self._finalized.append(value)
+        self._copies[id(value)] = value, made
+        return made
+
+    def _accepted(self) -> Types:
+        return self.types.legacy() if self.is_legacy and not self.is_initial else self.types
+
+    def _is_record(self, kind: type) -> bool:
+        if (self.is_legacy or self.is_initial) and self.types.legacy().name_of(kind):
+            return _is_mutable(kind, True)
+        types = self._accepted()
+        return bool(types.name_of(kind)) and _is_mutable(kind, False) and not types.stored_name(kind)
+
+    def _immutable(self, value: Any, kind: type, tag: int | None, depth: int) -> Any:
+        if depth <= 0:
+            raise InvalidTransition("tuples or frozen objects are nested too deep to be stored")
+        if kind is tuple:
+            if _AS_THEY_ARE.issuperset(map(type, value)) and not self.is_legacy:
+                return value
+            items = [self._track(each, self._tag(tag, number), depth) for number, each in enumerate(value)]
+            return value if all(map(is_, items, value)) and not self.is_legacy else tuple(items)
+        if kind is frozenset:
+            for each in value:
+                self.check_key(each, depth)
+            return sorted_key(value)
+        types = self._accepted()
+        if kind is datetime or kind is time:
+            if is_parsed(value) and types is not self.types:
+                raise InvalidTransition(f"a time in TzInfo cannot be stored: a Replicated class takes it {NEEDS_SEALS}")
+            if not (keeps_zone(value) or is_parsed(value)):
+                raise InvalidTransition(f"a time in {type_name(value.tzinfo)} cannot be stored: use zoneinfo.ZoneInfo")
+            return value
+        if types.stored_name(kind):
+            types.check_stored(value)
+            return value
+        if types.name_of(kind) is None or issubclass(kind, Exception):
+            raise types.unsupported(value)
+        if issubclass(kind, enum.Enum):
+            return value
+        shape = shape_of(kind)
+        fields = shape.read(value)
+        tracked = self._track_fields(fields, tag, kind, depth)
+        has_more = not shape.is_whole or (kind.__dictoffset__ and issubclass(kind, tuple) and vars(value))
+        is_kept = not (has_more or self.is_legacy) and all(map(is_, tracked.values(), fields.values()))
+        return value if is_kept else shape.build(tracked)
+
+    def check_key(self, key: Any, depth: int = codec.DEPTH, types: Types | None = None) -> None:
+        """A key must not change, and must mean the same after a snapshot."""
+        kind: Any = type(key)
+        if kind in _AS_THEY_ARE or kind is CarriedValue:
+            return
+        types = types or self._accepted()
+        if types.stored_name(kind):
+            if kind.__eq__ is object.__eq__:
+                raise InvalidTransition(f"{type_name(key)} has no __eq__, and cannot be a key or in a set")
+            types.check_stored(key)
+            return
+        if kind is tuple or isinstance(key, frozenset):
+            parts = key
+        elif kind in (datetime, time) or isinstance(key, enum.Enum):
+            if not (types.name_of(kind) or (kind in SCALARS and is_parsed(key) and types is not types.legacy())):
+                self._immutable(key, kind, None, depth)
+            return
+        elif types.name_of(kind) and shape_of(kind).is_frozen and not _is_mutable(kind, types is types.legacy()):
+            parts = shape_of(kind).read(key).values()
+        elif isinstance(key, Record) and is_frozen_attrs(key.__class__) and not self.is_legacy:
+            raise InvalidTransition(
+                f"this {type_name(key)} was stored as a plain object, since Types lists it: use a copy.copy as the key"
+            )
+        elif isinstance(key, Tracked | list | dict | set) or types.name_of(kind) is not None:
+            raise InvalidTransition(f"{type_name(key)} is mutable, and cannot be a key or in a set: use its id")
+        else:
+            raise types.unsupported(key)
+        if depth <= 0:
+            raise InvalidTransition("a key is nested too deep to be stored")
+        for each in parts:
+            self.check_key(each, depth - 1, types)
+
+    def _fill(self) -> None:
+        for made, content in self._unfilled:  # It grows meanwhile.
+            tag = made._tag_ and made._tag_ & MASK
+            if isinstance(made, Record):
+                kind = made.__class__
+                content = self._track_fields(content, tag, kind)
+                form: Any = dict(sorted(self.types.visible(content, kind).items()))
+            elif isinstance(made, Spliced):
+                content = form = self._track_items(content if type(content) is list else list(content), tag)
+            else:
+                if not _AS_THEY_ARE.issuperset(map(type, content)):
+                    for key in content:
+                        self.check_key(key)
+                    if any(sorted_key(key) is not key for key in content):
+                        keys = map(sorted_key, in_order(content))
+                        content = (
+                            list(keys) if isinstance(made, set) else dict(zip(keys, content.values(), strict=True))
+                        )
+                if isinstance(made, set):
+                    content = form = list(in_order(content))
+                else:
+                    content = form = self._track_fields(content if type(content) is dict else {**content}, tag)
+            made._fill_(content)
+            data = self._pack(form)
+            if tag is not None:
+                if self.known is not None:
+                    self._check_known(form)
+                self._sums.add(crc := crc32(data, tag ^ MASK))
+                self._details[-id(made)] = crc * (self._class_sum(made) + made._tag_ + self._referred)
+            self._referred = 0
+        self.count += len(self._unfilled)
+        self._unfilled = []
+
+    def _class_sum(self, made: Any) -> int:
+        kind = type(made)
+        if kind not in self._class_sums:
+            self._class_sums[kind] = crc32((self.types.name_of(STANDS_FOR[kind]) or kind.__name__).encode())
+        if kind is TrackedDeque or kind is TrackedDefaultDict:
+            option = made.maxlen if kind is TrackedDeque else self.types.factory_name(made.default_factory)
+            return crc32(str(option).encode(), self._class_sums[kind])
+        return self._class_sums[kind]
+
+    def _known_form(self, value: Any) -> Any:
+        """Refuse a value that a member with the earlier class could not load."""
+        name, known = self.types.name_of(value.__class__), self.known or {}
+        name = name or (None if standard_name(value.__class__) else self.types.stored_name(value.__class__))
+        aliases = (
+            [key for key, each in type(value).__members__.items() if each is value]
+            if isinstance(value, enum.Enum)
+            else []
+        )
+        if name is not None and (name not in known or (aliases and set(aliases).isdisjoint(known[name]))):
+            raise UpgradePending(f"this {name} can be stored once every member runs the class's new version")
+        return None if isinstance(value, Tracked) else immutable_form(value, self.types)
+
+    def _form(self, value: Any) -> Any:
+        if isinstance(value, Tracked):
+            tag = value._tag_
+            if (
+                tag == MACHINE_TAG
+                and value is not self._subject
+                and type(value) not in STANDS_FOR
+                and not self.is_legacy
+            ):
+                raise InvalidTransition(
+                    f"{type_name(value)} is Replicated, and cannot be stored in another such object: make it a "
+                    "dataclass, whose methods need no mark"
+                )
+            if self._referred or (tag and tag > MASK):
+                self._referred = (1_000_003 * self._referred + ((tag or 0) >> 32)) & MASK
+            return {0: tag and tag & MASK}
+        return immutable_form(value, self.types)

@@ -1,6 +1,0 @@
-"""A deprecated module name: see `_compat`."""
-
-from raftplug._compat import deprecated, moved
-
-deprecated(__name__, "raftplug.Event and raftplug.Node.subscribe")
-__getattr__ = moved(__name__)

@@ -1,0 +1,114 @@
+"""The state of a node apart from its groups: its disk, its certificates and its listeners."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from raftplug._base.settings import Settings
+from raftplug._util.reporters import Certificate, Reporter
+from raftplug._util.threads import Executor
+from raftplug.node.group_commit import COMMITTING
+from raftplug.problems import Problem
+from raftplug.replica.leader.stuck import TIMEOUTS
+
+if TYPE_CHECKING:
+    from raftplug.core import GroupCommit
+
+_MEASURE_US: Final = 2_000_000
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Host:
+    """What only the process knows about a node.
+
+    Attributes:
+        data_dir: None if the storage was given open.
+        transport: "redis", or the scheme of another transport's URL; None if it was given open.
+        auto_join: whether the node has that option.
+        reporters: its listeners.  Other threads change the set.
+        problems: returns further problems.
+    """
+
+    data_dir: str | None = None
+    transport: str | None = None
+    auto_join: bool = False
+    reporters: set[Reporter] = field(default_factory=set)
+    problems: Callable[[], list[Problem]] = list
+
+
+class Health:
+    """Only the thread that has the loop uses it.  It makes no call that a stuck disk could block.
+
+    Args:
+        settings: the thresholds.
+        commit: the node's group commit.
+        executor: runs jobs in the storage's thread.
+        wall_ms: wall-clock time, ms since 1970.
+    """
+
+    def __init__(self, settings: Settings, commit: GroupCommit, executor: Executor, wall_ms: Callable[[], int]) -> None:
+        self.host = Host()
+        self._settings, self._commit, self._executor, self._wall_ms = settings, commit, executor, wall_ms
+        self._writes: object = None  # Those of the commit that was under way at the last heartbeat …
+        self._writes_since = 0  # … and when it was first seen, µs.
+        self._measured_at = -_MEASURE_US
+        self._is_measuring = False
+        self._disk: dict[str, int] | None = None
+
+    def tick(self, now: int) -> None:
+        """Once a heartbeat."""
+        writes = self._commit.writes if self._commit.state == COMMITTING else None
+        if writes is not self._writes:
+            self._writes, self._writes_since = writes, now
+        if now >= self._measured_at + _MEASURE_US and not self._is_measuring and self.host.data_dir is not None:
+            self._measured_at, self._is_measuring = now, True
+            self._executor(self._measure, lambda error: None)
+
+    def _measure(self) -> None:
+        """In the storage's thread."""
+        with suppress(OSError):
+            found = os.statvfs(self.host.data_dir or "")
+            if found.f_blocks:  # Some file systems have no size.
+                self._disk = {"free": found.f_bavail * found.f_frsize, "total": found.f_blocks * found.f_frsize}
+        self._is_measuring = False
+
+    def fields(self) -> dict[str, Any]:
+        """The fields that this part adds to a status."""
+        return {
+            "transport": self.host.transport,
+            "auto_join": self.host.auto_join,
+            "disk": self._disk and dict(self._disk),
+            "certificates": [each._asdict() for each in self._certificates()],
+        }
+
+    def problems(self, now: int) -> list[Problem]:
+        """The present problems; `now` is in µs."""
+        of_listeners = sorted({each for reporter in self.host.reporters.copy() for each in reporter._problems()})
+        return [*self._of_disk(now), *self._of_certificates(), *of_listeners, *self.host.problems()]
+
+    def _of_disk(self, now: int) -> Iterator[Problem]:
+        is_writing = self._writes is self._commit.writes and self._commit.state == COMMITTING
+        since = min(self._writes_since if is_writing else now, self._measured_at if self._is_measuring else now)
+        if now - since >= 1000 * TIMEOUTS * self._settings.election_timeout_ms:
+            yield Problem("disk_stuck", f"the disk has not answered for {(now - since) / 1e6:.0f} s")
+        disk = self._disk
+        if disk is not None and disk["free"] < min(self._settings.min_free_disk_bytes, disk["total"] // 10):
+            text = f"the disk has {disk['free'] >> 20:,} of {disk['total'] >> 20:,} MiB free"
+            yield Problem("disk_nearly_full", text)
+
+    def _certificates(self) -> list[Certificate]:
+        found = {each for reporter in self.host.reporters.copy() for each in reporter._expiries}
+        return sorted(found, key=lambda each: (each.expires, each.file))
+
+    def _of_certificates(self) -> Iterator[Problem]:
+        for file, expires in self._certificates():
+            left_ms = 1000 * expires - self._wall_ms()
+            if left_ms < self._settings.certificate_warning_ms:
+                code, verb = ("certificate_expiring", "expires") if left_ms > 0 else ("certificate_expired", "expired")
+                date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(expires))
+                yield Problem(code, f"the certificate in {file} {verb} on {date} UTC")

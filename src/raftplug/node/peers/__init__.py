@@ -1,0 +1,13 @@
+"""Which nodes are alive, and who leads the groups.
+
+peers.py       when each node was last heard
+probes.py      alive, suspect or dead
+lateness.py    when to check on a leader
+rest.py        fewer heartbeats while all nodes are idle
+succession.py  elections after a loss; campaigns.py says how many at once
+balance.py     spreads the leaders
+"""
+
+from raftplug._compat.aliases import forwarded
+
+__getattr__ = forwarded(__name__)

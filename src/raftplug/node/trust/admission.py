@@ -1,0 +1,247 @@
+"""Admission of frames: each frame of a trusted process is delivered at most once, in whatever order frames arrive.
+
+`Handshake` decides whether to trust a process.  Its decision is cached by the frame's header, so a later frame of that
+process costs a lookup, its MAC and a comparison of sequence numbers, for any number of nodes and clients.
+
+Like the rules this is written in Cython's pure-Python mode, and both cores run it.
+"""
+
+from array import array
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from raftplug._base.constants import DISPLACED, NO_MAC, NODE_HEARTBEAT, RENEW
+from raftplug.core import _cy as cython
+from raftplug.core import error_texts as refusals
+from raftplug.errors import MalformedMessage
+
+if not cython.compiled:
+    from raftplug.wire.framing import frame_ids, frame_items, frame_origin, frame_sequence, has_ids
+    from raftplug.wire.signing import has_mac
+
+_SLOTS = cython.declare(cython.longlong, 251)  # A prime: a sender numbers its frames to all receivers in one series.
+_FRAMES_BEHIND = cython.declare(cython.longlong, 1_000)  # An older frame is dropped, also if it never arrived before.
+
+
+@cython.final
+@cython.cclass
+class Process:
+    """One incarnation of a node or a client, and its replay window.
+
+    The window keeps the highest admitted sequence number for each remainder modulo `_SLOTS`.  A frame must exceed the
+    number in its slot, so none is admitted twice, and a late one is lost only if a newer one has taken its slot.
+
+    Args:
+        source, directory_id, boot, nonce: as in its frames.
+        refresh: marks it as recently heard, so that it is not evicted.
+    """
+
+    source: Any = cython.declare(object, visibility="readonly")
+    directory_id: bytes = cython.declare(bytes, visibility="readonly")
+    nonce: int = cython.declare(object, visibility="readonly")
+    boot: cython.longlong
+    refresh: Any
+    origin: bytes
+    ids: bytes
+    newest: cython.longlong
+    _window: Any
+
+    def __init__(
+        self, source: Any, directory_id: bytes, boot: cython.longlong, nonce: int, refresh: Callable[[], None]
+    ) -> None:
+        self.source = source
+        self.directory_id = directory_id
+        self.boot = boot
+        self.nonce = nonce
+        self.refresh = refresh
+        self.origin = self.ids = b""
+        self.newest = 0
+        self._window = array("Q", [0]) * _SLOTS
+
+    def __reduce__(self) -> Any:
+        raise refusals.copied(self)
+
+    @cython.cfunc
+    def take(self, sequence: cython.longlong) -> cython.bint:
+        """Record a sequence number; False if it may have been recorded before."""
+        slot: cython.longlong = sequence % _SLOTS
+        if sequence > self.newest:
+            self.newest = sequence
+        elif sequence <= self._window[slot]:
+            return False
+        self._window[slot] = sequence
+        return True
+
+
+@cython.final
+@cython.cclass
+class Admission:
+    """Admits the frames that a node receives.  Only the thread that has the loop uses it.
+
+    Args:
+        handshake: a `Handshake`; judges unknown processes, and handles the items that are for the node itself.
+        peers: the `Peers`; learns when a node was heard.
+        traffic: frames and bytes received from each peer that the owner has put in.
+        nonces: gets the nonce of the process that was last heard under each id.
+        keys: the accepted ones; without any, frames are unsigned.
+        ahead: the most that one frame may raise a sequence number.
+
+    Attributes:
+        items: (group number, kind, body) of the items for groups in the frame that `admit` last returned a process for.
+        duplicates: how many frames were dropped as repeated or too late.
+        tap: for the simulator; called with source, nonce and directory id before items are delivered.
+    """
+
+    items: list[Any] = cython.declare(list, visibility="readonly")
+    duplicates: int = cython.declare(cython.longlong, visibility="readonly")
+    tap: Any = cython.declare(object, visibility="public")
+    _handshake: Any
+    _peers: Any
+    _lost: set[Any]
+    _traffic: dict[Any, Any]
+    _nonces: dict[Any, Any]
+    _keys: Any
+    _ahead: cython.longlong
+    _processes: dict[Any, Any]  # By id and data directory; the same keys as `Incarnations`, at most.
+    _by_origin: dict[Any, Any]
+
+    def __init__(
+        self,
+        handshake: Any,
+        peers: Any,
+        traffic: dict[Any, Any],
+        nonces: dict[Any, Any],
+        keys: Sequence[Any],
+        ahead: cython.longlong,
+    ) -> None:
+        self.items = []
+        self.duplicates = 0
+        self.tap = None
+        self._handshake = handshake
+        self._peers = peers
+        self._lost = peers.lost
+        self._traffic = traffic
+        self._nonces = nonces
+        self._keys = keys
+        self._ahead = ahead
+        self._processes = {}
+        self._by_origin = {}
+
+    def __reduce__(self) -> Any:
+        raise refusals.copied(self)
+
+    @cython.ccall
+    def admit(self, data: bytes, now: cython.longlong) -> Process | None:
+        """Return the sender of a frame whose `items` are to be delivered, else None.  An invalid frame is counted.
+
+        Raises:
+            WrongDirectory: the frame says that the others know this node by another data directory.
+        """
+        try:
+            process: Process | None = self._by_origin.get(frame_origin(data))
+            if process is None or not has_ids(data, process.ids) or not self._is_authentic(data):
+                process = self._identify(data, now)
+                if process is None:
+                    return None
+            self.items = frame_items(data, len(process.ids))
+            traffic: list[Any] | None = self._traffic.get(process.source)
+            if traffic is not None:
+                traffic[0] += 1
+                traffic[1] += len(data)
+            if not self._is_new(process, frame_sequence(data)):
+                return None
+            self._hear(process, now)
+            self._take_node_items(process)
+        except MalformedMessage as error:
+            self.refuse(str(error))
+            return None
+        if not self.items:
+            return None
+        if self.tap is not None:
+            self.tap(process.source, process.nonce, process.directory_id)
+        return process
+
+    def refuse(self, reason: str) -> None:
+        """Count an invalid frame or item."""
+        self._handshake.refusals.add(reason)
+
+    @cython.cfunc
+    def _is_authentic(self, data: bytes) -> cython.bint:
+        return has_mac(data, self._keys) if self._keys else data.endswith(NO_MAC)
+
+    @cython.cfunc
+    def _identify(self, data: bytes, now: cython.longlong) -> Process | None:
+        """The sender of a frame whose header is not cached; None if it is not trusted."""
+        frame = self._handshake.judge(data, now)
+        if frame is None:
+            return None
+        incarnations = self._handshake.incarnations
+        if incarnations.forgotten is not None:
+            self._forget(incarnations.forgotten)
+            self._nonces.pop(incarnations.forgotten[0], None)
+        key = frame.source, frame.directory_id
+        process: Process | None = self._forget(key)
+        if process is None or process.boot != frame.boot or process.nonce != frame.nonce:
+            process = Process(frame.source, frame.directory_id, frame.boot, frame.nonce, incarnations.refresher(key))
+        process.origin, process.ids = frame_origin(data), frame_ids(data)
+        self._processes[key] = process
+        if self._handshake.is_final():
+            self._by_origin[process.origin] = process
+        return process
+
+    @cython.cfunc
+    def _forget(self, key: object) -> Process | None:
+        process: Process | None = self._processes.pop(key, None)
+        if process is not None:
+            self._by_origin.pop(process.origin, None)
+        return process
+
+    @cython.cfunc
+    def _is_new(self, process: Process, sequence: cython.longlong) -> cython.bint:
+        """Whether to admit the frame with this number; if so, no copy of it is admitted later."""
+        if sequence - process.newest > self._ahead:
+            process.newest += self._ahead  # After a RENEW the next frames are within reach.
+            self.refuse("a frame whose sequence is far ahead")
+        elif process.newest - sequence > _FRAMES_BEHIND:
+            self.duplicates += 1
+            self._handshake.renew(process.source, process.nonce, process.newest, self.items)
+        elif process.take(sequence):
+            return True
+        else:
+            self.duplicates += 1
+            return False
+        self._handshake.learn(process.source, self.items)
+        return False
+
+    @cython.cfunc
+    def _hear(self, process: Process, now: cython.longlong) -> None:
+        source = process.source
+        process.refresh()
+        is_other: cython.bint = self._nonces.get(source) != process.nonce
+        if is_other or source in self._lost:
+            self._peers.record_contact(source, now, is_other)
+            self._nonces[source] = process.nonce
+            return
+        heard: dict[Any, Any] = self._peers.heard
+        if source in heard:
+            heard[source] = now
+
+    @cython.cfunc
+    def _take_node_items(self, process: Process) -> None:
+        """Handle the items that belong to no group, and leave the others in `items`."""
+        item: tuple[Any, ...]
+        kept: cython.longlong = 0
+        for item in self.items:
+            kind: cython.longlong = item[1]
+            if kind == NODE_HEARTBEAT:
+                if process.source not in self._peers.heard:
+                    self._peers.unwatched[process.source] = None
+                if item[2]:
+                    self._handshake.releases.receive(process.source, process.nonce, item[2])
+            elif DISPLACED <= kind <= RENEW:
+                self._handshake.learn(process.source, [item])
+            else:
+                self.items[kept] = item
+                kept += 1
+        if kept < len(self.items):
+            del self.items[kept:]

@@ -1,0 +1,141 @@
+"""The job of a state machine: one at a time, in the thread of the event loop or in a thread of its own."""
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from raftplug._base.ids import Name
+from raftplug._base.statuses import Status
+from raftplug._util.threads import Executor
+from raftplug.core import _cy as cython
+from raftplug.errors import MachineFailed, Unavailable
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica.apply.applier import Applier
+    from raftplug.replica.apply.pace import Pace
+    from raftplug.replica.apply.results import Results
+    from raftplug.replica.apply.transition_states import TransitionStates
+    from raftplug.replica.environment import Context
+    from raftplug.replica.standing import Standing
+
+_logger = logging.getLogger("raftplug")
+
+
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
+class MachineJob:
+    """The present job of the state machine.  The loop's thread calls all of it.
+
+    Args:
+        context: see `Context`.
+        applier: the state machine.
+        states: of transitions; the hooks are called with them after a job.
+        name_entry: adds the entry at which a job stopped to its error.
+        stop: see `Failure.stop`.
+
+    Attributes:
+        pace: measures the jobs.
+        since: when the present job began, µs; None while there is none.
+        stop: as given.
+    """
+
+    since: int | None = cython.declare(object, visibility="readonly")
+    pace: Pace = cython.declare(Pace, visibility="readonly")
+    stop: Callable[[BaseException], None] = cython.declare(object, visibility="readonly")
+    _group: Name
+    _raft: Raft
+    _standing: Standing
+    _results: Results
+    _applier: Applier
+    _executor: Executor
+    _loop_executor: Executor
+    _own_thread: Callable[[str], Executor] | None
+    _states: TransitionStates
+    _on_event: Callable[..., None]
+    _job: Callable[[], Any] | None
+    _then: Callable[[Any], None] | None
+    _result: Any
+    _name_entry: Callable[[BaseException], None]
+
+    def __init__(
+        self,
+        context: Context,
+        applier: Applier,
+        states: TransitionStates,
+        name_entry: Callable[[BaseException], None],
+        stop: Callable[[BaseException], None],
+    ) -> None:
+        self._name_entry, self.stop = name_entry, stop
+        self.since = None
+        self._group = context.group
+        self._raft = context.raft
+        self._results = context.results
+        self._applier = applier
+        self.pace = applier.pace
+        self._executor = self._loop_executor = context.environment.executor
+        self._own_thread = context.environment.own_thread
+        self._states = states
+        self._on_event = context.on_event
+        self._job = None
+        self._then = None
+        self._result = None
+        self._standing = context.standing
+
+    @cython.ccall
+    def run(self, job: Callable[[], Any], then: Callable[[Any], None]) -> None:
+        """Have the executor call `job`, then call `then` with its result in the loop's thread.
+
+        Raises:
+            BaseException: the node must stop, if the executor runs the job within this call: see `failure`.
+        """
+
+        self._job, self._then = job, then
+        self.since = self._raft.now
+        self._executor(self._run, self._end)
+
+    def _run(self) -> None:
+        assert self._job is not None
+        self.pace.begin()
+        self._result = self._job()
+        self.pace.end()
+
+    def _end(self, error: BaseException | None) -> None:
+        then, result = self._then, self._result
+        self._job = self._then = self._result = self.since = None
+        if then is None or (not self._standing.may_write and self._standing.has(Status.CLOSED)):
+            return
+        if error is not None:
+            error = self._results.stopping(self._group, self._applier.machine, error)
+            self._name_entry(error)
+            self.stop(error)
+            return
+        try:
+            then(result)
+        except MachineFailed as changed:  # The outcomes differ from the recorded ones.
+            self.stop(changed)
+            return
+        if self._applier.told:
+            self._states.tell_observers()
+        if self._own_thread is not None and self.pace.judge():
+            self._change_thread(self._own_thread)
+
+    def _change_thread(self, own_thread: Callable[[str], Executor]) -> None:
+        if not self.pace.on_thread:
+            self._executor = self._loop_executor
+            _logger.info("group %s: the state machine is fast again; moving it back to the event loop", self._group)
+            return
+        took_ms = self.pace.took_ms
+        try:
+            self._executor = own_thread(self._group)
+        except Unavailable as error:
+            self.pace.stay()
+            text = "group %s: a state machine call took %d ms, but it stays in the event loop: %s"
+            _logger.error(text, self._group, took_ms, error)
+            return
+        if self.pace.is_pinned:
+            return
+        text = "group %s: a state machine call took %d ms; moving it to its own thread"
+        _logger.warning(text, self._group, took_ms)
+        self._on_event("raftplug_slow_apply", index=self._applier.applied, took_ms=took_ms)

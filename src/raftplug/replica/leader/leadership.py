@@ -1,0 +1,139 @@
+"""A leader's logged time, and transfers of leadership."""
+
+from typing import Any
+
+from raftplug._base.constants import LEADER, NEVER
+from raftplug.core import _cy as cython
+from raftplug.errors import InvalidArgument, NotLeader
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica.apply.applier import Applier
+    from raftplug.replica.environment import Context
+    from raftplug.replica.members.directory_ids import DirectoryIds
+    from raftplug.replica.standing import Standing
+
+
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
+class Leadership:
+    """The present term of a leader.  The loop's thread calls all of it.
+
+    Args:
+        context: see `Context`.
+        applier: its sessions hold the last logged time.
+        directory_ids: says whether the cluster has an id.
+
+    Attributes:
+        elected_us: when this replica was elected, µs.
+        transfers: how often it was asked to hand over in this term.
+        moves_until: until then a successor is awaited, µs.
+        open_term: the term in which this replica takes proposals if it leads; NEVER is any.  See `Sealer`.
+    """
+
+    elected_us: int = cython.declare(cython.longlong, visibility="readonly")
+    transfers: int = cython.declare(cython.longlong, visibility="readonly")
+    moves_until: int = cython.declare(cython.longlong, visibility="readonly")
+    open_term: int = cython.declare(cython.longlong, visibility="public")
+    _raft: Raft
+    _election_us: cython.longlong
+    _directory_ids: DirectoryIds
+    _standing: Standing
+    _applier: Applier
+    _term: cython.longlong
+    _id_term: cython.longlong  # In which the cluster was last seen to have an id.
+    _logged_us: cython.longlong
+
+    def __init__(self, context: Context, applier: Applier, directory_ids: DirectoryIds) -> None:
+        self.elected_us = 0
+        self.transfers = 0
+        self.moves_until = 0
+        self.open_term = NEVER
+        self._raft = context.raft
+        self._election_us = 1000 * context.settings.election_timeout_ms
+        self._directory_ids = directory_ids
+        self._standing = context.standing
+        self._applier = applier
+        self._term = 0
+        self._id_term = -1
+        self._logged_us = 0
+
+    def require(self) -> None:
+        """Raises NotLeader unless this replica leads, and may acknowledge something."""
+        if self._raft.role != LEADER or not self.may_acknowledge():
+            raise NotLeader
+
+    def require_proposals(self) -> None:
+        """Raises NotLeader unless it takes proposals: to answer one, a leader must execute all entries before it."""
+        if not self.takes_proposals():
+            raise NotLeader
+
+    @cython.ccall
+    def may_acknowledge(self) -> cython.bint:
+        """Whether this replica's state is right, as far as it knows, and the cluster has an id."""
+        if self._id_term != self._raft.term:
+            if self._directory_ids.awaits_cluster_id():
+                return False
+            self._id_term = self._raft.term
+        return self._standing.may_lead
+
+    @cython.ccall
+    def takes_proposals(self) -> cython.bint:
+        """Whether this replica leads, and its code may execute what it appends."""
+        return self._raft.role == LEADER and self.open_term >= self._raft.term and self.may_acknowledge()
+
+    def _is_paused(self) -> bool:
+        """Whether this leader takes no proposals yet, but it or a successor will."""
+        return self._raft.role == LEADER and self._standing.may_write and not self.takes_proposals()
+
+    def await_successor(self) -> None:
+        """Leadership is being handed over: it moves for an election timeout more."""
+        self.moves_until = self._raft.now + self._election_us
+
+    def is_moving(self) -> bool:
+        """Whether this leader hands over, or did and has no successor yet; or whether it is paused."""
+        raft = self._raft
+        if self._is_paused():
+            return True
+        return raft.transferee is not None or (raft.leader is None and raft.now < self.moves_until)
+
+    def deadline(self) -> int:
+        """When leadership moves no more although there is no successor: µs."""
+        return NEVER if self._directory_ids.awaits_cluster_id() or self._is_paused() else self.moves_until
+
+    @cython.ccall
+    def logged_us(self) -> cython.longlong:
+        """Logged time, by which sessions expire: the last logged time plus the monotonic time since the election."""
+        raft = self._raft
+        if raft.term != self._term:
+            # Also before the turn that notices the election: counted from an earlier time, all the time since then
+            # would pass at once, and end every session.
+            self._term, self.elected_us = raft.term, raft.now
+            self._logged_us = self._applier.sessions.now_us
+        elapsed_us = raft.now - self.elected_us
+        # Entries that this replica had not applied when it was elected may carry a later time.
+        self._logged_us = max(self._logged_us, self._applier.sessions.now_us - elapsed_us)
+        return self._logged_us + elapsed_us
+
+    def leave_out(self, paused_us: int) -> None:
+        """Take a time that has just passed, and in which nothing was logged, out of logged time."""
+        self._logged_us -= paused_us
+
+    def transfer(self, target: Any) -> Any:
+        """Begin to hand over to `target`; None leaves the choice to the rules.  Returns the target.
+
+        Raises:
+            InvalidArgument: it is no voter, or a witness.
+            ChangeRefused: another transfer is under way.
+        """
+        raft = self._raft
+        if target == raft.id:
+            return target
+        if target is not None and target not in raft.configuration.voters:
+            raise InvalidArgument(f"{target!r} is not a voter")
+        if target in raft.configuration.witnesses:
+            raise InvalidArgument(f"{target!r} is a witness: it never leads")
+        raft.transfer(target)
+        self.transfers += 1
+        return raft.transferee

@@ -1,0 +1,182 @@
+"""Idle groups quiesce, so that a node with thousands of groups costs no more than its busy ones.
+
+A quiesced group sends no heartbeats, checks no quorum and has no election timer.  Instead the *nodes* watch each other:
+with each heartbeat a node sends every other one with which it shares a group one empty item, for all groups together,
+unless heartbeats of busy groups go there anyway (`NodeLoop`).  The protocol, of which nothing decides about terms,
+votes or entries:
+
+* A leader that was idle for a while (`Raft.is_idle`: all committed, no read, transfer or change under way) asks every
+  follower that holds its whole log, with each heartbeat: QUIESCE, with its term and last index.
+* A follower of that leader and term agrees if its log ends there, is on its disk and known to be committed.  It
+  quiesces and answers: QUIESCE_RESPONSE.
+* Once all have agreed, before its next heartbeat, the leader quiesces.  A follower that lags, or does not answer,
+  keeps it awake.  Only a member whose *node* is lost to the leader's is left out; those that agreed are a quorum.
+
+These end it:
+
+* any message of the rules that arrives, and whatever a leader has to do: a proposal, a read, a change, a transfer;
+* a node that is lost (not heard for an election timeout), comes back, or is another process than before (its frames
+  carry another nonce): all groups that it leads here, and all that are led here and have it as a member.
+
+So a member that was left out is found again: its node's first frame is a return, and the leader's heartbeats follow.  A
+member that missed the end (a message was lost) at worst campaigns by pre-vote, which wakes the leader.  A follower that
+is quiesced under a deposed leader lags for the new leader, which therefore does not quiesce and keeps sending, unless
+it does not hear that follower's node; once it does, the group wakes.
+
+A quiesced leader may have been deposed, as any leader may: it answers reads only after a round of a quorum, as always,
+and holds no lease.
+"""
+
+from collections.abc import Callable
+from struct import Struct
+
+from raftplug._base.constants import FOLLOWER, LEADER, QUIESCE, QUIESCE_RESPONSE
+from raftplug._base.ids import Id
+from raftplug._base.settings import Settings
+from raftplug.core import _cy as cython
+from raftplug.errors import MalformedMessage
+
+if not cython.compiled:
+    from raftplug.core import Raft
+    from raftplug.replica.environment import Send
+
+
+_BODY = Struct("<QQ")  # term, last index
+
+
+@cython.final
+@cython.cclass
+@cython.infer_types(True)
+class Quiescence:
+    """Whether one replica's group is quiesced.
+
+    Args:
+        raft: its rules.
+        settings: when a group quiesces, the heartbeat and the election timeout.
+        send: queues an item for another process.
+        heard_at: when a node was last heard, microseconds; None where the nodes are not watched: then the group never
+            quiesces.
+        is_lost: whether a node has not been heard for an election timeout, and its return will be noticed.
+        is_distant: whether a node answers so late that waking the group would cost an election; it is not asked.
+    """
+
+    ask_from: int = cython.declare(cython.longlong, visibility="readonly")
+    agreed: dict[Id, int] | None = cython.declare(dict, visibility="readonly")
+    _raft: Raft
+    _settings: Settings
+    _send: Send
+    _heard_at: Callable[[Id], int] | None
+    _is_lost: Callable[[Id], bool]
+    _is_distant: Callable[[Id], bool]
+    _heartbeat_us: cython.longlong
+    _idle_us: cython.longlong
+    _asked: tuple[Id, bytes] | None
+
+    def __init__(
+        self,
+        raft: Raft,
+        settings: Settings,
+        send: Callable[[Id, int, bytes], None],
+        heard_at: Callable[[Id], int] | None,
+        is_lost: Callable[[Id], bool],
+        is_distant: Callable[[Id], bool],
+    ) -> None:
+        self._raft = raft
+        self._settings = settings
+        self._send = send
+        self._heard_at = heard_at if settings.quiesce_after_ms else None
+        self._is_lost = is_lost
+        self._is_distant = is_distant
+        self._heartbeat_us = 1000 * settings.heartbeat_ms
+        self._idle_us = 1000 * settings.quiesce_after_ms
+        self.ask_from = -self._heartbeat_us
+        self.agreed = None  # The members that agreed, and when.
+        self._asked = None  # The leader that asked in this turn, and its message.
+
+    @cython.ccall
+    def turn(self, now: cython.longlong) -> None:
+        """After each turn of the rules, and what they send: agree, or ask if idle for long enough; microseconds."""
+        raft = self._raft
+        if self._asked is not None:
+            (source, body), self._asked = self._asked, None
+            if raft.role == FOLLOWER and raft.leader == source and self._is_so(body):
+                raft.quiesce()
+                self._send(source, QUIESCE_RESPONSE, body)
+        if raft.role != LEADER or raft.quiesced or self._heard_at is None:
+            return
+        if not raft.is_idle():
+            self.postpone(now)
+        elif now >= (self.ask_from // self._heartbeat_us + 1) * self._heartbeat_us:
+            self.ask_from = now
+            last = raft.log.last_index
+            body = _BODY.pack(raft.term, last)
+            # A leader that hears no answers must not keep its followers quiesced: they would elect another too late.
+            recent = now - 2000 * self._settings.heartbeat_ms
+            for peer, progress in raft.progress.items():
+                if progress.match == last and progress.contact >= recent and not self._is_distant(peer):
+                    self._send(peer, QUIESCE, body)
+            self._consider(now)
+
+    def receive(self, source: Id, kind: int, body: bytes) -> None:
+        """Take a QUIESCE or a QUIESCE_RESPONSE.
+
+        Raises:
+            MalformedMessage: it is not one.
+        """
+        if len(body) != _BODY.size:
+            raise MalformedMessage("a quiescence message with a wrong length")
+        raft = self._raft
+        if self._heard_at is None:
+            return
+        if kind == QUIESCE:
+            self._asked = source, body  # The answer follows those of the messages before: a later one would wake.
+        elif raft.role == LEADER and source in raft.progress and self._is_so(body):
+            raft.progress[source].contact = raft.now
+            # An answer from before the group woke would make it quiesce too early, and wake, again and again.
+            if not raft.quiesced and raft.now >= self.ask_from:
+                self.agreed = self.agreed or {}
+                self.agreed[source] = raft.now
+                self._consider(raft.now)
+
+    @cython.ccall
+    def postpone(self, now: cython.longlong) -> None:
+        """The leader is not idle."""
+        self.ask_from, self.agreed = now + self._idle_us, None
+
+    def _is_so(self, body: bytes) -> bool:
+        """Whether the sender has the same term and last index, and nothing is under way here."""
+        raft = self._raft
+        return _BODY.unpack(body) == (raft.term, raft.log.last_index) and bool(raft.is_idle())
+
+    def _consider(self, now: int) -> None:
+        """Quiesce once every member whose node is heard has agreed."""
+        raft, oldest = self._raft, now - 1000 * self._settings.election_timeout_ms
+        agreed = {peer for peer, at in (self.agreed or {}).items() if at > oldest}
+        awaited = [peer for peer in raft.progress if peer not in agreed and not self._is_lost(peer)]
+        if not awaited and raft.configuration.has_quorum(agreed | {raft.id}):
+            self.agreed = None
+            raft.quiesce()
+
+    @cython.ccall
+    def look(self) -> None:
+        """Before anything happens to a quiesced group, count its members as heard when their nodes were."""
+        if self._raft.quiesced and self._heard_at is not None:
+            self.ask_from = self._raft.now + self._idle_us
+            for peer, progress in self._raft.progress.items():
+                progress.contact = max(progress.contact, self._heard_at(peer))
+
+    def contact(self) -> int:
+        """When the leader was last heard, microseconds; of a quiesced group its node."""
+        raft = self._raft
+        return int(self._heard_at(raft.leader) if raft.quiesced and self._heard_at is not None else raft.contact)
+
+    def concerns(self, node: Id) -> bool:
+        """Whether the group is quiesced, or about to be, and the loss or return of `node` must wake it."""
+        raft = self._raft
+        about = raft.quiesced or self._asked is not None or self.agreed is not None
+        return bool(about) and (raft.leader == node or node in raft.progress)
+
+    def unquiesce(self) -> None:
+        """A node that concerns this group was lost, has returned, or is another process than before."""
+        self._asked = self.agreed = None  # The messages of its earlier process do not count.
+        self._raft.unquiesce(True)

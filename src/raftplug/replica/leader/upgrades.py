@@ -1,0 +1,89 @@
+"""A leader's entries that raise the protocol version, set limits, or begin an epoch: see `raftplug._base.protocol`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftplug._base.constants import CONFIGURATION, LEADER, NEVER, TICK
+from raftplug._base.ids import Id
+from raftplug._base.protocol import FENCES, HAS_LIMITS, HAS_SEALS, StateLimits, new_epoch
+from raftplug.replica.apply.applier import Applier
+from raftplug.replica.environment import Context
+
+_PATIENCE: Final = 60
+"""Election timeouts for which a member that has never run holds the group's protocol version back."""
+
+
+class Upgrades:
+    """Logs a protocol version when it is first needed, and the epoch after a restore.  The loop's thread calls it.
+
+    Args:
+        context: see `Context`.
+        applier: its sessions hold the group's `Protocol`.
+    """
+
+    def __init__(self, context: Context, applier: Applier) -> None:
+        self._raft = context.raft
+        self._protocol_of = context.node.protocol_of
+        self._wall_us = context.environment.wall_us
+        self._applier = applier
+        self._logged = 0, 0  # The term in which this leader last appended a version, and that version.
+        self._epoch_term = 0
+        self._asked_at, self._patience_us = NEVER, _PATIENCE * 1000 * context.settings.election_timeout_ms
+        self._limits = StateLimits(context.settings.max_state_bytes, context.settings.history_bytes)
+
+    def reach(self, version: int, is_assumed: bool = False) -> bool:
+        """Whether this leader may append an entry of that protocol version; logs the version if all members have it.
+
+        Args:
+            is_assumed: log it also if a member has not said which it has.
+
+        Raises:
+            NotLeader: nothing was appended.
+        """
+        raft = self._raft
+        if self._applier.sessions.protocol.version >= version or self._logged >= (raft.term, version):
+            return True
+        if not (is_assumed or self.is_known(version)):
+            return False
+        raft.propose(CONFIGURATION, next(fence for fence, begun in FENCES.items() if begun == version))
+        self._logged = raft.term, version
+        return True
+
+    def is_known(self, version: int) -> bool:
+        """Whether the group has that protocol version, or all of its members support it."""
+        if self._applier.sessions.protocol.version >= version:
+            return True
+        if self._applier.abilities.is_keyed and version <= HAS_SEALS:  # No earlier release can run such a machine.
+            return not self.is_missing(version)
+        return all(map(self._protocol_of, self._awaited())) and not self.is_missing(version)
+
+    def _awaited(self) -> Iterable[Id]:
+        """The members that must have answered.  One that has never run has nothing to upgrade, as one added later."""
+        raft, have_run = self._raft, self._raft.configuration.directory_ids
+        self._asked_at = min(self._asked_at, raft.now)
+        if raft.id in have_run and raft.now - self._asked_at >= self._patience_us:
+            return have_run.keys() & raft.configuration.members()
+        return raft.configuration.members()
+
+    def is_missing(self, version: int) -> bool:
+        """Whether this node, or a member that has answered, does not support that protocol version."""
+        others = filter(None, map(self._protocol_of, self._raft.configuration.members()))
+        return min([self._protocol_of(self._raft.id), *others]) < version
+
+    def log_limits(self) -> bool:
+        """Log this leader's limits; returns False if a member does not support that yet."""
+        if not self.reach(HAS_LIMITS):
+            return False
+        self._raft.propose(TICK, self._limits.encode())
+        return True
+
+    def begin_epoch(self) -> None:
+        """As the leader of a restored group, log its new epoch.  Call it before any other entry of the term."""
+        raft = self._raft
+        if not self._applier.sessions.protocol.restoring or self._epoch_term == raft.term:
+            return
+        if raft.role == LEADER and raft.transferee is None:
+            raft.propose(TICK, new_epoch(self._wall_us(), restoring=True).encode())
+            self._epoch_term = raft.term

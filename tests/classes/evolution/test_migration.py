@@ -1,0 +1,650 @@
+"""An upgrade gives a group all that a new one has, or changes nothing; an edit can be rolled back."""
+
+import enum
+import uuid
+from collections import defaultdict, namedtuple
+from contextlib import nullcontext
+from dataclasses import field, make_dataclass
+from fractions import Fraction
+
+import attrs
+import pydantic
+import pytest
+
+import raftplug
+from raftplug import errors, logged
+from raftplug._machine.adapters import MigrationFailed, driven
+from raftplug._machine.apply_context import ApplyContext, Tick
+from raftplug._machine.state_machine import Snapshot
+from raftplug.classes.evolution.additions import is_pure
+from raftplug.classes.tracking.carried import reached
+from raftplug.testing import advance
+from support.plain_classes import CLASSES, Color, Item, Plain, Point, graph, restored, snapshot_of
+
+
+def upgrade(subject, seconds=0):
+    at = ApplyContext()
+    at.set_tick(Tick(seconds * 10**6, 10**15, b"12345678", subject.version + 1))
+    driven(subject).upgraded(at)
+    return subject
+
+
+def ledger(number, has_field=False):
+    entry = make_dataclass("Entry", ["amount", *[("note", str, "")] * has_field])
+
+    class Ledger(raftplug.Replicated):
+        version = number
+        types = raftplug.Types(entry)
+
+        def __init__(self):
+            self.entries, self.fault = {}, "None"
+            if number > 1:
+                self.steps = []
+
+        @raftplug.replicated
+        def add(self, name, fault="None"):
+            self.entries[name], self.fault = entry(1), fault
+            logged.call_later(5, self.add, name)
+            if number > 1:
+                self.steps.append(name)
+
+        if number > 1:
+
+            @raftplug.unchecked
+            def migrate(self, old_version):
+                self.steps.append(old_version)
+                self.entries["a"] = self.entries.pop("a")
+                logged.cancel(1)
+                logged.call_later(1, self.add, "c")
+                if old_version == 2:
+                    self.last = eval(self.fault)  # noqa: S307
+
+    return Ledger
+
+
+def observed(subject):
+    machine = driven(subject)
+    return graph(dict(vars(subject))), snapshot_of(subject), machine.digest(), machine.due(), machine.take_effects()
+
+
+@pytest.mark.parametrize("has_field", [False, True])
+@pytest.mark.parametrize(
+    ("fault", "text"),
+    [("(", r"SyntaxError.*\(at test_migration.py:\d+ in migrate\)"), ("object()", "object cannot be stored")],
+)
+def test_a_failed_step_undoes_the_whole_upgrade_and_a_later_one_succeeds(has_field, fault, text):
+    first = ledger(1)()
+    first.add("a")
+    tried, untried = (restored(ledger(3, has_field), snapshot_of(first)) for _ in range(2))
+    for each in (tried, untried):
+        each.add("b", fault)
+    with pytest.raises(MigrationFailed, match=f"Ledger from version 2 to 3 failed.*{text}") as failed:
+        upgrade(tried)
+    assert failed.value.__cause__ is not None and observed(tried) == observed(untried)
+    for each in (tried, untried):
+        each.add("d")
+    assert observed(tried) == observed(untried)
+    assert observed(upgrade(tried)) == observed(upgrade(untried)) and tried.steps == [1, 2]
+
+
+def test_a_failed_upgrade_keeps_the_state_of_a_class_without_the_base_class():
+    subject, stored = ledger(3)(), Snapshot(1, 1, {"entries": {"a": 1, "b": 2}, "fault": "1 / 0"})
+    driven(subject).set_snapshot(stored)
+    with pytest.raises(MigrationFailed, match="ZeroDivisionError"):
+        upgrade(subject)
+    assert driven(subject).stream_snapshot(1, 1) is None
+    assert graph(driven(subject).create_snapshot(1, 1).data) == graph(stored.data)
+
+
+def test_a_failure_of_the_host_in_a_migration_is_no_failed_migration():
+    first = ledger(1)()
+    first.add("a", "open('')")
+    with pytest.raises(FileNotFoundError):
+        upgrade(restored(ledger(3), snapshot_of(first)))
+
+
+def edition(initial="", *kinds, number=1, migration=None, methods=()):
+    """A class whose `__init__`, calls and `migrate` are statements."""
+
+    @raftplug.unchecked
+    def execute(s, code):
+        exec(code, {**globals(), **{each.__name__: each for each in (defaultdict, *kinds)}, "s": s})  # noqa: S102
+
+    members = {name: lambda s, name=name: s.rows.append(name) for name in methods}
+    if migration is not None:
+        members["migrate"] = lambda s, old_version: execute(s, migration)
+    members.update(version=number, types=raftplug.Types(*CLASSES, *kinds))
+    members.update(__init__=lambda s: execute(s, f"s.rows = []\n{initial}"))
+    return type("App", (raftplug.Replicated,), {**members, "run": raftplug.replicated(lambda s, c: execute(s, c))})
+
+
+def deployed(old, kind):
+    return upgrade(restored(kind, snapshot_of(old)))
+
+
+def with_row(row):
+    subject = edition("", row)()
+    subject.run("s.rows += [Row(id=1), Row(id=2)]")
+    return subject
+
+
+DEPLOYMENTS = pytest.mark.parametrize("how", [{}, {"number": 2}, {"number": 2, "migration": ""}], ids=str)
+
+
+@DEPLOYMENTS
+def test_new_attributes_share_objects_with_stored_ones_as_in_a_new_group(how):
+    initial = "s.old = {'a': Item('a')}"
+    kind = edition(f"{initial}; s.view = Plain(s.rows); s.parts = (s.old['a'].parts,); s.x = s.y = []", **how)
+    old, new = edition(initial)(), kind()
+    for each in (old, new):
+        each.run("s.rows.append(1)")
+    assert graph(dict(vars(deployed(old, kind)))) == graph(dict(vars(new)))
+
+
+@DEPLOYMENTS
+def test_only_new_timers_of_the_constructor_are_set_and_their_ids_are_valid(how):
+    initial, methods = "logged.call_later(1, s._old)", ("_old", "_new", "_other")
+    old = edition(initial, methods=methods)()
+    advance(old, 2)
+    old.run("logged.call_later(9, s._other)")
+    kind = edition(f"{initial}; s.timer = logged.call_later(5, s._new)", methods=methods, **how)
+    fired, cancelled = deployed(old, kind), deployed(old, kind)
+    cancelled.run("logged.cancel(s.timer)")
+    for each in (fired, cancelled):
+        advance(each, 60)
+    assert (fired.rows, cancelled.rows) == (["_old", "_new", "_other"], ["_old", "_other"])
+    assert driven(deployed(fired, kind)).due() is None
+
+
+@pytest.mark.parametrize("migration", ["", "logged.call_later(5, s._new)"])
+def test_a_new_timer_runs_once_and_counts_from_the_upgrade(migration):
+    kind = edition("logged.call_later(5, s._new)", methods=["_new"], number=2, migration=migration)
+    subject = restored(kind, snapshot_of(edition()()))
+    assert driven(subject).due() is None and driven(upgrade(subject, 100)).due() == 105 * 10**6
+    advance(subject, 200)
+    assert subject.rows == ["_new"]
+
+
+def test_a_rollback_withdraws_a_new_timer_and_never_repeats_one():
+    kind = edition("logged.call_later(5, s._new)", methods=["_new"])
+    subject = kind()
+    for _ in range(2):
+        subject = deployed(deployed(subject, edition()), kind)
+        advance(subject, 9)
+    assert subject.rows == ["_new"]
+
+
+@DEPLOYMENTS
+@pytest.mark.parametrize("options", [{}, {"slots": True}, {"frozen": True}], ids=str)
+def test_a_new_field_gets_a_tracked_value_from_any_deterministic_factory(how, options):
+    more = field(default_factory=lambda: ([Color.RED], Point(1, []), Plain([]), Item("a")))
+    row = make_dataclass("Row", ["id", ("more", object, more)], **options)
+    subject = deployed(with_row(make_dataclass("Row", ["id"], **options)), edition("", row, **how))
+    with pytest.raises(ZeroDivisionError):
+        subject.run("a, b, c, d = s.rows[0].more; a.clear(); b.y.append(1); c.parts = d.name = 1; 1 / 0")
+    assert graph([each.more for each in subject.rows]) == graph([row(1).more, row(2).more])
+
+
+def test_an_upgrade_calls_logged_factories_and_reports_fields_that_stay_absent(caplog):
+    fields = [(name, object, field(default_factory=each.uuid4)) for name, each in (("key", logged), ("own", uuid))]
+    kind = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="s.rows[0].key = 0")
+    one, other = (deployed(with_row(make_dataclass("Row", ["id"])), kind) for _ in range(2))
+    assert one.rows[0].key == 0 and one.rows[1].key.version == 4 and snapshot_of(one) == snapshot_of(other)
+    assert "without the field Row.own" in caplog.text
+
+
+@DEPLOYMENTS
+@pytest.mark.parametrize("had_one", [False, True])
+def test_stored_models_get_new_private_attributes(how, had_one):
+    def model(is_new):
+        class Row(pydantic.BaseModel):
+            id: int
+            if had_one or is_new:
+                _count: int = 3
+            if is_new:
+                _seen: list = pydantic.PrivateAttr(default_factory=list)
+
+        return Row
+
+    subject = deployed(with_row(model(False)), edition("", model(True), **how))
+    subject.run("s.rows[0]._seen.append(s.rows[0]._count)")
+    assert [each._seen for each in subject.rows] == [[3], []]
+
+
+def row_class(form, *fields):
+    if form in ("ignore", "forbid", "allow"):
+        config = {"extra": form, "validate_assignment": True}
+        return pydantic.create_model("Row", __config__=config, id=int, **dict.fromkeys(fields, (object, None)))
+    return make_dataclass("Row", ["id", *((each, object, None) for each in fields)], **{form: True})
+
+
+@pytest.mark.parametrize("form", ["eq", "slots", "frozen", "ignore", "forbid", "allow"])
+def test_a_rollback_keeps_the_attributes_and_fields_that_an_edit_added(form, caplog):
+    old = edition("", row_class(form))
+    new = edition("s.counts = defaultdict(lambda: 7)", row_class(form, "note"), methods=["added"])
+    subject = new()
+    subject.run("s.rows.append(Row(id=1, note=['kept'])); s.counts['a'] += 1")
+    subject = deployed(deployed(subject, old), old)
+    subject.run("s.rows.append(Row(id=2))" + "; s.rows[0].id = 3" * (form != "frozen"))
+    if hasattr(subject.rows[0], "model_dump"):
+        assert subject.rows[0].model_dump() == {"id": 3} | ({"note": ["kept"]} if form == "allow" else {})
+    subject = deployed(subject, new)
+    assert [each.note for each in subject.rows] == [["kept"], None]
+    assert (subject.counts["a"], subject.counts["b"]) == (8, 7)
+    assert "App.counts, Row.note, which this code lacks" in caplog.text and "version" not in caplog.text
+
+
+@pytest.mark.parametrize(("note", "options"), [("note", {}), (("note", str, ""), {"frozen": True, "slots": True})])
+def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note, options):
+    subject = with_row(make_dataclass("Row", ["id"], **options))
+    before = snapshot_of(subject)
+    other = snapshot_of(edition("", make_dataclass("Row", ["id", note], **options))())
+    with pytest.raises(errors.InvalidArgument, match=r"the stored field Row\.note is gone"):
+        driven(subject).load_snapshot(1, 1, iter([other]))
+    assert snapshot_of(subject) == before
+
+
+@pytest.mark.parametrize("held", [0, 1, 2])
+@pytest.mark.parametrize("loaded", [1, 2])
+def test_a_used_machine_loads_a_snapshot_as_a_fresh_one_does(held, loaded):
+    kind = edition("s.since = [logged.version()]", row_class("eq", "note"), number=2, migration="s.since.append(0)")
+    first = with_row(row_class("eq"))
+    snapshots = {1: snapshot_of(first), 2: snapshot_of(deployed(first, kind))}
+    used = restored(kind, snapshots[held or 1])
+    used.run("s.other = s.rows[0].note = 1; s.since.append(5); logged.call_later(1, s.run, '')")
+    if not held:
+        driven(used).set_snapshot(Snapshot(1, 1, {"rows": [1]}))
+    driven(used).load_snapshot(1, 1, iter([snapshots[loaded]]))
+    fresh = restored(kind, snapshots[loaded])
+    for step in (lambda each: each.run("s.rows.append(Row(3, [])); s.since.append(1)"), upgrade):
+        step(used), step(fresh)
+        assert observed(used) == observed(fresh)
+
+
+def sealed(old, kind):
+    subject = restored(kind, snapshot_of(old))
+    driven(subject).effects_for(True)
+    return subject
+
+
+@pytest.mark.parametrize(
+    ("migration", "expected"),
+    [(None, (2, [1])), ("", (2, [1])), ("s.seq += 7", (7, [1])), ("s.seq = 0; s.seen['a'].append(5)", (0, [5]))],
+)
+def test_calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves_alone(migration, expected):
+    new = edition("s.seq, s.seen = 0, {'a': []}", number=2, migration=migration)
+    subject = sealed(edition()(), new)
+    subject.run("s.seq += 2; s.seen['a'].append(1)")
+    copies = [upgrade(each) for each in (sealed(sealed(subject, edition()), new), subject)]
+    assert [(each.seq, each.seen["a"]) for each in copies] == [expected] * 2
+    assert snapshot_of(copies[0]) == snapshot_of(copies[1])
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_earlier_code_carries_new_classes_in_new_attributes_and_refuses_them_in_its_own(number):
+    kinds = row_class("eq"), make_dataclass("Key", ["id"], frozen=True), enum.Enum("Kind", "A B")
+    new = edition("s.more = []", *kinds, number=number)
+    subject = sealed(edition()(), new)
+    subject.run("s.more += [Row(s.rows), {Key(1), Key(2), Kind.B}, {Kind.A: Key([1])}, frozenset([Key((3,))])]")
+    back = sealed(sealed(sealed(subject, edition()), edition()), new)
+    assert back.more == subject.more and back.more[0].id is back.rows
+    subject.run("s.rows.append(Row(1))")
+    with pytest.raises(errors.InvalidTransition, match="no class 'Row'"):
+        sealed(subject, edition())
+
+
+def test_a_timer_of_a_later_version_waits_through_a_rollback():
+    new = edition(number=2, methods=["_new"])
+    subject = sealed(edition()(), new)
+    subject.run("logged.call_later(1, s._new)")
+    subject = sealed(sealed(subject, edition()), edition())
+    advance(subject, 9)
+    advance(subject := sealed(subject, new), 9)
+    assert subject.rows == ["_new"]
+
+
+def counted(form, is_new):
+    fields = [("id", int, 0), *[("seq", object, 0)] * is_new, ("last", int, 0)]
+    if form == "tuple":
+        return namedtuple("Row", [each[0] for each in fields], defaults=[0] * len(fields))
+    if form in ("forbid", "allow"):
+        return pydantic.create_model("Row", __config__={"extra": form}, **{each[0]: each[1:] for each in fields})
+    return make_dataclass("Row", fields, **dict.fromkeys(form.split(), True))
+
+
+@pytest.mark.parametrize("migration", [None, ""])
+@pytest.mark.parametrize("form", ["eq", "slots", "frozen", "frozen slots", "tuple", "forbid", "allow"])
+def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_until_then(form, migration):
+    row, kind = counted(form, False), enum.Enum("Kind", "A")
+    old, new = edition("", row), edition("", counted(form, True), kind, number=2, migration=migration)
+    subject = sealed(with_row(row), new)
+    subject.run("s.rows[0] = Row(id=1, seq=[Kind.A])")
+    back = sealed(sealed(subject, old), old)
+    copies = [subject, sealed(back, new)]
+    assert not any("seq" in str(driven(each).types.encode(each.rows)) for each in (back, *copies))
+    for each in copies:
+        each.run("s.rows[0].seq.append(1)")
+        assert [row.seq for row in upgrade(each).rows] == [[kind.A, 1], 0]
+    assert snapshot_of(copies[0]) == snapshot_of(copies[1])
+    back.run("s.rows.append(Row(id=3))")
+    assert [row.seq for row in upgrade(sealed(back, new)).rows] == [[kind.A], 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("migration", "expected"),
+    [
+        ("s.rows[0].id = 5", [(2, [1]), (2, [1])]),
+        ("s.rows[0].seq += 7", [(7, [1]), (0, [1])]),
+        ("s.rows[0].seq = 0", [(0, [1]), (0, [1])]),
+        ("s.rows[1].seen.append(5)", [(2, []), (2, [5])]),
+        ("s.rows[0].seq = 9; 1 / 0", [(2, [1]), (2, [1])]),
+    ],
+)
+def test_calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alone(migration, expected):
+    row = make_dataclass("Row", ["id", ("seq", int, 0), ("seen", list, field(default_factory=list))])
+    new = edition("", row, number=2, migration=migration)
+    subject = sealed(with_row(row_class("eq")), new)
+    driven(subject).effects_for(False)
+    subject.run("s.rows[0].seq = 50")  # Without seals, replicas differ in it.
+    changes = driven(subject).effects_for(True)
+    for code in ("each.seq += 2", "each.seen.append(1)"):
+        subject.run(f"for each in s.rows: {code}")
+        assert changes()
+    with pytest.raises(MigrationFailed) if "/" in migration else nullcontext():
+        upgrade(subject)
+    for each in (subject, sealed(subject, new)):
+        assert [(row.seq, row.seen) for row in each.rows] == expected
+
+
+@pytest.mark.parametrize("holder", ["set", "frozenset", "dict.fromkeys"])
+def test_earlier_code_does_not_merge_keys_that_differ_in_a_new_field(holder):
+    old = edition("", row_class("frozen"))
+    subject = sealed(old(), edition("", row_class("frozen", "seq"), number=2))
+    subject.run(f"s.rows = {holder}([Row(1, 1), Row(1, 2)])")
+    with pytest.raises(errors.InvalidTransition, match="differ only in a new field"):
+        sealed(subject, old)
+    assert len(upgrade(subject).rows) == 2
+
+
+@pytest.mark.parametrize("arguments", ["1", "what=1"])
+def test_a_rollback_withdraws_no_timer_with_arguments(arguments):
+    kind = type("App", (edition(f"logged.call_later(5, s._new, {arguments})"),), {"_new": lambda s, what: None})
+    with pytest.raises(errors.InvalidArgument, match="pending timers call"):
+        deployed(kind(), edition())
+
+
+def test_a_rollback_keeps_the_timers_of_methods_that_remain():
+    (subject := edition("logged.call_later(1, s._new)", methods=["_new", "_old"])()).run("logged.call_later(2, s._old)")
+    advance(subject := deployed(subject, edition(methods=["_old"])), 9)
+    assert subject.rows == ["_old"]
+
+
+def test_a_timer_of_the_constructor_that_may_be_a_renamed_one_is_reported_and_not_set(caplog):
+    old, new = (edition(f"logged.call_later(1, s.{name})", methods="ab") for name in "ab")
+    advance(subject := deployed(old(), new), 9)
+    assert subject.rows == ["a"] and "App.b, which the group may have had" in caplog.text
+    with pytest.raises(errors.InvalidArgument, match="pending timers call"):
+        deployed(old(), edition("logged.call_later(1, s.b)", methods="b"))
+
+
+def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
+    subject = sealed(edition("logged.call_later(1, s.a)", methods="a")(), edition(methods="a", number=2))
+    subject.run("")
+    with pytest.raises(errors.InvalidArgument, match="pending timers call"):
+        sealed(subject, edition(number=2))
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+@pytest.mark.parametrize("by_timer", [False, True])
+def test_a_change_of_a_new_attribute_outlasts_the_upgrade_only_with_seals(has_seals, by_timer):
+    (old := edition()()).run("logged.call_later(1, s.run, 's.seq += 1')")
+    driven(subject := sealed(old, edition("s.seq = 0", number=2))).effects_for(has_seals)
+    advance(subject, 1) if by_timer else subject.run("s.seq += 1")
+    assert (subject.seq, upgrade(subject).seq) == (1, has_seals)
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_with_seals_a_new_class_or_member_is_stored_only_after_the_upgrade(has_seals):
+    kinds = enum.Enum("Kind", {"RENAMED": 1, "A": 1, "B": 2}), row_class("eq")
+    subject = sealed(edition("", enum.Enum("Kind", "A"))(), edition("", *kinds, number=2))
+    driven(subject).effects_for(has_seals)
+    subject.run("s.rows += [Kind.RENAMED, Point(1), Item('a')]")
+    for value in ("Kind.B", "Row(1)", "[(Row(1),)]"):
+        with pytest.raises(errors.UpgradePending) if has_seals else nullcontext():
+            subject.run(f"s.rows.append({value})")
+    upgrade(subject).run("s.rows += [Kind.B, Row(1)]")
+
+
+@pytest.mark.parametrize(("frozen", "migration"), [(False, None), (True, "")])
+def test_a_new_required_field_needs_a_migration_that_can_assign_it(frozen, migration):
+    old, new = (make_dataclass("Row", fields, frozen=frozen) for fields in (["id"], ["id", "more"]))
+    with pytest.raises(errors.InvalidArgument, match="lack the new field"):
+        deployed(with_row(old), edition("", new, number=2, migration=migration))
+
+
+@pytest.mark.parametrize("factory", [lambda: [uuid.uuid4()], logged.now, lambda data: 1])
+def test_an_edit_calls_no_default_factory_that_replicas_may_differ_in(factory):
+    row = make_dataclass("Row", ["id", ("more", object, field(default_factory=factory))])
+    with pytest.raises(errors.InvalidArgument, match="lack the new field"):
+        deployed(with_row(row_class("eq")), edition("", row))
+
+
+def test_a_later_version_may_drop_a_required_field_and_an_unused_class():
+    old = edition("", make_dataclass("Row", ["id", "gone"]), make_dataclass("Unused", []))()
+    old.run("s.rows.append(Row(1, 2))")
+    assert deployed(old, edition("", row_class("eq"), number=2)).rows[0].id == 1
+
+
+def test_stored_values_need_their_class_frozen_and_their_default_factory():
+    with pytest.raises(errors.InvalidTransition, match="must stay frozen"):
+        deployed(with_row(row_class("frozen")), edition("", row_class("eq")))
+    for kind in (edition("s.counts = {}"), edition(number=2)):
+        with pytest.raises(errors.InvalidArgument, match="must still create"):
+            deployed(edition("s.counts = defaultdict(lambda: 7)")(), kind)
+
+
+def test_a_new_attribute_shares_only_what_is_still_at_its_initial_place():
+    initial = "s.old = {'gone': [], 'other': [], 'frozen': Point([]), 'set': {1}, 'pair': (1,), 'text': 'a'}"
+    (old := edition(initial)()).run("del s.old['gone']; s.old.update(other={}, pair=(2,), text='b')")
+    subject = deployed(old, edition(f"{initial}; s.new = [*s.old.values()]; s.old['cycle'] = s.old"))
+    subject.run("s.old['frozen'].x.append(1); s.old['set'].add(2)")
+    assert subject.new == [[], [], Point([1]), {1, 2}, (1,), "a"]
+
+
+def test_a_model_that_begins_to_allow_extra_fields_tracks_them():
+    subject = deployed(with_row(row_class("forbid")), edition("", row_class("allow")))
+    with pytest.raises(ZeroDivisionError):
+        subject.run("s.rows[0].model_extra[0] = 1; 1 / 0")
+    assert subject.rows[0].model_extra == {}
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_an_attribute_that_comes_with_the_base_class_starts_at_the_upgrade(has_seals):
+    machine = driven(subject := edition("s.view, s.count = [s.rows], 0")())
+    machine.effects_for(has_seals)
+    machine.set_snapshot(Snapshot(1, 1, {"rows": [1]}))
+    machine.apply_at(["run", "s.count += 1"], ApplyContext())
+    assert (upgrade(subject).count, subject.view[0] is subject.rows) == (0, has_seals)
+
+
+def test_a_new_private_attribute_without_a_deterministic_default_stays_absent():
+    class Row(pydantic.BaseModel):
+        id: int
+        _bare: int
+        _own: object = pydantic.PrivateAttr(default_factory=uuid.uuid4)
+
+    assert deployed(with_row(row_class("ignore")), edition("", Row)).rows[0].__pydantic_private__ == {}
+
+
+def test_migrate_leaves_a_new_attribute_alone_if_it_changes_only_an_old_one_in_it():
+    subject = sealed(
+        edition()(), edition("s.view = [s.rows]; s.view.append(s.view)", number=2, migration="s.rows += [1]")
+    )
+    subject.run("s.view.append(5)")
+    assert upgrade(subject).view[::2] == [[1], 5]
+
+
+def test_the_default_of_a_new_field_keeps_its_sharing_and_has_sorted_sets():
+    more = field(default_factory=lambda: (parts := [], parts, frozenset([8, 1])))
+    subject = deployed(with_row(row_class("eq")), edition("", make_dataclass("Row", ["id", ("more", object, more)])))
+    one, other, numbers = subject.rows[0].more
+    assert one is other and list(numbers) == [1, 8]
+
+
+def test_a_timer_that_the_constructor_gains_after_it_lost_another_one_is_set():
+    subject = edition("logged.call_later(1, s.a)", methods="ab")()
+    for initial in ("", "logged.call_later(2, s.b)"):
+        subject = deployed(subject, edition(initial, methods="ab"))
+    advance(subject, 9)
+    assert subject.rows == ["a", "b"]
+
+
+@pytest.mark.parametrize(("number", "rows"), [(1, []), (2, ["a"])])
+def test_a_state_of_release_0_3_0_gets_the_timers_of_the_constructor_only_by_an_upgrade(number, rows):
+    del driven(old := edition()()).state.interface["timers"]
+    advance(subject := deployed(old, edition("logged.call_later(1, s.a)", methods="a", number=number)), 9)
+    assert subject.rows == rows
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_without_seals_a_snapshot_names_no_fields_of_an_attrs_class(has_seals):
+    row = attrs.make_class("Row", {"named": attrs.field(default=0)}, frozen=True)
+    driven(subject := edition("", row)()).effects_for(has_seals)
+    assert (b"named" in snapshot_of(subject)) == has_seals
+
+
+def test_an_edit_may_drop_a_field_with_a_factory_and_make_an_attribute_a_constant():
+    old = edition("s.limit = 1", make_dataclass("Row", ["id", ("gone", list, field(default_factory=list))]))
+    assert deployed(old(), type("App", (edition("s.more = 2", row_class("eq")),), {"limit": 1})).more == 2
+
+
+def test_no_edit_drops_a_required_field_or_one_of_a_tuple_or_relies_on_a_past_migration():
+    short, long = row_class("eq"), make_dataclass("Row", ["id", "more"])
+    tuples = [type("Row", (counted("tuple", is_new),), {}) for is_new in (True, False)]
+    for rows, text in ((long, short), "is gone"), (tuples, "is gone"), ((short, long), "lack the new field"):
+        old, new = (edition("", row, number=2, migration="") for row in rows)
+        with pytest.raises(errors.InvalidArgument, match=text):
+            deployed(old(), new)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_dropped_attribute_gets_a_warning_only_without_a_new_version(caplog, number):
+    deployed(edition("s.gone = 1")(), edition(number=number))
+    assert ("which this code lacks" in caplog.text) == (number == 1)
+
+
+def test_a_deleted_private_attribute_stays_deleted_when_the_model_gains_another():
+    old, new = (
+        type("Row", (row_class("ignore"),), {"__module__": "rows", "_a": 1, **more}) for more in ({}, {"_b": 2})
+    )
+    (subject := with_row(old)).run("del s.rows[0]._a")
+    assert deployed(subject, edition("", new)).rows[0].__pydantic_private__ == {"_b": 2}
+
+
+def test_an_upgrade_calls_a_bound_factory_and_none_that_needs_an_argument():
+    class Source:
+        @classmethod
+        def make(cls):
+            return logged.uuid4()
+
+    fields = [(name, object, field(default_factory=each)) for name, each in (("a", Source.make), ("b", lambda data: 1))]
+    new = edition("", make_dataclass("Row", ["id", *fields]), number=2, migration="")
+    assert [*vars(deployed(with_row(row_class("eq")), new).rows[0])] == ["id", "a"]
+
+
+def test_a_field_that_is_deleted_during_a_rollback_stays_deleted():
+    old, new = edition("", row := row_class("eq")), edition("", row_class("eq", "seq"), number=2)
+    (subject := sealed(with_row(row), new)).run("s.rows[0].seq = 1")
+    (subject := sealed(subject, old)).run("del s.rows[0].id")
+    assert vars(upgrade(sealed(subject, new)).rows[0]) == {"seq": 1}
+
+
+def test_migrate_replaces_a_new_field_only_in_the_class_where_it_assigns_it():
+    old, new = ([make_dataclass(name, fields) for name in "AB"] for fields in ([], [("seq", int, 0)]))
+    subject = sealed(edition("s.rows = [A(), B()]", *old)(), edition("", *new, number=2, migration="s.rows[0].seq = 7"))
+    subject.run("for each in s.rows: each.seq = 1")
+    assert [each.seq for each in upgrade(subject).rows] == [7, 1]
+
+
+def test_an_upgrade_passes_over_new_attributes_and_fields_that_are_gone_again():
+    subject = sealed(edition("", row_class("eq"))(), edition("s.a = s.b = 0", row_class("eq", "seq"), number=2))
+    subject.run("s.b = 1; del s.a")
+    assert upgrade(sealed(subject, edition("s.a = 0", number=2, migration="s.rows += [s.a]"))).rows == [0]
+
+
+def test_without_seals_replicas_of_two_versions_compare_the_fields_that_both_have():
+    old, sums = with_row(row_class("eq")), []
+    for subject in (sealed(old, edition("", row_class("eq", "seq"), number=2)), sealed(old, type(old))):
+        take = driven(subject).effects_for(False)
+        subject.run("s.rows[0].id = 5")
+        sums.append(take())
+    assert sums[0] == sums[1]
+
+
+def test_a_new_stored_class_waits_for_the_upgrade_and_a_standard_one_does_not():
+    types = raftplug.Types(*CLASSES, raftplug.StoredAs(complex, str, complex))
+    subject = sealed(edition()(), type("App", (edition("", Fraction, number=2),), {"types": types}))
+    subject.run("s.rows.append(Fraction(1))")
+    with pytest.raises(errors.UpgradePending):
+        subject.run("s.rows.append(1j)")
+    sealed(upgrade(subject), type("App", (type(subject),), {"version": 3})).run("s.rows.append(1j)")
+
+
+def test_a_deleted_field_stays_deleted_when_its_class_gains_another():
+    (old := with_row(row_class("eq", "a"))).run("del s.rows[0].a")
+    assert [*vars(deployed(old, edition("", row_class("eq", "a", "b"))).rows[0])] == ["id", "b"]
+
+
+@pytest.mark.parametrize(("form", "migration"), [("frozen", ""), ("eq", None)])
+def test_a_state_of_release_0_3_0_gets_the_defaults_that_no_migration_can_assign(form, migration):
+    del driven(old := with_row(row_class(form))).state.interface["timers"]
+    row = make_dataclass("Row", ["id", ("more", object, field(default_factory=lambda: Color.RED))], **{form: True})
+    assert restored(edition("", row, number=2, migration=migration), snapshot_of(old)).rows[0].more is Color.RED
+
+
+def test_a_state_of_release_0_3_0_gets_private_attributes_at_an_upgrade():
+    interface = driven(old := with_row(row_class("ignore"))).state.interface
+    del interface["timers"], interface["private"]
+    row = type("Row", (row_class("ignore"),), {"__module__": "rows", "_a": 1})
+    assert upgrade(sealed(old, edition("", row, number=2))).rows[0]._a == 1
+
+
+def test_without_seals_the_constructor_may_store_a_class_that_calls_may_not():
+    del driven(old := edition()()).state.interface["timers"]
+    assert deployed(old, edition("s.share = Fraction(1, 2)", Fraction)).share == 0.5
+
+
+def test_a_failed_move_to_the_base_class_is_named():
+    driven(subject := edition()()).set_snapshot(Snapshot(1, 1, {"rows": [1j]}))
+    with pytest.raises(MigrationFailed, match=r"to the base class failed.*an attribute of App"):
+        upgrade(subject)
+
+
+def test_a_new_field_takes_the_value_of_an_extra_one_only_in_an_edit():
+    (old := with_row(row_class("allow"))).run("s.rows[0].note = 1")
+    kinds = [edition("", row_class("allow", "note"), number=number) for number in (1, 2)]
+    assert [sealed(old, kind).rows[0].model_extra for kind in kinds] == [{}, {"note": 1}]
+
+
+def test_a_failed_migration_names_the_line_in_another_package_of_the_application():
+    kind = type("App", (edition(number=2, migration="1 / 0"),), {"__module__": "elsewhere"})
+    with pytest.raises(MigrationFailed, match="at <string>:1 "):
+        deployed(edition()(), kind)
+
+
+def test_a_restart_from_a_state_of_release_0_3_0_reports_no_timer_that_has_run(caplog):
+    advance(old := edition("logged.call_later(1, s.a)", methods="a")(), 2)
+    del driven(old).state.interface["timers"]
+    sealed(old, type(old))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(("second", "expected"), [(1, True), (2, False)])
+def test_a_factory_that_the_scan_accepts_is_pure_only_if_it_repeats_its_value(second, expected):
+    values = [second, 1]
+    assert is_pure(raftplug.unchecked(lambda: values.pop())) is expected
+
+
+def test_a_value_inside_a_frozen_object_counts_as_used():
+    inner = []
+    assert id(inner) in reached([Point(1, inner)], ())

@@ -1,0 +1,650 @@
+"""One object per key: on disk, whatever the cache, through edits and upgrades."""
+
+import enum
+import sqlite3
+import tempfile
+from collections import defaultdict
+from contextlib import ExitStack, closing
+from pathlib import Path
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import raftplug
+from raftplug import errors, logged
+from raftplug._machine.adapters import MigrationFailed
+from raftplug.classes import calls
+from raftplug.classes.keyed.cache import Cache, Loaded
+from raftplug.classes.keyed.editions import Editions
+from raftplug.classes.keyed.inspected import InspectedMachine
+from raftplug.classes.store import FILE, damage_of
+from raftplug.testing import VirtualCluster
+from support.carts import Cart, Cart2, Driven, Empty
+
+KEYS = st.sampled_from("abcd")
+CALLS = st.one_of(
+    st.tuples(st.just("add"), st.sampled_from(["tea", "milk" * 20]), st.integers(-2, 3)),
+    st.tuples(st.just("annotate"), st.just("bad"), st.sampled_from([0, 1, 30, 200])),
+    st.tuples(st.just("checkout_in"), st.integers(0, 5)),
+    st.sampled_from([("checkout",), ("close", 0), ("close", 1)]),
+)
+STEPS = st.one_of(
+    *[st.builds(lambda key, call: ("call", key, *call), KEYS, CALLS) for _ in range(5)],
+    st.builds(lambda key, call: ("apply", {"key": key, "call": {calls.ONCE: ["k", 2, [*call]]}}), KEYS, CALLS),
+    st.builds(lambda key: ("apply", {calls.DELETE: key}), KEYS),
+    st.tuples(st.just("read"), KEYS, st.just("whole")),
+    st.tuples(st.just("sleep"), st.sampled_from([0.05, 2, 70])),
+    st.sampled_from([("apply", {calls.RECEIVE: 1}), ("restart", Cart2), ("upgrade",)]),
+)
+LOCAL = st.sampled_from([(), (), (), ("snapshot",), ("restart",), ("read", "a", "whole"), ("read", "b", "whole")])
+
+
+@pytest.fixture
+def carts(tmp_path):
+    return Driven(Cart, tmp_path)
+
+
+@given(st.lists(st.tuples(STEPS, LOCAL), min_size=15, max_size=50), st.sampled_from([0, 1_200]))
+def test_caches_of_1_and_of_10_000_objects_give_equal_results(steps, quota):
+    """Only the replica with the small cache also reads, makes snapshots and restarts on its own."""
+
+    def observed(driven, step):
+        driven.at.max_state_bytes = quota
+        outcome, machine = driven.outcome(*step), driven.machine
+        effects = machine.take_changes(), driven.at.take_touched(), machine.digest()
+        return outcome, effects, machine.due(), machine.state_sizes(), list(machine.keys())
+
+    with tempfile.TemporaryDirectory() as directory:
+        small, large = (Driven(Cart, Path(directory, str(most)), cache_objects=most) for most in (1, 10_000))
+        for step, local in [*steps, *((("read", key, "whole"), ()) for key in "abcd")]:
+            assert observed(small, step) == observed(large, step)
+            if local:
+                getattr(small, local[0])(*local[1:])
+
+
+def test_objects_have_their_own_calls_timers_and_watches():
+    with VirtualCluster(raftplug.keyed(Cart)) as cluster:
+        carts = raftplug.objects(Cart, cluster.client)
+        assert [carts[key].add("tea", 2) for key in ("alice", "alice", "bob")] == [2, 4, 2]
+        with pytest.raises(Empty) as caught:
+            carts["carol"].checkout()
+        assert caught.value.owner == carts["carol"].whole()["key"] == "carol"
+        assert (list(carts), carts.count(), "bob" in carts, "bo" in carts) == (["alice", "bob"], 2, True, False)
+        changes = {key: raftplug.watch(carts[key].count, "tea", timeout=2) for key in carts}
+        assert [*map(next, changes.values())] == [4, 2]
+        carts["alice"].checkout_in(1)
+        carts["bob"].checkout_in(20)
+        assert [*map(list, changes.values())] == [[0], []]
+        cluster.client.snapshot()
+        cluster.kill(leader := cluster.leader())
+        cluster.restart(leader)
+        del carts["bob"]
+        assert next(changes["bob"]) == 0
+        cluster.sleep(30)
+        assert (raftplug.outbox(carts).backlog().messages, carts.delete("bob")) == (1, False)
+        with pytest.raises(errors.TransitionFailed, match=r"use raftplug\.objects"):
+            raftplug.proxy(Cart, cluster.client).add("tea")
+
+        async def main():
+            carts = raftplug.async_objects(Cart, cluster.client)
+            assert await carts["dan"](Cart.add, "tea") == await raftplug.wait(carts["dan"].count, "tea") == 1
+            with await raftplug.mirror(carts["dan"].count, "tea") as mirror:
+                return [key async for key in carts], mirror.value
+
+        assert cluster.run(main()) == (["alice", "dan"], 1)
+
+
+def test_keys_are_listed_in_pages_by_prefix(carts):
+    keys = ["a", "a\0", "a%", "a/1", "a/2", "a/\U0010ffff", "a0", "é"]
+    for key in reversed(keys):
+        carts.call(key, "add", "tea")
+    for page, found in [(["", "", 9], keys), (["", "a", 2], keys[1:3]), (["a/", "a/1", 9], keys[4:6])]:
+        assert carts.machine.query({calls.KEYS: page}) == found
+
+
+@pytest.mark.parametrize("key", ["", 7, b"a", "x" * 1001, "\ud800"], ids=range(5))
+def test_an_invalid_key_is_refused(carts, key):
+    with pytest.raises(errors.InvalidArgument, match="must be a str"):
+        carts.call(key, "add", "tea")
+
+
+def test_a_write_wakes_only_the_watchers_of_its_key(carts):
+    waits = {key: carts.machine.query({"key": key, "call": {calls.WAIT: [["count", "tea"], None]}}) for key in "ab"}
+    carts.call("a", "add", "tea")
+    touched = carts.at.take_touched().keys()
+    assert [key for key, wait in waits.items() if touched & {*wait.topics}] == ["a"]
+
+
+@pytest.mark.parametrize(("quota", "error"), [(0, errors.TooLarge), (10_000, errors.QuotaExceeded)])
+def test_a_call_beyond_a_limit_changes_nothing(carts, quota, error):
+    carts.at.max_state_bytes = quota
+    for name in ("tea", "milk"):
+        carts.call("a", "add", name)
+    before = repr(carts.read("a", "whole")), carts.snapshot()[1:], carts.machine.digest()
+    for key in "ab":
+        with pytest.raises(error):
+            carts.call(key, "annotate", "x", quota or 1 << 20)
+    assert (repr(carts.read("a", "whole")), carts.snapshot()[1:], carts.machine.digest()) == before
+
+
+def test_a_new_group_keeps_its_quota_while_a_member_has_never_run(tmp_path):
+    with ExitStack() as stack:
+        options = {"url": "memory://absent", "peers": ["a", "b", "c"], "bootstrap": True}
+        options |= {"state_machine": raftplug.keyed(Cart), "settings": raftplug.Settings(max_state_bytes=5_000)}
+        nodes = [stack.enter_context(raftplug.Node(id, data_dir=tmp_path / id, **options)) for id in "ab"]
+        with pytest.raises(errors.QuotaExceeded):
+            raftplug.objects(Cart, nodes[0], 60)["a"].annotate("x", 5_000)
+
+
+def test_objects_over_their_quota_can_shrink(carts):
+    carts.call("a", "annotate", "x", 50_000)
+    carts.at.max_state_bytes = 10_000
+    assert carts.outcome("call", "b", "add", "tea")[0] == "QuotaExceeded"
+    carts.call("a", "annotate", "x", 20_000)
+    carts.call("a", "annotate", "")
+    assert carts.call("b", "add", "tea") == 1
+
+
+def test_an_object_cannot_call_another_one():
+    class Caller(Cart):
+        @raftplug.replicated
+        @raftplug.unchecked
+        def give(self, other):
+            self.add("tea")
+            callers[other].add("tea")
+
+    with VirtualCluster(raftplug.keyed(Caller)) as cluster:
+        callers = raftplug.objects(Caller, cluster.client)
+        with pytest.raises(errors.TransitionFailed, match="cannot call another one"):
+            callers["a"].give("b")
+        assert callers.count() == 0
+
+
+def test_timers_that_fall_due_together_run_once_each_with_different_ids(carts):
+    keys = [*map(str, range(600))]
+    for key in keys:
+        carts.call(key, "add", "tea")
+        carts.call(key, "checkout_in", 5)
+    carts.restart()
+    carts.sleep(5)
+    assert len({id for key in keys for id in carts.read(key, "whole")["ids"]}) == len(keys)
+    assert carts.machine.due() is None
+
+
+def test_an_object_deletes_itself_only_in_a_call_that_succeeds(carts):
+    for key in "ab":
+        carts.call(key, "close", 5)
+        carts.call(key, "checkout_in", 5)
+    carts.call("a", "add", "tea")
+    carts.sleep(5)
+    assert (list(carts.machine.keys()), carts.machine.ledger.backlog.messages) == (["b"], 1)
+    assert {each[0] for each in carts.machine.query({calls.FAILED_TIMERS: None})} == {"b"}
+
+
+def test_a_value_that_no_row_can_hold_fails_its_call(tmp_path):
+    def counts(start):
+        return defaultdict(lambda: start)
+
+    class Counts(raftplug.Replicated):
+        def __init__(self):
+            self.counts = counts(0)
+
+        @raftplug.replicated
+        def reset(self, start):
+            self.counts = counts(start)
+
+    driven = Driven(Counts, tmp_path)
+    driven.call("a", "reset", 0)
+    assert driven.outcome("call", "a", "reset", 1)[0] == "InvalidTransition"
+    driven.restart()
+
+
+def test_the_timers_of_init_count_from_the_creation(tmp_path):
+    class Expiring(Cart):
+        def __init__(self):
+            super().__init__()
+            logged.call_later(10, self.checkout)
+
+    carts = Driven(Expiring, tmp_path)
+    carts.sleep(100)
+    carts.call("a", "add", "tea")
+    assert carts.machine.due() == 110 * 10**6
+
+
+def test_a_start_reads_no_rows_that_its_file_has_and_forgets_later_changes(carts):
+    carts.call("a", "add", "tea")
+    pieces = carts.snapshot()
+    carts.call("b", "add", "tea")
+    carts.restart(pieces=pieces[:1])
+    assert list(carts.machine.keys()) == ["a"]
+    carts.call("c", "add", "tea")
+    carts.snapshot()
+    carts.restart(pieces=[bytes([each]) for each in b"".join(pieces)])
+    assert list(carts.machine.keys()) == ["a"]
+    carts.machine.close()
+    assert list(carts.make(Cart).keys()) == []
+
+
+def test_a_snapshot_has_no_later_change(carts):
+    carts.call("a", "add", "tea")
+    stream = carts.machine.stream_snapshot(1, 1)
+    carts.call("a", "add", "tea")
+    carts.snapshot()
+    carts.restart(pieces=list(stream))
+    assert carts.read("a", "count", "tea") == 1
+
+
+@pytest.mark.parametrize("use", [("call", "a", "add", "tea"), ("snapshot",)])
+def test_a_damaged_row_stops_the_replica_and_a_restart_repairs_it(carts, tmp_path, use):
+    carts.call("a", "add", "tea")
+    carts.restart(pieces=(pieces := carts.snapshot()))
+    with closing(sqlite3.connect(tmp_path / FILE)) as db, db:
+        db.execute("UPDATE objects SET body = ?", [b"damaged"])
+    with pytest.raises(errors.LocalFailure, match="restart this node"):
+        carts.outcome(*use)
+    carts.restart(pieces=pieces)
+    assert carts.read("a", "count", "tea") == 1
+
+
+def test_after_a_full_disk_nothing_is_stored_until_a_reset(carts):
+    carts.call("a", "add", "tea")
+    pieces = carts.snapshot()
+    carts.machine.store.run("PRAGMA max_page_count = 1")
+    for times in (100_000, 1):
+        with pytest.raises(errors.OutOfSpace) as caught:
+            carts.call("b", "annotate", "x", times)
+    assert caught.value.reset()
+    carts.machine.load_snapshot(1, 1, iter(pieces))
+    assert (carts.call("a", "add", "tea"), carts.machine.query({calls.COUNT: None})) == (2, 1)
+
+
+def test_a_read_a_call_and_the_sweep_see_the_same_migration(carts):
+    carts.call("a", "add", "tea", 2)
+    carts.restart(Cart2)
+    carts.call("b", "add", "tea", 3)
+    carts.restart(Cart)  # A rollback, with an object that the later code has made.
+    carts.call("b", "add", "tea")
+    carts.restart(Cart2)
+    carts.upgrade()
+    seen = [carts.read(key, "whole") for key in "abc"]
+    assert [each["total"] for each in seen] == [2, 4, None]
+    assert seen[0]["mark"] != seen[1]["mark"]
+    carts.restart()
+    carts.call("a", "add", "tea", 0)
+    carts.sleep(1)
+    carts.restart(type("Cart", (Cart2,), {"migrate": None}))
+    assert [carts.read(key, "whole") for key in "abc"] == seen
+
+
+def test_migrate_stays_until_the_sweep_has_ended(carts):
+    carts.call("a", "add", "tea")
+    carts.restart(Cart2)
+    carts.upgrade()
+    with pytest.raises(errors.InvalidArgument, match="not migrated yet"):
+        carts.restart(type("Cart", (Cart2,), {"migrate": None}))
+
+
+def test_a_migration_that_fails_for_the_first_objects_can_be_rolled_back(carts):
+    carts.call("a", "annotate", "bad")
+    carts.restart(Cart2)
+    with pytest.raises(MigrationFailed, match="a bad note"):
+        carts.upgrade()
+    carts.restart(Cart)
+    assert carts.call("a", "add", "tea") == 1
+
+
+def test_an_object_whose_migration_fails_waits_for_a_correction(carts):
+    for key in range(60):
+        carts.call(str(key), "add", "tea")
+    for call in [("annotate", "bad"), ("add", "milk", 2), ("checkout_in", 0)]:
+        carts.call("z", *call)
+    carts.restart(Cart2)
+    carts.upgrade()
+    carts.sleep(1)
+    assert [(each.code, "'z'" in each) for each in carts.machine.state_problems()] == [("migration_failed", True)]
+    assert carts.outcome("call", "z", "add", "milk")[0] == carts.outcome("read", "z", "whole")[0] == "MigrationFailed"
+    carts.restart(type("Cart", (Cart2,), {"migrate": lambda self, old: None}))
+    assert carts.read("z", "count", "milk") == 2
+    carts.sleep(70)
+    assert carts.read("z", "count", "milk") == 0
+    assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
+
+
+def lamp(colors="RED BLUE", name="color", timer="_off"):
+    color = enum.Enum("Color", colors)
+
+    def paint(self, given):
+        setattr(self, name, color[given])
+        if given == "BLUE":
+            logged.call_later(9, getattr(self, timer))
+
+    members = {"__init__": lambda self: setattr(self, name, None), timer: lambda self: None}
+    members |= {"paint": raftplug.replicated(paint), "code_version": colors + name + timer}
+    return type("Lamp", (raftplug.Replicated,), {**members, "types": raftplug.Types(color)})
+
+
+@pytest.mark.parametrize(
+    ("edit", "text"), [({"colors": "RED"}, "Color.BLUE"), ({"name": "hue"}, "hue"), ({"timer": "_end"}, "_off")]
+)
+def test_code_that_cannot_load_one_cold_object_is_refused_at_the_start(tmp_path, edit, text):
+    lamps, other = Driven(lamp(), tmp_path / "1"), Driven(lamp(**edit), tmp_path / "2")
+    for key, color in zip("abc", ["RED", "BLUE", "RED"], strict=True):
+        lamps.call(key, "paint", color)
+    other.call("own", "paint", "RED")
+    with pytest.raises(errors.InvalidArgument, match=text):
+        other.machine.load_snapshot(3, 1, iter(lamps.snapshot()))
+    assert list(other.machine.keys()) == ["own"]
+    for key in "abc" if "name" in edit else "b":
+        lamps.apply({calls.DELETE: key})
+    lamps.restart(lamp(**edit))
+
+
+def test_one_instance_and_keyed_objects_refuse_each_other_s_state(carts):
+    single = Driven(Cart)
+    for one, other in [(single, carts), (carts, single)]:
+        with pytest.raises(errors.InvalidArgument, match=r"raftplug\.keyed"):
+            one.machine.load_snapshot(1, 1, iter(other.snapshot()))
+
+
+def test_a_start_says_that_it_rebuilds_an_unreadable_file(carts, tmp_path, caplog):
+    carts.call("a", "add", "tea")
+    pieces = carts.snapshot()
+    carts.machine.close()
+    (tmp_path / FILE).write_bytes(b"no database" * 100)
+    carts.restart(pieces=pieces)
+    assert carts.read("a", "count", "tea") == 1 and caplog.text.count("it is rebuilt") == 1
+
+
+def test_keyed_takes_a_replicated_class_and_whole_options(tmp_path):
+    for kind in (dict, Cart()):
+        with pytest.raises(errors.InvalidArgument, match="needs a subclass"):
+            raftplug.keyed(kind)
+    with pytest.raises(errors.InvalidArgument, match="cache_bytes"):
+        Driven(Cart, tmp_path, cache_bytes="much")
+
+
+def test_a_request_needs_a_key_of_up_to_1000_characters_and_a_call(carts):
+    assert [carts.call(each * 1000, "add", "tea") for each in "xé"] == [1, 1]
+    for request in (7, {"key": "a"}, {"call": ["add", "tea"]}):
+        with pytest.raises(ValueError, match="per key"):
+            carts.apply(request)
+
+
+def test_a_call_that_changes_nothing_makes_no_object(tmp_path):
+    carts = Driven(type("Cart", (Cart,), {"close": lambda self: None}), tmp_path)
+    carts.call("a", "close")
+    assert list(carts.machine.keys()) == []
+
+
+def test_a_deleted_object_starts_afresh(carts):
+    assert [carts.call("a", "add", "tea") for _ in "12"] == [1, 2] and carts.apply({calls.DELETE: "a"})
+    assert carts.call("a", "add", "tea") == 1
+
+
+def test_an_object_with_its_key_fills_the_quota_exactly_and_has_its_own_limit(carts):
+    assert carts.outcome("call", "a", "annotate", "x", 1 << 20)[0] == "TooLarge"
+    carts.call("a", "add", "tea")
+    carts.at.max_state_bytes = 2 * carts.machine.state_sizes()["state"]
+    assert (carts.outcome("call", "bb", "add", "tea")[0], carts.call("b", "add", "tea")) == ("QuotaExceeded", 1)
+
+
+def test_the_cache_keeps_the_objects_used_last_within_its_bytes():
+    cache = Cache(9, 30, written := Mock())
+    for key in "abc":
+        cache.add(key, Loaded((), 0, 0, None, 10))
+    cache.get("a").size += 1
+    cache.change("a", cache.get("a"), 1)
+    assert [key for key in "abc" if cache.get(key)] == ["a", "c"] and not written.called
+    cache.add("d", Loaded((), 0, 0, None, 99))
+    assert [key for key in "abcd" if cache.get(key)] == ["d"] and [*written.call_args.args[0]] == ["a"]
+
+
+@pytest.mark.parametrize(("most", "size"), [(2_000, 1), (4, 1 << 20), (1, 5 << 20)])
+def test_a_snapshot_has_a_bounded_number_of_changed_objects_and_bytes_to_write(most, size):
+    written, loaded = {}, Loaded((), 0, 0, None, size)
+    cache = Cache(10_000, 1 << 30, written.update)
+    for key in (0, *range(most + 1)):
+        assert not written
+        cache.change(str(key), loaded, 0)
+    cache.save("unchanged")
+    assert "0" in written and str(most) not in written
+
+
+def test_a_call_of_a_cached_object_neither_reads_nor_writes_its_row(carts, monkeypatch):
+    carts.call("a", "checkout_in", 5)
+    carts.restart()
+    carts.read("a", "whole")
+    monkeypatch.setattr("raftplug.classes.store.crc32", None)
+    monkeypatch.setattr(carts.machine.state, "dump", None)
+    carts.call("a", "add", "tea")
+    carts.call("a", "checkout_in", 9)
+
+
+def test_a_reset_waits_for_room_on_the_disk(carts, monkeypatch):
+    carts.machine.store.run("PRAGMA max_page_count = 1")
+    with pytest.raises(errors.OutOfSpace) as caught:
+        carts.call("a", "annotate", "x", 100_000)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=1 << 20))
+    assert not caught.value.reset()
+
+
+def test_an_upgrade_and_each_step_of_its_sweep_migrate_a_bounded_number_of_bytes(carts):
+    for key in "abc":
+        carts.call(key, "annotate", *(["bad"] if key == "c" else ["x", 200_000]))
+    carts.restart(Cart2)
+    carts.upgrade()
+    for carts.at.time_us, problems in (99_999, 0), (100_000, 0), (199_999, 0), (200_000, 1):
+        assert carts.machine.due() in (carts.at.time_us, carts.at.time_us + 1)
+        carts.machine.tick(carts.at)
+        assert len(list(carts.machine.state_problems())) == problems
+
+
+def test_an_upgrade_to_the_present_version_starts_no_sweep(carts):
+    carts.upgrade()
+    assert carts.machine.due() is None
+
+
+def test_each_object_passes_each_version_once_and_a_new_one_starts_at_the_group_s(carts):
+    class Cart3(Cart):
+        version = 3
+
+        def migrate(self, old_version):
+            self.ids.append(old_version)
+
+    carts.call("a", "add", "tea")
+    carts.restart(Cart3)
+    carts.at.version = 3  # Another member has version 2.
+    carts.machine.upgraded(carts.at)
+    carts.call("b", "add", "tea")
+    assert [carts.read(key, "whole")["ids"] for key in "ab"] == [[1], [1]]
+    carts.upgrade()
+    assert [carts.read(key, "whole")["ids"] for key in "abc"] == [[1, 2], [1, 2], []]
+
+
+def test_earlier_code_is_refused_for_its_version_even_without_objects(carts):
+    carts.restart(Cart2)
+    carts.upgrade()
+    with pytest.raises(errors.InvalidArgument, match=r"^the state has version 2"):
+        carts.restart(Cart)
+
+
+def test_an_edit_gives_all_objects_its_new_attributes_and_new_objects_its_values(carts):
+    class Edited(Cart):
+        def __init__(self):
+            super().__init__()
+            self.note = self.added = "new"
+
+    for key in "ab":
+        carts.call(key, "add", "tea")
+    carts.restart(Edited)
+    seen = [carts.read(key, "whole") for key in "abc"]
+    assert [(each["note"], each["added"]) for each in seen] == [("", "new"), ("", "new"), ("new", "new")]
+
+
+@pytest.mark.parametrize("damaged", [None, "head", "note"])
+def test_a_checkpoint_outlasts_a_snapshot_of_its_state_and_is_used_only_if_intact(carts, tmp_path, caplog, damaged):
+    carts.call("a", "add", "tea")
+    carts.machine.checkpoint(1, 1, b"note")
+    pieces = carts.snapshot()
+    carts.machine.close()
+    if damaged:
+        with closing(sqlite3.connect(tmp_path / FILE)) as db, db:
+            db.execute(f"UPDATE saved SET {damaged} = ?", [b"damaged"])
+    assert carts.make(Cart).last_checkpoint() == (None if damaged else (b"note", pieces[0]))
+    assert ("is damaged" in caplog.text) == bool(damaged)
+
+
+def test_a_truncated_snapshot_is_refused_and_changes_nothing(carts):
+    data = b"".join(carts.snapshot())
+    carts.call("a", "add", "tea")
+    with pytest.raises(errors.MalformedMessage):
+        carts.machine.load_snapshot(1, 1, iter([data[:-1]]))
+    assert list(carts.machine.keys()) == ["a"]
+
+
+def test_timers_run_on_time_beside_a_sweep_which_reaches_every_object(carts, monkeypatch):
+    monkeypatch.setattr("raftplug.classes.keyed.machine._SWEPT_AT_ONCE", 1)
+    carts.call("a", "checkout_in", 0.15)
+    carts.call("b", "annotate", "bad")
+    carts.restart(Cart2)
+    carts.upgrade()
+    for carts.at.time_us in (100_000, 150_000, 200_000):
+        assert carts.machine.due() == carts.at.time_us
+        carts.machine.tick(carts.at)
+    assert "migration_failed" in [each.code for each in carts.machine.state_problems()]
+
+
+def test_a_new_object_counts_whole_even_if_its_first_call_adds_nothing(carts):
+    carts.at.max_state_bytes = 1
+    assert carts.outcome("call", "a", "annotate", "")[0] == "QuotaExceeded" and not carts.apply({calls.DELETE: "a"})
+
+
+def test_code_that_lacks_the_class_of_one_cold_object_is_refused_at_the_start(carts):
+    for key, method in zip("abc", ["annotate", "add", "annotate"], strict=True):
+        carts.call(key, method, "tea")
+    with pytest.raises(errors.InvalidArgument, match=r"object 'b'.*no class"):
+        carts.restart(type("Cart", (raftplug.Replicated,), {"__init__": Cart.__init__}))
+
+
+def test_objects_share_one_edition_and_a_snapshot_alone_is_no_checkpoint(carts):
+    for key in "abc":
+        carts.call(key, "add", "tea")
+    assert carts.snapshot()[0].count(b"interface") == 1
+    carts.machine.close()
+    assert carts.make(Cart).last_checkpoint() is None
+
+
+def test_a_new_attribute_that_a_call_sets_before_the_upgrade_outlasts_a_restart(carts):
+    carts.restart(type("Cart", (Cart2,), {"close": lambda self: setattr(self, "mark", 1), "migrate": None}))
+    carts.call("a", "close")
+    pieces = carts.snapshot()
+    carts.restart(pieces=pieces)
+    assert carts.read("a", "whole")["mark"] == 1 and b"is_ahead" in pieces[0]
+
+
+def test_objects_have_their_rules_and_their_keys_before_any_time_is_logged(carts):
+    carts.at = type(carts.at)()
+    assert [carts.call(key, "add", "tea") for key in "aab"] == [1, 2, 1]
+    carts.call("b", "checkout")
+    assert carts.apply({calls.RECEIVE: 1})[2] == "b"
+
+
+def test_the_timers_of_a_later_version_wait_in_every_object_through_a_rollback(carts):
+    members = {"close": lambda self: logged.call_later(1, self._new), "_new": lambda self: self.add("milk")}
+    carts.restart(later := type("Cart", (Cart,), {**members, "version": 2}))
+    for key in "abc":
+        carts.call(key, "close")
+    for _ in range(2):
+        carts.restart(Cart)
+        for key in "abc":
+            carts.call(key, "add", "tea")
+    carts.sleep(5)
+    carts.restart(later)
+    carts.upgrade()
+    carts.sleep(5)
+    assert [carts.read(key, "count", "milk") for key in "abc"] == [1, 1, 1]
+
+
+def test_a_tick_loads_no_object_beyond_its_last_timer(carts, monkeypatch):
+    monkeypatch.setattr("raftplug.classes.keyed.machine._TIMERS_AT_ONCE", 2)
+    for key in "aab":
+        carts.call(key, "close", 1)
+    carts.restart()
+    carts.at.time_us = 10**6
+    carts.machine.tick(carts.at)
+    assert [key for key in "ab" if carts.machine._cache.get(key)] == ["a"]
+
+
+def test_a_failure_of_the_host_at_a_start_is_not_blamed_on_the_code(carts, monkeypatch):
+    carts.call("a", "add", "tea")
+    monkeypatch.setattr("raftplug.classes.state.State.load", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        carts.restart(type("Cart", (Cart,), {"code_version": "edited"}))
+
+
+def test_a_warning_about_an_edit_comes_once_for_all_objects(tmp_path, caplog):
+    carts = Driven(type("Cart", (Cart,), {tmp_path.name: []}), tmp_path)
+    for key in "ab":
+        carts.call(key, "add", "tea")
+    carts.restart(Cart)
+    assert [carts.read(key, "count", "tea") for key in "ab"] == [1, 1] and caplog.text.count("this code lacks") == 1
+
+
+def test_a_row_of_another_type_is_reported_as_damage_of_its_file(carts):
+    carts.call("a", "add", "tea")
+    carts.machine.store.run("UPDATE objects SET body = 7")
+    with pytest.raises(errors.LocalFailure, match=f"{FILE}: a row is damaged"):
+        carts.apply({calls.DELETE: "a"})
+
+
+def test_a_file_before_its_first_snapshot_is_intact_and_checking_it_writes_nothing(carts, tmp_path):
+    carts.call("a", "add", "tea")
+    carts.machine.close()
+    assert damage_of(tmp_path / FILE) is None and [*tmp_path.iterdir()] == [tmp_path / FILE]
+
+
+def test_a_full_table_in_memory_is_no_full_disk():
+    (single := Driven(Cart)).machine.store.run("PRAGMA max_page_count = 1")
+    single.call("", "add", "x" * 100_000)
+    with pytest.raises(errors.LocalFailure, match=r"in memory.*restart this node"):
+        single.call("", "checkout")
+
+
+def test_a_rehearsal_refuses_earlier_code_even_without_objects(carts, tmp_path):
+    carts.restart(Cart2)
+    carts.upgrade()
+    (directory := tmp_path / "rehearsal").mkdir()
+    with closing(InspectedMachine.around(Cart, (), {})) as machine:
+        machine.open(directory, raftplug.keyed(Cart).check_options({}))
+        with pytest.raises(errors.InvalidArgument, match="the state has version 2"):
+            machine.load_snapshot(1, 1, iter(carts.snapshot()))
+
+
+def test_an_object_with_an_unknown_class_is_never_loaded_by_the_quick_reader():
+    writer, reader = Driven(Cart), Driven(type("Cart", (raftplug.Replicated,), {"__init__": Cart.__init__}))
+    writer.call("", "add", "tea")
+    editions = Editions(reader.machine.state)
+    editions.load(edition := editions.current(), 0, empty := editions.dump())
+    assert editions.load(edition, 0, empty) == edition
+    with pytest.raises(errors.RaftplugError, match="no class"):
+        editions.load(edition, 0, writer.machine.state.dump())
+
+
+def test_a_tick_ends_with_the_object_that_uses_up_its_bytes(carts, monkeypatch):
+    for key in "abc":
+        carts.call(key, "checkout_in", 1 + (key != "a"))
+    carts.sleep(1)
+    monkeypatch.setattr("raftplug.classes.keyed.machine._BYTES_AT_ONCE", carts.machine._loaded.size)
+    carts.at.time_us = 2 * 10**6
+    carts.machine.tick(carts.at)
+    assert carts.machine.due() == carts.at.time_us
+
+
+def test_a_snapshot_of_many_objects_comes_in_small_pieces(carts):
+    for number in range(200):
+        carts.call(str(number), "add", Random(number).randbytes(1000).hex())
+    sizes = [*map(len, carts.snapshot())]
+    assert max(sizes) < 40_000 and sum(sizes) > 200_000

@@ -1,0 +1,243 @@
+"""Code that would give replicas different states is reported when its class is loaded; harmless code is not."""
+
+import functools
+import re
+import sys
+import textwrap
+import types
+from contextlib import nullcontext
+
+import pytest
+
+import raftplug
+from raftplug import errors
+from raftplug.classes.scan.scan import Scan
+from support.hazards import HARMLESS, HAZARDS, HEAD
+
+
+@pytest.fixture
+def load(monkeypatch):
+    def load(body, head=HEAD):
+        module = types.ModuleType("scanned_shop")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        source = head + textwrap.indent(body, " " * 8) + "\n"
+        exec(compile(source, "shop.py", "exec"), vars(module))  # noqa: S102
+        return module.Shop()
+
+    return load
+
+
+@pytest.mark.parametrize(("advice", "refused_on", "body"), [(*key, each) for key in HAZARDS for each in HAZARDS[key]])
+def test_a_hazard_is_refused_or_only_warned_of_where_it_ran_before(load, caplog, advice, refused_on, body):
+    finding = rf"shop\.py:\d+: .*{advice}"
+    if sys.version_info.minor in refused_on:
+        with pytest.raises(errors.UnsafeCode, match=finding):
+            load(body)
+    else:
+        load(body)
+        assert re.search(finding, caplog.text)
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_class_with_a_warning_runs_and_is_warned_of_once(load, caplog):
+    shop = load("pass\nself.items = list(map(str, ROLES))")
+    shop.change()
+    type(shop)().change()
+    (record,) = caplog.records
+    assert sorted(shop.items) == ["a", "b"] and record.levelname == "WARNING"
+    assert f"shop.py:{HEAD.count(chr(10)) + 2}: iteration over a set" in record.message
+
+
+def test_unchecked_silences_a_warning(load, caplog):
+    load("listed(ROLES)", HEAD.replace("def listed", "@raftplug.unchecked\ndef listed"))
+    assert not caplog.records
+
+
+def test_the_basic_scan_decides_if_the_thorough_one_fails(load, monkeypatch, caplog):
+    monkeypatch.setattr(Scan, "thorough", lambda _: 1 / 0)
+    assert load("pass").change() is None and "only partly checked" in caplog.text
+    with pytest.raises(errors.UnsafeCode):
+        load("time.time()")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports are new in Python 3.15")
+@pytest.mark.parametrize(
+    ("line", "body"), [("import time as late", "late.time()"), ("from timeit import default_timer as late", "late()")]
+)
+def test_a_lazy_import_hides_no_clock(load, caplog, monkeypatch, line, body):
+    monkeypatch.delitem(sys.modules, "timeit", raising=False)  # A name from a loaded module is bound at once.
+    load(body, f"lazy {line}{HEAD}")
+    assert "logged.now" in caplog.text
+
+
+def test_the_line_is_that_of_the_use(load):
+    with pytest.raises(errors.UnsafeCode, match=rf"shop\.py:{HEAD.count(chr(10)) + 2}: uuid\.uuid4: use"):
+        load("pass\nself.items.append(uuid.uuid4())")
+
+
+@pytest.mark.parametrize("body", HARMLESS)
+def test_harmless_code_is_accepted_and_runs(load, caplog, body):
+    assert load(body).change() is None and not caplog.records
+
+
+@pytest.mark.parametrize("cache", [functools.cached_property, functools.lru_cache])
+def test_a_cache_on_the_state_is_refused(cache):
+    with pytest.raises(errors.UnsafeCode, match=r"test_scan\.py:\d+: the cache of Shop\.total"):
+
+        class Shop(raftplug.Replicated):
+            @cache
+            def total(self):
+                return 0
+
+
+@pytest.mark.parametrize("body", ["dict(TEMPLATE)['tags'].append(1)", "self.items = seen\nself.items.append(1)"])
+def test_a_change_of_a_constant_through_an_alias_fails_the_call_and_is_undone(load, body):
+    shop = load(body)
+    with pytest.raises(errors.ReadOnlyState, match=r"the call changed (TEMPLATE|seen), which is outside the state"):
+        shop.change()
+    assert shop.items == [] and sys.modules["scanned_shop"].TEMPLATE == {"tags": []}
+
+
+def test_an_attribute_of_the_class_cannot_be_assigned_in_a_call(load):
+    with pytest.raises(errors.ReadOnlyState, match=r"Shop\.count belongs to the class"):
+        load("type(self).count = 1").change()
+
+
+@pytest.mark.parametrize(
+    ("setup", "body", "advice"),
+    [
+        ("", "import locale as late; late.getlocale()", "as an argument"),
+        ("X = pathlib.Path('a')", "X", "as an argument"),
+        ("X = functools.partialmethod(time.time)", "X", "logged.now"),
+        ("X = functools.partial(dict, clock=time.time)", "X()", "logged.now"),
+        ("class C:\n def f(s): id(s)\nX = C().f", "X()", "differs"),
+        ("class C:\n f = staticmethod(lambda a: list(a))\nX = C()", "X.f(set(key))", "over a set"),
+        ("", "names = set(); list(key + names)", None),
+        ("import email.utils", "from email.utils import make_msgid; make_msgid()", "logged.uuid4"),
+        ("import email.utils; __package__ = 'email'", "from .utils import make_msgid; make_msgid()", "logged.uuid4"),
+        ("from http.client import HTTPConnection as X", "X(key)", "as an argument"),
+        ("X = {1: ['a']}", "list(X[key])", None),
+        ("class C:\n a = property(lambda s: 1 / 0)\nX = C()", "getattr(X, 'a')", None),
+        ("import importlib", "time = key; importlib.import_module(time).time()", None),
+        ("import random", "isinstance(key, random.Random)", None),
+        ("import copy", "list(copy.copy(key))", None),
+        ("X = {1: {'a'}}", "list(X[key])", "over a set"),
+        ("X = {1: {'a'}, 2: []}", "list(X[1])", "over a set"),
+        ("", "now = key; getattr(datetime.datetime, now)", None),
+        ("", "object.__getattribute__(self, key), dict.get(key, 1)", None),
+        ("", "key.union(*set(key))", None),
+        ("", "list(key & key.other())", None),
+        ("", "for each in {*set(key)}: pass", "over a set"),
+        ("", "for each in (key or {'a', 'b', 'c'}): pass", "over a set"),
+        ("class X:\n now = classmethod(lambda c: 1)", "X.now()", None),
+        ("", "getattr(key), __import__()", None),
+        ("", "list(key - key.keys())", None),
+        ("class C:\n f = staticmethod(len)\nX = C()", "X.f(key)", None),
+        ("class C:\n f = staticmethod(type('D', (), {}))\nX = C()", "X.f()", None),
+        ("", "names = set(); list(key | names)", "over a set"),
+        ("", "list(key & key.keys())", "over a set"),
+        ("def f(n):\n def g(): nonlocal n; n = 1\n return g\nX = f(0)", "X()", "the variable n"),
+        ("class X(pydantic.BaseModel):\n @pydantic.model_validator(mode='after')\n def f(s): id(s)", "X()", "differs"),
+        ("X = library('time.time()')", "X()", "X, which uses time.time"),
+        ("X = library('uuid.uuid4()')", "X()", "X, which uses uuid.uuid4"),
+        ("X = library('(open, list({time}))')", "X()", None),
+        ("X, Y = 0.5, float(int(time.time()))", "X, Y", None),
+        ("X, Y = datetime.datetime.max, datetime.datetime(2030, 1, 1)", "X, Y", None),
+        ("X, Y, Z = {}.get, pathlib.PurePath('a'), {}", "X(Y), list(Z[key])", None),
+        ("", "print(*set(key)), max(set(key), set(), key=len)", None),
+        ("class X:\n a = []\n def __init__(s): s.a = []", "X().a.append(1)", None),
+        ("class X(enum.Enum):\n A = 1\n b = functools.cached_property(lambda s: 1)", "X.A", None),
+    ],
+)
+def test_a_finding_depends_on_what_a_global_is(load, caplog, setup, body, advice):
+    head = f"""import datetime, enum, functools, pathlib, time, uuid, pydantic, raftplug
+def library(code): return eval('lambda: ' + code, dict(__name__='pydantic.other', time=time, uuid=uuid))
+{setup}
+class Shop(raftplug.Replicated):
+    @raftplug.replicated
+    def change(self, key):
+"""
+    try:
+        load(body, head)
+        found = caplog.text
+    except errors.UnsafeCode as error:
+        found = str(error)
+    assert advice in found if advice else not found
+
+
+def test_a_call_is_not_blamed_for_a_change_of_a_constant_by_other_code(load):
+    shop = load("return RATES['EUR']")
+    sys.modules["scanned_shop"].RATES["EUR"] = 2
+    assert shop.change() == 2
+
+
+@pytest.mark.parametrize(("name", "use"), [("sched", "scheduler"), ("getpass", "getuser"), ("colorsys", None)])
+def test_the_scan_imports_only_modules_with_hazards(load, monkeypatch, name, use):
+    monkeypatch.delitem(sys.modules, name, raising=False)
+    with pytest.raises(errors.UnsafeCode) if name == "getpass" else nullcontext():
+        load(f"import {name}; {name}.{use or 'ONE_THIRD'}")
+    assert (name in sys.modules) == bool(use)
+
+
+def test_the_error_names_the_constant_that_changed(load):
+    with pytest.raises(errors.ReadOnlyState, match="changed TEMPLATE"):
+        load("len(RATES), dict(TEMPLATE)['tags'].append(1)").change()
+
+
+def test_the_scan_imports_no_library(load, monkeypatch):
+    monkeypatch.delitem(sys.modules, "faker", raising=False)
+    monkeypatch.setattr("raftplug.classes.scan.bytecode.import_module", pytest.fail)
+    load("import faker")
+
+
+def test_a_global_path_is_refused_and_a_clock_in_a_keyword_of_a_partial_only_warned_of(load, caplog):
+    head = "import functools, pathlib, time\nX, Y = pathlib.Path(), functools.partial(dict, a=time.time)" + HEAD
+    assert load("Y()", head) and "logged.now" in caplog.text
+    with pytest.raises(errors.UnsafeCode):
+        load("X", head)
+
+
+def test_a_frozenset_that_instances_get_as_state_has_an_order(load, caplog):
+    load("list(self.kinds)", HEAD.replace("KINDS", "kinds"))
+    assert not caplog.records
+
+
+def test_a_container_of_a_library_is_no_constant(load):
+    head = "X = eval('lambda: cache.append(1)', dict(__name__='pydantic.other', cache=[]))" + HEAD
+    assert load("X()", head).change() is None
+
+
+@pytest.mark.parametrize("most", [0, 1])
+def test_only_so_many_calls_are_followed(load, caplog, monkeypatch, most):
+    monkeypatch.setattr("raftplug.classes.scan.scan._MOST_CALLS", most)
+    load("listed(ROLES)")
+    assert len(caplog.records) == most
+
+
+def test_a_method_may_wrap_a_built_in_function(load, caplog):
+    member = "    size = functools.wraps(len, ())(lambda self: 0)\n    LIMITS ="
+    assert load("pass", HEAD.replace("    LIMITS =", member)).change() is None and not caplog.records
+
+
+@pytest.mark.parametrize(("items", "is_watched"), [(100, True), (101, False)])
+def test_the_constants_that_fail_a_call_are_those_of_release_0_3_0(load, items, is_watched):
+    shop = load("[X][0].pop()", f"X = [0] * {items}" + HEAD.replace(", seen=[]", ""))
+    with pytest.raises(errors.ReadOnlyState) if is_watched else nullcontext():
+        shop.change()
+    assert len(sys.modules["scanned_shop"].X) == 100
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports are new in Python 3.15")
+def test_a_lazy_import_of_the_application_is_followed_only_once_it_is_loaded(load, caplog, monkeypatch, tmp_path):
+    (tmp_path / "late_clock.py").write_text("from time import time")
+    monkeypatch.syspath_prepend(tmp_path)
+    load("late_clock.time()", f"lazy import late_clock{HEAD}")
+    assert "late_clock" not in sys.modules
+    load("late_clock.time()", f"lazy import late_clock\n__import__('late_clock'){HEAD}")
+    assert sys.modules.pop("late_clock") and "logged.now" in caplog.text
+
+
+def test_a_cached_property_is_reported_at_its_own_line(load):
+    head = "import functools, raftplug\nclass Shop(raftplug.Replicated):\n @functools.cached_property\n def f(s):\n"
+    with pytest.raises(errors.UnsafeCode, match=r"shop\.py:3: the cache"):
+        load("pass", head)

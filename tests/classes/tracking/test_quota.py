@@ -1,0 +1,314 @@
+"""The size of a Replicated object is a function of its state, and only calls that grow it are refused."""
+
+import tempfile
+from collections import deque
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import raftplug
+from raftplug import logged
+from raftplug.classes.tracking import sizes
+from raftplug.errors import QuotaExceeded
+from support.carts import Cart, Cart2, Driven
+from support.plain_classes import Color, Item, Point
+from support.statements import Tracked
+
+
+@dataclass(eq=False)
+class Link:
+    a: Any = None
+    b: Any = None
+
+
+class Model(pydantic.BaseModel):
+    a: Any = None
+    b: Any = None
+
+
+@dataclass(frozen=True)
+class Frozen:
+    part: Any
+
+
+class Graph(raftplug.Replicated):
+    def __init__(self):
+        self.slots, self.keys, self.runs = {0: [], 1: {}, 2: Link()}, set(), 0
+
+    @raftplug.replicated
+    def edit(self, steps) -> Link | Model | Frozen | None:
+        for op, one, other, number in steps:
+            target, value = self.slots.get(one), self.slots.get(other)
+            if op == "new":
+                mutable = [[value], {"a": value}, deque([value], 2), Link(value), Model(a=value)]
+                self.slots[one] = [*mutable, (value, 1), Frozen(value), "é" * 90, 1 << 200, Fraction(3**200, 7)][number]
+            elif op == "name":
+                self.named = value
+            elif op == "drop":
+                self.slots.pop(one, None)
+            elif op == "key":
+                self.keys ^= {[1, 1.0, Fraction(1), Decimal("1.00"), (1, "x")][number % 5]}
+            elif op == "later":
+                logged.call_later(1 + number % 2, self.put, one, value)
+            elif op == "fail":
+                self.runs //= number
+            elif isinstance(target, list | deque):
+                target.append(value) if op == "link" else self.put(other, target.pop() if target else None)
+            elif isinstance(target, dict):
+                target.update(a=value) if op == "link" else self.put(other, target.pop("a", None))
+            elif isinstance(target, Link | Model):
+                setattr(target, "ab"[number % 2], value if op == "link" else None)
+
+    @raftplug.replicated
+    def put(self, key, value):
+        self.slots[key] = value
+
+    @raftplug.replicated
+    def ring(self, key, count):
+        first = last = self.slots[key] = Link()
+        for _ in range(count):
+            last.a = last = Link(first, last)
+
+    @raftplug.replicated
+    def child(self, key):
+        self.slots[key] = Link(self.slots)
+
+    @raftplug.replicated
+    def turn(self, key):
+        self.slots[key] = self.slots[key].a
+
+    @raftplug.replicated
+    def repeat(self):
+        self.runs += 1
+        logged.call_later(1, self.repeat)
+
+
+def shown(driven):
+    return driven.machine.state_sizes()["state"]
+
+
+def reloaded(driven):
+    other = Driven(type(driven.machine.subject))
+    other.restart(pieces=driven.snapshot())
+    other.at.index, other.at.time_us = driven.at.index, driven.at.time_us
+    return other
+
+
+SLOTS = st.integers(0, 2)
+OPS = st.sampled_from(["new", "new", "link", "link", "link", "take", "drop", "name", "key", "later", "fail"])
+STEPS = st.lists(st.tuples(OPS, SLOTS, SLOTS, st.integers(0, 9)).map(list), min_size=1, max_size=5)
+CALLS = st.lists(st.tuples(STEPS, st.sampled_from([None, None, None, None, -99, 0, 60])), min_size=8, max_size=30)
+
+
+@given(CALLS, st.booleans())
+def test_size_and_refusals_follow_a_fresh_measurement(calls, is_search_slow):
+    one = Driven(Graph)
+    with mock.patch.multiple(
+        sizes, _MOST_STEPS=1, _FEWEST_STEPS=1, _STEPS_PER_CALL=1, _STEPS_PER_OBJECT=0 if is_search_slow else 4
+    ):
+        for steps, room in calls:
+            free, digest = reloaded(one), one.machine.digest()
+            before = shown(free)
+            assert shown(one) >= before
+            quota = one.at.max_state_bytes = 0 if room is None else before + room
+            expected, outcome = (each.outcome("call", "", "edit", steps) for each in (free, one))
+            if quota and shown(reloaded(free)) > max(before, quota):
+                assert (outcome[0], shown(reloaded(one))) == ("QuotaExceeded", before)
+                assert one.machine.digest() == digest
+            else:
+                assert outcome == expected
+            one.sleep(0.7)
+        assert one.machine.state.size.settle() == shown(reloaded(one))
+
+
+@settings(max_examples=30)
+@given(CALLS)
+def test_size_of_keyed_objects_does_not_depend_on_the_cache(calls):
+    with tempfile.TemporaryDirectory() as directory:
+        both = [Driven(Graph, Path(directory, str(most)), cache_objects=most) for most in (1, 9)]
+        for number, (steps, room) in enumerate(calls):
+            seen = []
+            for each in both:
+                each.at.max_state_bytes = 0 if room is None else max(1, shown(each) + room)
+                seen.append((each.outcome("call", "ab"[number % 2], "edit", steps), each.sleep(0.7), shown(each)))
+            assert seen[0] == seen[1]
+        for each in both:
+            each.machine.close()
+
+
+@pytest.fixture(params=["single", "keyed"])
+def graph(request, tmp_path):
+    driven = Driven(Graph, tmp_path if request.param == "keyed" else None)
+    yield driven
+    driven.machine.store.close()
+
+
+def test_state_over_its_quota_can_be_overwritten_and_shrink(graph):
+    graph.call("a", "put", 0, "x" * 9_000)
+    graph.at.max_state_bytes = 5_000
+    with pytest.raises(QuotaExceeded):
+        graph.call("b", "put", 9, "y" * 2_000)
+    graph.call("a", "put", 0, "z" * 9_000)
+    graph.call("a", "put", 0, None)
+    graph.call("b", "put", 9, "y" * 2_000)
+    assert 2_000 < shown(graph) < 3_000
+
+
+def test_dropped_cycles_stop_counting_far_below_the_quota(graph):
+    graph.call("a", "ring", 0, 900)
+    size = shown(graph)
+    for _ in range(20):
+        graph.call("a", "ring", 0, 900)
+        assert shown(graph) <= 3 * size
+
+
+def test_values_of_other_libraries_count_as_stored(graph):
+    graph.call("a", "put", 0, graph.machine.types.encode(Fraction(1 << 8_000, 3)))
+    assert shown(graph) > 1_000
+
+
+def test_call_walks_a_bounded_part_of_a_large_state():
+    one = Driven(Graph)
+    one.call("", "ring", 0, 10_000)
+    one.call("", "turn", 0)
+    one.at.max_state_bytes = shown(one)
+    with mock.patch.object(sizes, "_values", wraps=sizes._values) as walked:
+        for _ in range(100):
+            one.call("", "turn", 0)
+    assert walked.call_count < 3_000
+
+
+def test_refusal_does_not_walk_the_collection_of_a_removed_child():
+    one = Driven(Graph)
+    for key in range(3_000):
+        one.call("", "child", key)
+    one.at.max_state_bytes = 1
+    with mock.patch.object(sizes, "_values", wraps=sizes._values) as walked:
+        one.call("", "put", 5, None)
+        assert one.outcome("call", "", "child", 5)[0] == "QuotaExceeded"
+    assert walked.call_count < 10
+
+
+def test_periodic_timer_runs_over_the_quota():
+    one = Driven(Graph)
+    one.call("", "repeat")
+    one.at.max_state_bytes = 1
+    one.sleep(5)
+    assert one.machine.subject.runs == 6
+
+
+def test_group_without_seals_is_measured_but_refuses_nothing():
+    one = Driven(Graph)
+    one.machine.effects_for(False)
+    one.at.max_state_bytes = 1_000
+    one.call("", "put", 0, "x" * 9_000)
+    assert shown(one) == shown(reloaded(one)) > 9_000
+
+
+def test_migration_passes_over_the_quota_and_is_measured():
+    one = Driven(Cart)
+    one.call("", "add", "tea")
+    one.at.max_state_bytes = 1
+    one.restart(Cart2)
+    one.call("", "add", "tea")
+    before = shown(one)
+    one.upgrade()
+    assert shown(one) == shown(reloaded(one)) > before
+
+
+def test_own_sizes_of_a_class_are_shown():
+    class Own(Graph):
+        def state_sizes(self):
+            return {"state": 5, "index": 6}
+
+    assert Driven(Own).machine.state_sizes() == {"state": 5, "index": 6, "history": 0}
+
+
+class Scripted(raftplug.Replicated):
+    types = raftplug.Types(Item, Point, Color)
+    run = Tracked.run
+
+
+def test_each_kind_of_value_counts_the_same_in_every_release():
+    """Replicas that weighed one differently would differ in their refusals."""
+    one = Driven(Graph)
+    one.call("", "put", 0, None)
+    empty = shown(one)
+    for value, size in [
+        *(((1 << 64) - 1, 0), (1 << 64, 16), (1, 0), ("ab", 2), ("éé", 4), ("a", 1), (b"abc", 3), (b"", 0), (1.5, 0)),
+        *((date.min, 24), (Decimal(10**70), 64), (Fraction(1, 3), 0), ((1, "a"), 17), (Frozen("a"), 45)),
+        *(([1], 32), ({1: "a"}, 41), ({1}, 32), (Link(), 58)),
+    ]:
+        one.call("", "put", 0, one.machine.types.encode(value))
+        assert shown(one) - empty == size, value
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        "s.a = 'x' | s.a = 'xyz' | s.a = 'y'; s.b = Color.RED | s.a = [1]; s.a = 'abc' | del s.a",
+        "s.a = {1} | s.a.add('a') | s.a.remove(1) | s.a = {1: 'a'} | s.a[2] = s.a[3] = [] | del s.a[2] | del s.a[3]",
+        "s.a = [] | s.a += [[1], [2]]; s.a.pop() | s.a[0].append(s.a) | s.b = [s.a[0]]; s.a = 0 | s.b = 0",
+        "s.a = Item(1) | s.a.name = 1 << 64 | s.a.name = 2 | s.a.name = s.a.price = 'ab' | s.a.new = 1 | del s.a.name",
+        "s.a = [[]] | ring = [s.a[0]]; ring.append(ring); s.b = ring | s.b = 0 | s.b = 'x' * 20 | s.a = 0",
+    ],
+    ids=["attributes", "keys", "items", "fields", "cycles"],
+)
+def test_a_call_may_fill_the_quota_to_its_last_byte(calls):
+    one, free = Driven(Scripted), Driven(Scripted)
+    for code in calls.split(" | "):
+        before = shown(free)
+        free.call("", "run", code)
+        free.restart()
+        one.at.max_state_bytes = shown(free) - 1
+        if shown(free) > before:
+            assert (one.outcome("call", "", "run", code)[0], shown(one)) == ("QuotaExceeded", before), code
+            one.at.max_state_bytes += 1
+        one.call("", "run", code)
+    assert one.machine.state.size.settle() == shown(free)
+
+
+def test_a_new_receipt_needs_a_free_byte_and_garbage_takes_none():
+    one = Driven(Graph)
+    one.call("", "ring", 0, 1_000)
+    one.call("", "put", 0, None)
+    one.at.max_state_bytes = shown(full := reloaded(one)) + 1
+    full.at.max_state_bytes, request = shown(full), {"raftplug.once": ["k", 9, ["put", 0, None]]}
+    assert (one.apply(request), full.outcome("apply", request)[0]) == (None, "QuotaExceeded")
+
+
+def test_a_call_may_fill_the_quota_exactly_with_the_room_of_a_dropped_cycle():
+    free, bound = Driven(Graph), Driven(Graph)
+    for each in (free, bound):
+        each.call("", "ring", 0, 900)
+    free.call("", "put", 0, "x" * 900_000)
+    bound.at.max_state_bytes = size = shown(reloaded(free))
+    bound.call("", "put", 0, "x" * 900_000)
+    assert shown(reloaded(bound)) == size
+
+
+def test_a_subclass_of_str_weighs_as_much_as_its_text(tmp_path):
+    class Name(str):
+        pass
+
+    class Names(raftplug.Replicated):
+        types = raftplug.Types(Name)
+
+        @raftplug.replicated
+        def keep(self, is_named):
+            self.name = (Name if is_named else str)("é" * 100)
+
+    names = Driven(Names, tmp_path)
+    names.call("a", "keep", False)
+    plain = names.machine.state_sizes()
+    names.call("a", "keep", True)
+    assert names.machine.state_sizes() == plain

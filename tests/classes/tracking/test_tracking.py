@@ -1,0 +1,538 @@
+"""A tracked state behaves as an untracked one, and calls on it are atomic."""
+
+import bisect
+import copy
+import dataclasses
+import enum
+import gc
+import re
+import threading
+from collections import deque
+from datetime import tzinfo
+from decimal import Decimal
+from io import BytesIO
+from random import Random
+from unittest.mock import Mock
+from zlib import crc32
+from zoneinfo import ZoneInfo
+
+import attrs
+import msgpack
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import raftplug
+from raftplug import errors, heaps
+from raftplug._base.protocol import NO_MACHINE_VERSION
+from raftplug._machine.adapters import attached, driven
+from raftplug.classes.tracking import collector
+from support.plain_classes import Color, Item, Model, Pair, Point, Right, Slotted, restored, snapshot_of
+from support.statements import NAMES, STATEMENTS, Tracked, Untracked, execute, outcome, state, statement
+
+
+@settings(max_examples=12)
+@given(st.integers(0, 1 << 32))
+@pytest.mark.slow
+def test_random_statements_equal_an_untracked_copy_in_result_rollback_and_snapshot(seed):
+    compare_random_statements(seed)
+
+
+@pytest.mark.slow
+@settings(max_examples=48)
+@given(st.integers(1 << 32, 1 << 33))
+def test_more_random_statements_equal_an_untracked_copy(seed):
+    compare_random_statements(seed)
+
+
+def compare_random_statements(seed):
+    random, accepted = Random(seed), []
+    tracked, other, plain = Tracked(), Tracked(), Untracked()
+    pending = []
+    for _ in range(25):
+        code = "\n".join(statement(random) for _ in range(random.randint(1, 4)))
+        code += "\nraise ZeroDivisionError" * (random.random() < 0.3)
+        expected = outcome(plain, code)
+        if isinstance(expected, str):
+            accepted.append(code)
+        else:
+            plain = Untracked()
+            for each in accepted:
+                plain.run(each)
+        assert outcome(tracked, code) == outcome(other, code) == expected, code
+        assert state(tracked) == state(other) == state(plain), code
+        assert list(tracked.tags) == list(other.tags)
+        assert driven(tracked).digest() == driven(other).digest()
+        if random.random() < 0.3:
+            other = restored(Tracked, snapshot_of(other))
+            pending.append((driven(tracked).stream_snapshot(1, 1), snapshot_of(tracked)))
+    for parts, expected in pending:  # Later calls have changed no snapshot.
+        assert b"".join(parts) == expected
+
+
+def test_no_statement_changes_the_state_outside_a_call():
+    subject, unchanged = Tracked(), state(Untracked())
+    before = snapshot_of(subject)
+    for template in STATEMENTS:
+        code, plain = template.replace("VALUE", "7").replace("KEY", "'a'").replace("INDEX", "0"), Untracked()
+        outcome(plain, code)
+        if state(plain) != unchanged:
+            with pytest.raises(errors.ReadOnlyState):
+                execute(subject, code)
+        assert snapshot_of(subject) == before, code
+
+
+def test_another_thread_cannot_change_the_state_during_a_call():
+    subject, raised = Tracked(), []
+
+    def intrude():
+        with pytest.raises(errors.ReadOnlyState) as error:
+            subject.items.append(1)
+        raised.append(error)
+
+    NAMES["thread"] = threading.Thread(target=intrude)
+    subject.run("thread.start(); thread.join()")
+    assert len(raised) == 1 and len(subject.items) == 3
+
+
+class Zone(tzinfo):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("object()", "object cannot be stored"),
+        ("[{'a': lambda: 1}]", "function cannot be stored"),
+        ("s.table.keys()", "convert it to a built-in container"),
+        ("dataclasses.make_dataclass('Other', [])()", r"declare it, with `types = raftplug.Types\(Other\)`"),
+        ("'\\ud800'", "lone surrogate"),
+        ("{Plain([]): 1}", "Plain is mutable"),
+        ("defaultdict(lambda: 1)", "a defaultdict of"),
+        ("datetime(2030, 1, 1, tzinfo=Zone())", "use zoneinfo.ZoneInfo"),
+        ("[t := (), *[t := (t,) for _ in range(200)]][-1]", "nested too deep"),
+    ],
+)
+def test_a_value_that_cannot_be_stored_fails_its_call_and_changes_nothing(value, text):
+    NAMES["Zone"], subject = Zone, Tracked()
+    before = snapshot_of(subject)
+    with pytest.raises(errors.InvalidTransition, match=text):
+        subject.run(f"s.items.insert(0, []); del s.large[5]; s.table['x'] = {value}")
+    assert snapshot_of(subject) == before
+
+
+def test_a_long_chain_and_a_reference_to_the_object_survive_a_snapshot():
+    subject = Tracked()
+    subject.run("for _ in range(5000): s.value = [s.value]\ns.item.parts = s")
+    copied = restored(Tracked, snapshot_of(subject))
+    depth, link = 0, copied.value
+    while link is not None:
+        depth, link = depth + 1, link[0]
+    assert depth == 5000 and copied.item.parts is copied
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_same"),
+    [
+        ("s.value = 1; s.table['a'] = 2", "s.table['a'] = 5; s.table['a'] = 2; s.value = 1", True),
+        ("s.items += [1]", "s.items.append(1)", True),
+        ("s.value = 1", "s.value = 2", False),
+        ("s.value = 1", "s.value = True", False),
+        ("s.table['x'] = s.table['y'] = 1", "s.table['y'] = s.table['x'] = 1", False),
+        ("s.item.parts.append(1)", "s.slotted.parts.append(1)", False),
+        ("s.value = [{'a': Item('x')}]", "s.value = [{'a': Item('y')}]", False),
+        ("s.value = s.item", "s.value = s.slotted", False),
+    ],
+)
+def test_digests_are_equal_if_calls_have_the_same_effects(one, other, is_same):
+    subjects = Tracked(), Tracked()
+    subjects[0].run(one)
+    subjects[1].run(other)
+    assert (driven(subjects[0]).digest() == driven(subjects[1]).digest()) is is_same
+
+
+def test_sets_from_arguments_and_operators_iterate_in_sorted_order():
+    class Tags(raftplug.Replicated):
+        known = {"pear", "fig", "apple", "kiwi"}  # noqa: RUF012
+
+        @raftplug.replicated
+        def tag(self, tags, frozen):
+            return list(tags), list(frozen), list(self.known & tags), list(self.known)
+
+    tags = {"pear", "apple", "lime", "kiwi"}
+    assert Tags().tag(tags, frozenset(tags)) == (*[sorted(tags)] * 2, ["apple", "kiwi", "pear"], sorted(Tags.known))
+
+
+def test_the_heap_functions_return_items_in_order():
+    random, heap, mirror = Random(1), [5, 1, 3], [1, 3, 5]
+    heaps.heapify(heap)
+    for _ in range(500):
+        item = random.randrange(50)
+        match random.randrange(4) if heap else 0:
+            case 0 | 1:
+                heaps.heappush(heap, item)
+                bisect.insort(mirror, item)
+            case 2:
+                assert heaps.heappop(heap) == mirror.pop(0)
+            case 3:
+                bisect.insort(mirror, item)
+                assert heaps.heappushpop(heap, item) == mirror.pop(0)
+    assert sorted(heap) == mirror
+
+
+def test_survivors_of_a_slow_collection_are_frozen_until_the_heap_outgrows_the_state(monkeypatch):
+    calls, watcher, machine = [], collector._Collector(), Tracked()
+    monkeypatch.setattr(collector, "_SLOW_S", -1)
+    monkeypatch.setattr(gc, "callbacks", [])
+    for name in ("freeze", "unfreeze"):
+        monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
+
+    def collect():
+        for callback in gc.callbacks:
+            callback("start", {"generation": 2})
+            callback("stop", {"generation": 2})
+
+    watcher.note(machine, 10, False)
+    collect()
+    assert calls == []
+    watcher.note(machine, 10 * collector.LARGE, False)
+    collect()
+    watcher.note(machine, 10 * collector.LARGE, True)
+    assert calls == ["freeze"]
+    watcher.note(machine, 2 * collector.LARGE, True)
+    assert calls == ["freeze", "unfreeze"]
+
+
+def test_records_pass_for_their_class():
+    subject = Tracked()
+    assert repr(subject.item) == repr(Item("a")) and repr(subject.recent) == "deque([1, 2], maxlen=3)"
+    assert dataclasses.asdict(subject.item) == {"name": "a", "price": Decimal(0), "parts": []}
+    assert subject.model.model_dump() == {"count": 0, "parts": []}
+    assert type(copy.deepcopy(subject.slotted).parts) is list
+    with pytest.raises(TypeError):
+        vars(subject.item)["name"] = "b"
+
+
+class Holder(raftplug.Replicated):
+    types = raftplug.Types(Item, Slotted, Point, Pair, Color, Right, KeyError)
+    run = Tracked.run
+
+
+EDGES = {
+    "dict(a=1, b=2)": "del @[0], @.pop('a'), @.pop(0, 1), @.setdefault('a'), @.popitem(), @[1] = @.pop('a')",
+    "dict.fromkeys(range(70))": "del @[5]; @[5] = 1, del @[6], @[99] = 1; del @[99]; del @[0], @.popitem()",
+    "defaultdict()": "@[0], @.popitem(), @[frozenset([8, 1])] = 1, @ = {(frozenset([8, 1]),): 1}",
+    "Counter('ab')": "del @[0], del @['a']",
+    "OrderedDict(a=1, b=2)": "@.move_to_end('b', False), @.move_to_end('b'), @.popitem(0), @.popitem(), @.popitem()",
+    "{1, frozenset()}": "@.discard(2), @ |= [3], @.remove(set()), @ ^= {1, 2}, @.discard(2), @.pop()",
+    "[1, 2, 3]": "@[3] = 0, @[-3] = [], del @[-4], @[2:0] = [[]], del @[::2], @[::-1] = @, del @[0:], @.pop()",
+    "deque([1, 2, 3], 3)": "@.insert(0, 1), @.appendleft(0), @.append(4), @.rotate(), @.rotate(2), @.popleft()",
+    "deque([], 0)": "@.append(1), @.rotate(), @.pop()",
+    "Slotted()": "del @.count; @.count = [], @.parts += [1], @ = type(@)(), del s.absent",
+    "Item('a')": "@.other = [], del @.name, @ = Point([], Pair([], Right(3))), @.y.left.append(@.x)",
+}
+
+
+@pytest.mark.parametrize("initial", EDGES)
+def test_at_its_edges_a_tracked_value_equals_an_ordinary_one(initial):
+    tracked, plain = Holder(), object.__new__(Untracked)
+    for code in [f"@ = {initial}", *re.split(", (?=@|del)", EDGES[initial])]:
+        code, before, pending = (
+            code.replace("@", "s.value"),
+            snapshot_of(tracked),
+            driven(tracked).stream_snapshot(1, 1),
+        )
+        outcome(tracked, f"{code}; 1 / 0")
+        assert snapshot_of(tracked) == before, code
+        assert outcome(tracked, code) == outcome(plain, code), code
+        assert state(restored(Holder, snapshot_of(tracked))) == state(plain) and b"".join(pending) == before, code
+
+
+def test_a_key_or_a_value_that_could_change_or_would_not_load_is_refused():
+    subject = Holder()
+    for code, text in [
+        ("s.value = KeyError()", "cannot be stored"),
+        ("s.value = {s}", "is mutable"),
+        ("s.value = frozenset([(Point(object()),)])", "cannot be stored"),
+        ("s.value = {enum.Enum('Other', 'A').A}", "declare it,"),
+        ("key = ()\nfor _ in range(200): key = (key,)\ns.value = {key}", "nested too deep"),
+    ]:
+        with pytest.raises(errors.InvalidTransition, match=text):
+            subject.run(code)
+    subject.run("s.value = defaultdict(int)")
+    assert outcome(subject, "s.value.default_factory = list") is AttributeError
+
+
+def test_a_stored_key_has_the_order_that_it_has_after_a_snapshot():
+    (subject := Holder()).run("key = frozenset([8, 1]); s.a, s.b, s.c, s.d = {key}, {key: 1}, {}, [key]")
+    subject.run("s.c[frozenset([8, 1])] = 1")
+    assert [list(key) for each in vars(subject).values() for key in each] == [[1, 8]] * 4
+
+
+def test_values_that_bypassed_the_tracking_are_loaded_as_ordinary_ones():
+    (subject := Holder()).run("s.items, s.tags = [], {1}")
+    subject.run("list.extend(s.items, [{1}, deque([2]), {3: [4]}, Item('a')]); set.add(s.tags, 2)")
+    made = restored(Holder, snapshot_of(subject))
+    assert (made.items, made.tags) == (subject.items, {1, 2})
+    assert [*map(type, made.items[1:])] == [deque, dict, Item]
+
+
+def test_a_large_snapshot_comes_in_parts_and_only_a_whole_one_loads():
+    (subject := Holder()).run("s.value = ['x' * 9] * 5_000")
+    parts = list(driven(subject).stream_snapshot(1, 1))
+    assert len(parts) == 4
+    for pieces in (parts[:-1], [b"other"]):
+        with pytest.raises(errors.MalformedMessage):
+            driven(subject).load_snapshot(1, 1, iter(pieces))
+
+
+def test_a_snapshot_that_is_under_way_keeps_what_it_has_not_written_yet():
+    (subject := Holder()).run("s.value, s.next = 'x' * 20_000, {1: {}}")
+    before, parts = snapshot_of(subject), driven(subject).stream_snapshot(1, 1)
+    first = next(parts)
+    subject.run("s.next[1][2] = s.next[2] = s.next[3] = logged.call_later(1, s.run, None)")
+    assert first + b"".join(parts) == before
+
+
+def test_only_a_slow_full_collection_beside_a_large_state_freezes(monkeypatch):
+    watcher, machine, freeze = collector._Collector(), Holder(), Mock()
+    monkeypatch.setattr(collector, "gc", Mock(callbacks=[], freeze=freeze))
+    for is_large, generation, seconds in (True, 1, 1), (True, 2, 0.01), (False, 2, 1), (True, 2, 1):
+        assert not freeze.called
+        monkeypatch.setattr(collector, "time", Mock(thread_time=iter([5, 5 + seconds]).__next__))
+        watcher.note(machine, collector.LARGE * is_large, False)
+        (callback,) = collector.gc.callbacks
+        for phase in ("start", "stop"):
+            callback(phase, {"generation": generation})
+    watcher.note(machine, 0, True)
+    assert freeze.called and collector.gc.unfreeze.called
+
+
+@pytest.mark.parametrize(("has_seals", "expected"), [(False, 262731562), (True, 1181430654)])
+def test_the_checksums_of_changes_are_those_of_every_release(has_seals, expected):
+    """Members of two releases compare them.  The value without seals was taken from release 0.3.0."""
+    take, sums = driven(subject := Holder()).effects_for(has_seals), []
+    for code in (
+        "s.a, s.b, s.c = [[], (1,)], {'k': Item([]), (1,): {2}}, (deque([1], 2), defaultdict(list), Point([]))",
+        "s.a += [{}]; s.c = s.c; s.a[0].append(s.b); s.a.append([s.a[0], s])",
+        "item = s.b['k']; item.parts += [1]; item.name = s.a; item.price = item.price",
+        "del s.b['k'].price, s.b[1,]; s.b['k'].new = []; s.b[2] = 1; s.b[3] = s.b[4] = []",
+        "s.c = s.b",
+        "s.a.append([])",
+        "s.a[-1].append(1)",
+    ):
+        subject.run(code)
+        sums.append(take())
+    assert crc32(repr(sums).encode()) == expected
+
+
+def test_a_time_is_stored_only_with_a_zone_that_can_be_loaded_by_its_name(monkeypatch):
+    subject, code = Holder(), "s.value = datetime(2030, 1, 1, tzinfo=zone)"
+    utc = b"TZif" + bytes(32) + b"\0\0\0\1\0\0\0\4" + bytes(6) + b"UTC\0"
+    for zone in (None, ZoneInfo("Europe/Berlin")):
+        monkeypatch.setitem(NAMES, "zone", zone)
+        subject.run(code)
+        assert restored(Holder, snapshot_of(subject)).value.tzinfo is zone
+    for NAMES["zone"] in (ZoneInfo.from_file(BytesIO(utc)), type("TzInfo", (tzinfo,), {})()):
+        assert outcome(subject, code) is errors.InvalidTransition
+    NAMES["zone"] = ZoneInfo.from_file(BytesIO(utc), "Nowhere")
+    subject.run(code)
+    with pytest.raises(errors.InvalidTransition, match="ZoneInfo cannot be stored"):
+        snapshot_of(subject)
+
+
+def test_the_class_of_a_stored_model_makes_and_copies_ordinary_models(monkeypatch):
+    class Named(Model):
+        name: str
+
+    monkeypatch.setitem(NAMES, "Named", Named)
+    (subject := type("Own", (Holder,), {"types": raftplug.Types(Named)})()).run("s.value = Named(name='a')")
+    assert subject.value.model_copy() == type(subject.value)(name="a") == Named(name="a")
+
+
+def test_a_call_cannot_write_to_the_dict_of_a_record_that_it_has_not_changed():
+    (subject := Holder()).run("s.item = Item('a')")
+    assert outcome(subject, "s.value = 1; vars(s.item)['name'] = 'b'") is TypeError
+
+
+@pytest.mark.parametrize("has_seals", [False, True])
+def test_without_seals_a_stored_tuple_is_a_copy_as_in_release_0_3_0(has_seals):
+    driven(subject := Holder()).effects_for(has_seals)
+    subject.run("s.a, s.b = (1, 2), (Color.RED,)")
+    subject.run("s.c, s.d = s.a, s.b")
+    assert (subject.c is subject.a, subject.d is subject.b) == (has_seals, has_seals)
+
+
+def test_no_value_is_stored_in_a_form_that_a_snapshot_would_change(monkeypatch):
+    loose, opaque = type("Loose", (Pair,), {}), type("Opaque", (), {})
+    monkeypatch.setitem(NAMES, "kinds", (loose, opaque))
+    types = raftplug.Types(loose, raftplug.StoredAs(opaque, lambda _: 0, lambda _: opaque()))
+    (subject := type("Own", (Holder,), {"types": types})()).run("s.value = kinds[0](1); s.value.more = 1")
+    assert not vars(subject.value)
+    with pytest.raises(errors.InvalidTransition, match="no __eq__"):
+        subject.run("s.value = {kinds[1]()}")
+
+
+def test_a_large_dict_remembers_a_bounded_number_of_deleted_keys():
+    (subject := Holder()).run("s.value = dict.fromkeys(range(70))")
+    subject.run("for key in range(100): s.value[key + 70] = s.value.pop(key)")
+    assert subject.value._order is None
+
+
+def holder(monkeypatch, kind):
+    monkeypatch.setitem(NAMES, "Own", kind)
+    return type("Holder", (Holder,), {"types": raftplug.Types(kind)})()
+
+
+def test_the_checksums_of_slices_and_rotations_are_those_of_release_0_3_0():
+    take, sums = driven(subject := Holder()).effects_for(False), []
+    for code in (
+        "s.a, s.b = [1, 2, 3], deque('abcd')",
+        "s.a[1:2] = [5]",
+        "del s.a[:1]",
+        "s.b.rotate(2)",
+        "s.b.rotate(3)",
+    ):
+        subject.run(code)
+        sums.append(take())
+    assert crc32(repr(sums).encode()) == 3977901157
+
+
+def test_a_member_of_an_enum_with_a_built_in_base_survives_a_snapshot(monkeypatch):
+    (subject := holder(monkeypatch, kind := enum.IntEnum("Own", "A"))).run("s.value = Own.A")
+    assert restored(type(subject), snapshot_of(subject)).value is kind.A
+
+
+def test_a_key_needs_a_zone_that_can_be_loaded(monkeypatch):
+    monkeypatch.setitem(NAMES, "zone", type("Zone", (tzinfo,), {"utcoffset": lambda *_: None})())
+    with pytest.raises(errors.InvalidTransition, match="use zoneinfo"):
+        Holder().run("s.value = {datetime(2030, 1, 1, tzinfo=zone)}")
+
+
+def test_a_listed_class_with_a_stored_form_is_kept_as_it_is(monkeypatch):
+    monkeypatch.setitem(NAMES, "value", value := (kind := type("Own", (), {}))())
+    types = raftplug.Types(kind, raftplug.StoredAs(kind, lambda _: 0, lambda _: kind()))
+    (subject := type("Holder", (Holder,), {"types": types})()).run("s.value = value")
+    assert subject.value is value
+
+
+def test_a_subclass_of_a_named_tuple_is_one_object_across_calls(monkeypatch):
+    (subject := holder(monkeypatch, type("Own", (Pair,), {}))).run("s.a = Own(1)")
+    subject.run("s.b = s.a")
+    assert subject.a is subject.b
+
+
+def test_an_attrs_object_that_was_stored_without_seals_is_refused_as_a_key_with_a_remedy(monkeypatch):
+    subject = holder(monkeypatch, attrs.make_class("Own", ["a"], frozen=True, unsafe_hash=True))
+    driven(subject).effects_for(False)
+    subject.run("s.a = Own(1)")
+    for has_seals, text in (False, "is mutable"), (True, r"copy\.copy"):
+        driven(subject).effects_for(has_seals)
+        with pytest.raises(errors.InvalidTransition, match=text):
+            subject.run("s.b = {s.a}")
+
+
+def test_without_seals_another_replicated_object_is_accepted_as_in_release_0_3_0(monkeypatch):
+    monkeypatch.setitem(NAMES, "other", other := Holder())
+    driven(subject := Holder()).effects_for(False)
+    subject.run("s.value = other")
+    assert subject.value is other
+
+
+def test_the_class_of_a_stored_root_model_takes_a_positional_argument(monkeypatch):
+    (subject := holder(monkeypatch, kind := pydantic.RootModel[int])).run("s.value = Own(1)")
+    assert type(subject.value)(2) == kind(2)
+
+
+def test_the_tracked_subclass_of_a_class_is_never_declared(monkeypatch):
+    holder(monkeypatch, kind := type("Own", (), {})).run("s.value = Own()")
+    assert [*raftplug.Types(Other=kind).known()] == ["Other"]
+
+
+@pytest.mark.parametrize("value", [{}, {"a": 1}, {"a": 1, "b": 2}])
+def test_an_untracked_dict_loads_from_the_map_that_release_0_3_0_wrote(value):
+    (subject := Holder()).run("s.value = 'replaced'")
+    assert restored(Holder, snapshot_of(subject).replace(*map(msgpack.packb, ("replaced", value)))).value == value
+
+
+def test_untracked_changes_get_one_warning(caplog):
+    (subject := Holder()).run("s.items = []")
+    subject.run("list.append(s.items, [])")
+    assert snapshot_of(subject) == snapshot_of(subject) and caplog.text.count("past the tracking") == 1
+
+
+def test_the_collector_learns_of_a_state_that_grows_between_snapshots(monkeypatch):
+    monkeypatch.setattr("raftplug.classes.state.collector", watcher := Mock(LARGE=5))
+    Holder().run("s.value = [[] for _ in range(9)]")
+    watcher.note.assert_called_once()
+
+
+def test_a_change_of_an_object_that_has_left_the_state_takes_no_quota(monkeypatch):
+    (subject := Holder()).run("s.value = {1: ''}")
+    monkeypatch.setitem(NAMES, "gone", subject.value)
+    subject.run("del s.value")
+    before = driven(subject).state_sizes()
+    subject.run("gone[1] = 'text'")
+    assert driven(subject).state_sizes() == before
+
+
+def test_an_empty_sequence_raises_with_the_text_of_an_ordinary_one():
+    (subject := Holder()).run("s.a, s.b = [], deque()")
+    for code, text in ("s.a.pop()", "empty list"), ("s.b.pop()", "an empty deque"):
+        with pytest.raises(IndexError, match=f"pop from {text}"):
+            subject.run(code)
+
+
+@pytest.mark.parametrize(("use", "depth"), [("key", 99), ("{key}", 100)])
+def test_tuples_nest_as_deep_as_in_release_0_3_0(use, depth):
+    code = f"key = 0\nfor _ in range(%d): key = (key,)\ns.value = {use}"
+    Holder().run(code % depth)
+    with pytest.raises(errors.InvalidTransition, match="nested too deep"):
+        Holder().run(code % (depth + 1))
+
+
+def test_a_dataclass_with_a_built_in_base_reaches_no_snapshot(monkeypatch):
+    subject = holder(monkeypatch, dataclasses.make_dataclass("Own", [], bases=(int,), frozen=True))
+    assert outcome(subject, "s.items = [Own()]") is TypeError
+    subject.run("s.items = []")
+    subject.run("list.append(s.items, Own())")
+    with pytest.raises(errors.InvalidTransition):
+        snapshot_of(subject)
+
+
+def test_an_estimate_of_the_objects_unfreezes_nothing(monkeypatch):
+    monkeypatch.setattr(collector, "gc", Mock())
+    (watcher := collector._Collector())._has_frozen = True
+    watcher.note(Holder(), 0, False)
+    assert watcher._has_frozen
+
+
+def test_combined_flags_are_stored_in_the_form_of_release_0_3_0(monkeypatch):
+    (subject := holder(monkeypatch, enum.Flag("Own", "A B C"))).run("s.value = Own.A | Own.B")
+    assert msgpack.packb({"~enum": ["Own", 3]}) in snapshot_of(subject)
+
+
+def test_an_undeclared_attrs_object_is_not_taken_for_a_stored_one(monkeypatch):
+    monkeypatch.setitem(NAMES, "Own", attrs.make_class("Own", [], frozen=True))
+    with pytest.raises(errors.InvalidTransition) as caught:
+        Holder().run("s.value = {Own(): 1}")
+    assert "Own" in str(caught.value) and "copy.copy" not in str(caught.value)
+
+
+def test_another_thread_may_drop_a_snapshot_while_a_call_begins():
+    tracked = attached(Holder()).state
+    tracked.captures = [Mock(side_effect=[object(), None])]
+    assert tracked.atomically(int) == 0
+
+
+def test_the_highest_version_of_a_class_leaves_room_for_that_of_its_machine():
+    assert attached(type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 2})()).version < NO_MACHINE_VERSION
+    with pytest.raises(errors.InvalidArgument, match="version must be"):
+        type("Holder", (Holder,), {"version": NO_MACHINE_VERSION - 1})()
+
+
+def test_a_call_stores_the_default_that_it_reads_and_a_read_does_not():
+    (subject := Holder()).run("s.value = defaultdict(list)")
+    subject.run("s.value[1].append(2)")
+    assert subject.value[3] == [] and subject.value == {1: [2]}

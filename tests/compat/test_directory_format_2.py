@@ -1,0 +1,210 @@
+"""A directory of format 2 becomes one of format 3 with the same rows, or stays as it is."""
+
+import contextlib
+import errno
+import fcntl
+import itertools
+import os
+import random
+import shutil
+import sqlite3
+
+import pytest
+from click.testing import CliRunner
+
+from raftplug._compat import migration
+from raftplug._compat.migration import DATABASE, WAL
+from raftplug.cli import main
+from raftplug.errors import Corrupt, DirectoryInUse, DiskFull, StorageError, WrongDirectory
+from raftplug.storage.disk import DirectoryStorage, is_new
+from raftplug.storage.files import Files
+from raftplug.storage.opening import FILE_NAME
+from raftplug.storage.segment import TABLES
+from support.earlier_releases import unpack
+
+only_killed = pytest.mark.parametrize("old", ["killed"], indirect=True)
+only_stopped = pytest.mark.parametrize("old", ["stopped"], indirect=True)
+
+
+@pytest.fixture(params=["stopped", "killed"])
+def old(request, tmp_path):
+    return unpack("5ebeb5a", tmp_path / "a ?#% name") / request.param / "1"
+
+
+def files_of(path):
+    return {each.name: each.read_bytes() for each in path.iterdir()}
+
+
+def put_back(path, files):
+    shutil.rmtree(path)
+    path.mkdir(0o700)
+    for name, data in files.items():
+        (path / name).write_bytes(data)
+
+
+def state_of(path, begin=True):
+    with contextlib.closing(DirectoryStorage(path, "1", begin=begin)) as storage:
+        for group in storage.groups():
+            snapshot = storage.load(group).snapshot
+            storage.piece(group, snapshot.slot, 0)
+        rows = {(table, group): storage.rows.scan(table, group) for table in TABLES for group in storage.groups()}
+        return storage.identity.directory_id, storage.identity.cluster_id, list(storage.heard), rows
+
+
+def is_migrated(path):
+    return all(name == "pid" or name.startswith(FILE_NAME) for name in os.listdir(path))
+
+
+def before_each_write(patch, call):
+    for name in ("create", "write", "sync", "rename", "remove", "sync_names"):
+
+        def method(*arguments, name=name, original=getattr(Files, name)):  # noqa: B008
+            call(name)
+            return original(*arguments)
+
+        patch.setattr(Files, name, method)
+
+
+def test_rows_are_unchanged_and_no_stale_copy_stays(old):
+    with contextlib.closing(sqlite3.connect(old / DATABASE)) as database, database:
+        pieces = [(9 << 32 | number, bytes([number]) * 300_000) for number in range(20)]  # For several pairs of files.
+        database.executemany("INSERT INTO piece VALUES ('kv', ?, ?)", pieces)
+        query = "SELECT number, value FROM {} WHERE name = ? ORDER BY number"
+        rows = {(t, g): database.execute(query.format(t), [g]).fetchall() for t in TABLES for g in ("items", "kv")}
+    assert state_of(old)[-1] == rows and is_migrated(old)
+    assert state_of(old)[-1] == rows
+
+
+def test_all_nodes_get_one_cluster_id_without_an_election(old):
+    found = set()
+    for path in old.parent.iterdir():
+        with contextlib.closing(DirectoryStorage(path, None)) as storage:
+            found.add(storage.identity.cluster_id)
+    assert len(found) == 1 and any(found.pop())
+
+
+def test_a_crash_at_any_step_leaves_one_format_complete(old, monkeypatch):
+    expected, synced, images = state_of(old, begin=False), files_of(old), set()
+
+    def crash(call):
+        """A power cut may undo any of the changes of names since the directory was synced."""
+        nonlocal synced
+        now = files_of(old)
+        changed, content = sorted(now.keys() ^ synced.keys()), synced | now
+        for lost in itertools.product((False, True), repeat=len(changed)):
+            names = now.keys() ^ set(itertools.compress(changed, lost))
+            images.add(frozenset((name, content[name]) for name in names))
+        if call == "sync_names":
+            synced = now
+
+    monkeypatch.setattr(migration, "_BATCH_BYTES", 400)
+    with monkeypatch.context() as patch:
+        before_each_write(patch, crash)
+        state_of(old)
+    assert len(images) > 20
+    for image in images:
+        put_back(old, dict(image))
+        assert not is_new(str(old))
+        assert state_of(old, begin=False) == state_of(old) == expected and is_migrated(old)
+
+
+@only_killed
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
+@pytest.mark.slow
+def test_a_failed_write_at_any_step_loses_nothing(old, monkeypatch, code):
+    expected, files, calls, failing = state_of(old, begin=False), files_of(old), [], 0
+
+    def fail(call):
+        calls.append(call)
+        if len(calls) == failing:
+            raise OSError(code, os.strerror(code))
+
+    before_each_write(monkeypatch, fail)
+    with contextlib.closing(DirectoryStorage(old, "1")):
+        steps = len(calls) - 2  # Without the write and the sync of the new boot.
+    for failing in range(1, steps + 1):
+        put_back(old, files)
+        calls.clear()
+        with pytest.raises(StorageError):
+            state_of(old)
+        assert not (old / DATABASE).exists() or files_of(old) == files, failing
+        assert state_of(old) == expected and is_migrated(old)
+
+
+def test_too_little_space_is_named_before_anything_is_written(old, monkeypatch):
+    files, usage = files_of(old), shutil.disk_usage(old)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=1000))
+    with pytest.raises(DiskFull, match="bytes are needed for the migration"):
+        state_of(old)
+    assert files_of(old) == files
+
+
+def test_read_only_commands_and_a_refused_start_change_no_file(old):
+    files = files_of(old)
+    assert CliRunner().invoke(main, ["verify", str(old)]).exit_code == 0
+    assert "in the log" in CliRunner().invoke(main, ["log", str(old), "--group", "kv"]).output
+    with pytest.raises(WrongDirectory):
+        DirectoryStorage(old, "another")
+    assert files_of(old) == files
+
+
+def test_the_two_releases_exclude_each_other(old):
+    (old / "lock").write_text(f"{4711:<20}\n")
+    with open(old / "lock") as lock:
+        with contextlib.closing(DirectoryStorage(old, "1", begin=False)), pytest.raises(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with pytest.raises(DirectoryInUse, match="pid 4711"):
+            state_of(old)
+
+
+def test_a_database_that_is_put_back_does_not_replace_the_journal(old):
+    files = files_of(old)
+    state_of(old)
+    put_back(old, files | files_of(old))
+    with pytest.raises(Corrupt, match="both format 2 and format 3"):
+        state_of(old)
+
+
+@only_stopped
+def test_a_newer_format_is_named(old):
+    state_of(old)
+    (old / FILE_NAME).write_text("raftplug data directory, format 4\n")
+    with pytest.raises(Corrupt, match=r"has format 4.*upgrade raftplug"):
+        state_of(old)
+
+
+@only_killed
+@pytest.mark.parametrize("name", [DATABASE, WAL])
+def test_a_missing_file_is_named(old, name):
+    (old / name).unlink()
+    assert not is_new(str(old))
+    with pytest.raises(Corrupt, match=f"{name} is missing"):
+        state_of(old)
+
+
+@only_killed
+def test_a_torn_last_write_and_a_missing_index_are_no_damage(old):
+    expected, wal = state_of(old, begin=False), (old / WAL).read_bytes()
+    (old / WAL).write_bytes(wal + wal[-4120:-2000] + bytes(2000))
+    (old / f"{DATABASE}-shm").unlink()
+    assert state_of(old) == expected
+
+
+def test_damage_gives_the_same_state_or_is_refused_and_left_alone(old):
+    expected, files, generator = state_of(old, begin=False), files_of(old), random.Random(1)
+    name = WAL if WAL in files else DATABASE
+    data = files[name]
+    places = [at for at, byte in enumerate(data[:-60_000] if name == WAL else data) if byte]
+    damaged = [{DATABASE: b""}, {DATABASE: b"no database" * 500}, {DATABASE: files[DATABASE][:8192]}]
+    for at in [0, 16, *generator.sample(places, 40)]:
+        damaged.append({name: data[:at] + bytes([data[at] ^ 1 << generator.randrange(8)]) + data[at + 1 :]})
+    refused = 0
+    for damage in damaged:
+        put_back(old, files | damage)
+        try:
+            assert state_of(old, begin=False) == expected
+        except Corrupt:
+            refused += 1
+        assert files_of(old) == files | damage
+    assert refused > 20

@@ -1,0 +1,38 @@
+"""Entries before a group's first seal keep the outcomes that release 0.3.0 gave them."""
+
+import json
+import tarfile
+
+import pytest
+
+from raftplug import codec
+from raftplug._base.constants import TRANSITION
+from raftplug.testing.kits.replica import TERM, Replica
+from support.upgraded_class import ARCHIVE, app, node, play
+
+
+@pytest.mark.parametrize("group", ["new", "upgraded"])
+def test_the_log_of_a_killed_node_of_that_release_replays_with_its_outcomes(tmp_path, group):
+    with tarfile.open(ARCHIVE) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has Python 3.11.2.
+        archive.extractall(tmp_path)
+    answer = json.loads((tmp_path / "answers.json").read_text())[group]
+    with node(tmp_path / group, 2) as running:
+        assert running.read(["last"]) == answer
+    with node(tmp_path / group, 2) as running:
+        assert running.propose(["probe"]).result(60) == answer | {"descriptor": True, "timer": False}
+
+
+def test_a_new_group_has_the_present_rules(tmp_path):
+    for answer in play(tmp_path).values():
+        assert all(answer.values()), answer
+
+
+def test_the_kits_have_the_present_rules():
+    old, new = Replica(lambda: app(1)), Replica(lambda: app(2))
+    old.tick(1)
+    old.apply([(TRANSITION, TERM, codec.encode(["fill"]))])
+    new.load(old.applier.applied, b"".join(old.snapshot()))
+    new.tick(2)
+    ((_, answer),) = new.apply([(TRANSITION, TERM, codec.encode(["probe"]))])
+    assert all(answer.values()), answer

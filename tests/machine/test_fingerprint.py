@@ -1,0 +1,236 @@
+"""The id of a machine's code changes with every edit that can change results, and with nothing else."""
+
+import importlib
+import itertools
+import os
+import re
+import subprocess
+import sys
+import types
+
+import pytest
+
+import raftplug
+from raftplug._machine import fingerprint
+from raftplug._machine.adapters import driven
+from raftplug._machine.fingerprint import STABLE, code_of
+
+PYTHON = "Python {}.{}".format(*sys.version_info)
+FILES = {
+    "fp_shop/__init__.py": "",
+    "fp_shop/machine.py": """
+import importlib, json, os, typing
+import fp_vendor, raftplug
+from fp_rules import LIMIT
+from .base import Base
+if typing.TYPE_CHECKING:
+    import fp_unused
+FEE = 10
+PID = os.getpid()
+def helper(n):
+    return n + 11
+class Shop(Base):
+    calls = 0
+    def apply_transition(self, n):
+        from .deep.er import lazy
+        importlib.import_module("fp_named")
+        return helper(n) + 12 if n in {"a", "b", "c"} else LIMIT
+""",
+    "fp_shop/base.py": "class Base:\n    STEP = 13\n",
+    "fp_shop/deep/er/lazy.py": "from ... import last, machine\nA = 14\n",
+    "fp_shop/last.py": "import colorsys\nA = 15\n",
+    "fp_rules.py": "LIMIT = 16\n",
+    "fp_named.py": "A = 17\n",
+    "fp_unused.py": "A = 30\n",
+    "fp_vendor.py": "A = 31\n",
+    "other-1.dist-info/METADATA": "Name: other\nVersion: 18\n",
+    "other-1.dist-info/RECORD": "fp_vendor.py,,\n",
+    "the_shop-1.dist-info/METADATA": "Name: the_shop\nVersion: 1.0.32\n",
+    "the_shop-1.dist-info/RECORD": "fp_shop/machine.py,,\nfp_shop/base.py,,\nfp_rules.py,,\n",
+}
+TYPED = """
+import raftplug
+LIMIT, RATES, SEEN, calls = 10, {"a": 11}, [], 0
+def helper(n, more=12):
+    return n + more + 13
+class Base:
+    STEP = 14
+class Shop(Base):
+    def apply_transition(self, n):
+        global calls
+        calls += 1
+        SEEN.append(n)
+        return [helper(n) + 15 for _ in RATES if n not in {"a", "b", "c"}], LIMIT
+"""
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """Writes the files, with one replacement, into a new directory, and returns a machine from there."""
+    numbers, path = itertools.count(), list(sys.path)
+
+    def unload():
+        for name in [each for each in sys.modules if each.startswith("fp_")]:
+            del sys.modules[name]
+
+    def install(old="", new=""):
+        root = tmp_path / str(next(numbers))
+        for name, text in FILES.items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(text.replace(old, new))
+        unload()
+        monkeypatch.setattr(sys, "path", [str(root), *path])
+        return importlib.import_module("fp_shop.machine").Shop()
+
+    yield install
+    unload()
+
+
+@pytest.fixture(autouse=True)
+def _complete(caplog):
+    yield
+    assert not [each for each in caplog.get_records("call") if "incomplete" in each.message]
+
+
+def typed(text, **names):
+    exec(text, names)  # noqa: S102
+    return names["Shop"]()
+
+
+@pytest.mark.parametrize("number", range(10, 19))
+def test_an_edit_of_reachable_code_changes_the_id(install, number):
+    assert code_of(install()).id != code_of(install(str(number), "99")).id
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        *(("\n", "\r\n"), (":\n", ":  # why\n\n"), ("n):\n        ", 'n):\n        "Doc."\n        ')),
+        *(("30", "99"), ("31", "99"), ("32", "99"), ("fp_shop/machine.py,,\nfp_shop/base.py,,\nfp_rules.py,,", "")),
+    ],
+)
+def test_layout_paths_packaging_and_unused_code_keep_the_id(install, edit):
+    assert code_of(install()).id == code_of(install(*edit)).id
+
+
+def test_nothing_is_imported_and_earlier_imports_and_values_do_not_count(install):
+    shop = install()
+    before = set(sys.modules)
+    first = code_of(shop)
+    assert set(sys.modules) == before
+    shop = install()
+    shop.apply_transition(1)
+    shop.total = type(shop).calls = sys.modules["fp_shop.machine"].PID = 5
+    assert code_of(shop) == first
+
+
+@pytest.mark.process
+def test_other_processes_compute_the_same(install):
+    expected = f"{code_of(install()).id} {code_of(typed(TYPED)).id}\n"
+    program = f"""{TYPED}
+from raftplug._machine.fingerprint import code_of
+from fp_shop import machine
+print(code_of(machine.Shop()).id, code_of(Shop()).id)"""
+    for seed in "12":
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": seed}
+        assert subprocess.check_output([sys.executable, "-c", program], env=environment, text=True) == expected
+
+
+def test_a_file_that_is_replaced_later_does_not_count(install, tmp_path):
+    base = type(install())
+    first = code_of(type("Sub", (base,), {"__module__": base.__module__})())
+    (tmp_path / "0/fp_rules.py").write_text("LIMIT = 99")
+    assert code_of(type("Sub", (base,), {"__module__": base.__module__})()) == first
+
+
+def test_old_methods_never_get_the_id_of_the_file_that_replaced_them(install, tmp_path):
+    old = install()
+    (tmp_path / "0/fp_shop/machine.py").write_text(FILES["fp_shop/machine.py"].replace("12", "99"))
+    assert code_of(old).id != code_of(install("12", "99")).id
+
+
+def test_another_python_changes_the_id(install, monkeypatch):
+    first = code_of(install())
+    monkeypatch.setattr(fingerprint, "_PYTHON", "Python 4.0")
+    assert code_of(install()).id != first.id
+
+
+def test_too_much_code_gives_a_warning_and_an_id_of_the_nearest_files(install, monkeypatch, caplog):
+    monkeypatch.setattr(fingerprint, "_MOST_FILES", 2)
+    assert code_of(install("15", "99")).id == code_of(install()).id != code_of(install("13", "99")).id
+    assert "incomplete" in caplog.text
+    caplog.clear()
+
+
+@pytest.mark.parametrize("names", [{}, {"__name__": "gone"}, {"__name__": __name__}])
+@pytest.mark.parametrize("number", range(10, 16))
+def test_a_class_without_a_file_counts_by_its_bytecode_and_constants(number, names):
+    used = typed(TYPED.replace(":\n", ":  # why\n\n"), **names)
+    used.apply_transition(1)
+    assert code_of(used) == code_of(typed(TYPED, **names)) != code_of(typed(TYPED.replace(str(number), "99"), **names))
+
+
+@pytest.mark.parametrize("base", [object, raftplug.Replicated, raftplug.StateMachine])
+def test_classes_of_one_name_differ_and_an_adapter_has_the_code_of_its_subject(base):
+    def make(step):
+        class Shop(base):
+            types = raftplug.Types()
+
+            @raftplug.replicated
+            def add(self):
+                return step
+
+        return Shop()
+
+    assert code_of(make(1)) == code_of(driven(make(1))) != code_of(make(2))
+
+
+def test_an_object_that_delegates_counts_by_its_function():
+    first, second = (types.SimpleNamespace(apply_transition=each) for each in (lambda n: n, lambda n: -n))
+    assert code_of(first).id != code_of(second).id
+
+
+def test_the_label_names_the_distribution_or_the_class(install):
+    code = code_of(install())
+    assert len(code.id) == 8 and code.label == f"the-shop 1.0.32 ({code.id[:4].hex()}), {PYTHON}"
+    assert code_of(typed(TYPED, __name__="gone")).label.startswith("gone.Shop (")
+    label = code_of(type("é" * 200, (), {"code_version": "\ud800\n" + "é" * 200})()).label
+    assert len(label.encode()) <= 120 and label.endswith(PYTHON) and label.isprintable()
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["kv.Machine", "kv.KV", "primitives.machine.Primitives", "queue.machine.queue.WorkQueue", "sqlite.machine.Machine"],
+)
+def test_a_plugin_is_stable_until_a_subclass_defines_something(name):
+    module, _, name = name.rpartition(".")
+    kind = getattr(pytest.importorskip(f"raftplug_{module}"), name)
+    code = code_of(object.__new__(kind))
+    assert code.id == STABLE and re.match(r"raftplug-\w+ \d", code.label)
+    for members, is_stable in [
+        ({"__doc__": "The same."}, True),
+        ({"apply_at": lambda *_: 1}, False),
+        ({"__init__": lambda _: None}, False),
+        ({"apply_at": lambda *_: 1, "stable_transitions": True}, True),
+    ]:
+        assert (code_of(object.__new__(type("Sub", (kind,), members))).id == STABLE) == is_stable
+
+
+def test_code_version_is_in_the_id_and_the_label(install):
+    shop = install()
+    plain = code_of(shop)
+    type(shop).code_version = "rates 1"
+    first = code_of(shop)
+    shop.code_version = "rates 2"
+    assert len({plain.id, first.id, code_of(shop).id}) == 3 and "[rates 2]" in code_of(shop).label
+
+
+@pytest.mark.parametrize("value", [1, ["a"], lambda self: "a", property(lambda self: 1 / 0)])
+def test_unrelated_attributes_of_these_names_declare_nothing(value):
+    code = code_of(type("Old", (raftplug.StateMachine,), {"stable_transitions": value, "code_version": value})())
+    assert code.id != STABLE and "[" not in code.label
+
+
+def test_the_defaults_of_a_model_without_a_file_count():
+    text = TYPED + "import pydantic\nclass LIMIT(pydantic.BaseModel):\n    most: int = "
+    assert code_of(typed(text + "1")) == code_of(typed(text + "1")) != code_of(typed(text + "2"))

@@ -1,0 +1,182 @@
+"""States that need a person become problems, with a fitting remedy and an alert, and end with their cause."""
+
+import errno
+import io
+import os
+import re
+import socket
+import ssl
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from raftplug import Node, Settings
+from raftplug.client.backup import Archive
+from raftplug.client.status import merge_status
+from raftplug.kit.listener import reload_all
+from raftplug.kit.listener.expiry import expiries
+from raftplug.problems import CODES, Problem, fitted, problems_in
+from support.deployment import IDS, Deployment, Ledger
+from support.ports import free_ports
+from support.waiting import wait_until
+
+GIB = 1 << 30
+
+
+def certificate(file, days):
+    """Write a key and its certificate; returns the time of expiry, as OpenSSL reads it."""
+    command = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=a -days {days}"
+    subprocess.run([*command.split(), "-keyout", file, "-out", file], check=True, capture_output=True)
+    text = subprocess.check_output(["openssl", "x509", "-noout", "-enddate", "-in", file], text=True)
+    return ssl.cert_time_to_seconds(text.strip().partition("=")[2])
+
+
+def codes(node):
+    return {each.code for each in problems_in(node.status())} - {"no_leader"}
+
+
+def alone(tmp_path, **more):
+    more.setdefault("url", f"memory://{os.urandom(8).hex()}")
+    return Node("n1", peers=["n1"], data_dir=tmp_path / "n1", state_machine=Ledger(), bootstrap=True, **more)
+
+
+@pytest.mark.parametrize(
+    ("free", "total", "is_low"), [(GIB, 100 * GIB, True), (GIB, 5 * GIB, False), (50 * GIB, 1000 * GIB, False)]
+)
+def test_a_disk_is_nearly_full_below_the_setting_and_a_tenth(tmp_path, monkeypatch, free, total, is_low):
+    sizes = [free, total]
+    monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((1, 1, sizes[1], 0, sizes[0], 0, 0, 0, 0, 255)))
+    with Deployment(tmp_path, peers=["n1"]) as cluster:
+        cluster.start("n1").sleep(3)
+        assert cluster.codes("n1") == ({"disk_nearly_full"} if is_low else set())
+        assert cluster.client().status()["nodes"][0]["disk"] == {"free": free, "total": total}
+        sizes[0] = total
+        cluster.sleep(3)
+        assert cluster.codes("n1") == set()
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_a_stuck_disk_is_reported_until_it_answers(tmp_path, monkeypatch, is_idle):
+    with Deployment(tmp_path, peers=["n1"]) as cluster:
+        cluster.start("n1").client().propose(1)
+        owner, name = (os, "statvfs") if is_idle else (type(cluster.nodes["n1"]._storage), "commit")
+        real, answers = getattr(owner, name), cluster.clock.event()
+        monkeypatch.setattr(owner, name, lambda *arguments: answers.wait(60) and real(*arguments))
+        written = cluster.nodes["n1"].propose(2, timeout=None)
+        cluster.sleep(3)
+        assert cluster.codes("n1") == set()
+        cluster.sleep(4)
+        assert cluster.codes("n1") == {"disk_stuck"}
+        answers.set()
+        cluster.sleep(0.5)
+        assert cluster.codes("n1") == set() and written.done()
+
+
+def test_the_time_of_a_backup_survives_restarts_and_lost_volumes(tmp_path):
+    with Deployment(tmp_path, settings=Settings(max_backup_age_ms=15_000)) as cluster:
+        cluster.start().client().propose(1)
+        assert cluster.codes("n1") == set()
+        cluster.sleep(16)
+        assert all(cluster.codes(id) == {"backup_old"} for id in IDS)
+        with Archive(io.BytesIO()) as archive:  # It may fail yet.
+            cluster.client().backup(archive)
+        assert cluster.client().status()["backup_ms"] is None
+        cluster.client().backup(io.BytesIO())
+        made = cluster.client().status()["backup_ms"]
+        assert 0 <= cluster.clock.wall_ms() - made < 1000
+        cluster.roll()
+        cluster.replace_volume("n2")
+        cluster.until(lambda: cluster.has_caught_up("n2"))
+        assert all(cluster.nodes[id].status()["backup_ms"] == made for id in IDS)
+        assert not any("backup_old" in cluster.codes(id) for id in IDS)
+        cluster.sleep((made + 15_500 - cluster.clock.wall_ms()) / 1000)
+        assert all("backup_old" in cluster.codes(id) for id in IDS)
+
+
+def test_without_the_setting_a_backup_writes_nothing_and_none_is_expected(tmp_path):
+    with Deployment(tmp_path, peers=["n1"]) as cluster:
+        cluster.start("n1").client().propose(1)
+        cluster.sleep(1)
+        last = cluster.nodes["n1"].status()["last"]
+        cluster.client().backup(io.BytesIO())
+        assert cluster.client().record_backup() is False
+        assert cluster.nodes["n1"].status()["last"] == last and cluster.codes("n1") == set()
+
+
+def test_a_chain_expires_with_its_first_certificate_and_authorities_with_their_last(tmp_path):
+    soon, late = certificate(tmp_path / "soon", 2), certificate(tmp_path / "late", 36_500)  # Both forms of a date.
+    both = tmp_path / "both"
+    damaged = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n"
+    both.write_text((tmp_path / "late").read_text() + damaged + (tmp_path / "soon").read_text())
+    assert [each.expires for each in expiries(str(both), str(both))] == [soon, late]
+
+
+@pytest.mark.parametrize("user", ["raftplug_http", "raftplug_tcp"])
+def test_an_expiring_certificate_and_a_failed_reload_last_until_a_good_reload(tmp_path, user):
+    pytest.importorskip(user)
+    file, [port] = tmp_path / "tls.pem", free_ports(1)
+    expires = certificate(file, 2)
+    options = {"serve": [f"https://127.0.0.1:{port}?certificate={file}"]}
+    if user == "raftplug_tcp":
+        options = {"url": f"tcp://127.0.0.1:{port}?certificate={file}&ca={file}"}
+    with alone(tmp_path, **options) as node, alone(tmp_path / "other") as other:
+        wait_until(lambda: codes(node) == {"certificate_expiring"}, "the warning")
+        assert node.status()["certificates"] == [{"file": str(file), "expires": expires}]
+        file.write_text("half written")
+        assert len(reload_all()) == 1
+        assert codes(node) == {"certificate_expiring", "reload_failed"} and codes(other) == set()
+        expires = certificate(file, 90)
+        assert reload_all() == [] and codes(node) == set()
+        node._loop.health._wall_ms = lambda: 1000 * expires
+        assert codes(node) == {"certificate_expired"}
+
+
+def test_a_service_that_accepts_no_connections_is_a_problem(tmp_path, monkeypatch):
+    pytest.importorskip("raftplug_http")
+
+    def exhausted(self):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = taken.getsockname()
+        with alone(tmp_path, serve=[f"http://127.0.0.1:{address[1]}"]) as node:
+            wait_until(lambda: codes(node) == {"service_down"}, "the port in use")
+            taken.close()
+            wait_until(lambda: node._reporters, "the service")
+            monkeypatch.setattr(socket.socket, "accept", exhausted)
+            with socket.create_connection(address):
+                wait_until(lambda: codes(node) == {"connections_refused"}, "the refusal")
+
+
+@pytest.mark.parametrize("transport", ["tcp", "memory", None])
+def test_no_remedy_names_redis_on_another_transport_or_replace_with_auto_join(transport):
+    usual = [Problem(code, "") for code in CODES if not code.startswith("redis_")]
+    remedies = [each.remedy for each in fitted(usual, {"transport": transport, "auto_join": True})]
+    assert [each for each in remedies if re.search("Redis|members replace|set auto_join", each)] == []
+
+
+@pytest.mark.parametrize(
+    ("row", "advice"),
+    [
+        ({"peers": [[2, 9, True]], "auto_join": False}, "members replace"),
+        ({"peers": [[2, 9, True]], "auto_join": True}, "joins by itself"),
+        ({"peers": [[2, 9, False]], "transport": "redis"}, "Redis"),
+        ({"peers": [[2, 9, False]], "transport": "tcp"}, "advertise"),
+    ],
+)
+def test_the_remedy_for_a_silent_node_follows_the_nodes_that_answer(row, advice):
+    silent = merge_status("g", {1: {"voters": [1, 2], **row}}, {2})["nodes"][1]
+    assert advice in problems_in(silent)[0].remedy
+
+
+def test_every_code_has_exactly_one_alert():
+    text = (Path(__file__).parents[3] / "deploy" / "alerts.yaml").read_text()
+    selectors = re.findall(r"raftplug_problem\{(.*?)\}", re.sub(r"unless .*", "", text), re.DOTALL)
+    matchers = [re.findall(r'code(=~|!~|=)"(.*?)"', each) for each in selectors]
+    named = {code for each in matchers for _, codes in each for code in codes.split("|")}
+    assert named <= CODES.keys()
+    for code in (*CODES, *named, "of_a_plugin"):
+        count = sum(all((code in codes.split("|")) != (op == "!~") for op, codes in each) for each in matchers)
+        count += code in ("voter_dead", "voter_unreachable") and "raftplug_reachable_voters < raftplug_voters" in text
+        assert count == 1, code

@@ -1,0 +1,231 @@
+"""Idle nodes on a metered transport send few heartbeats, and still miss a silent peer in time."""
+
+import collections
+import random
+
+import pytest
+
+from raftplug import codec
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import Wait
+from raftplug.transport.memory import MemoryCluster
+from support.world import IDS, Counter, World
+
+SEEDS = 4
+
+
+class Metered(MemoryCluster):
+    is_metered = True
+
+
+class Resting(World):
+    broken = ()
+
+    def boot(self, id, **options):
+        super().boot(id, **{"cluster": options.get("cluster") or Metered(self.hub, id, self.uuid), **options})
+
+    def _drop(self, source, target, message):
+        return (source, target) in self.broken or super()._drop(source, target, message)
+
+    def settled(self):
+        self.elect()
+        self.run(6000)
+        self.events.clear()
+        return self.leader(), *(id for id in IDS if id != self.leader())
+
+    def frames_in(self, milliseconds):
+        before = sum(node.inspect().frames for node in self.nodes.values())
+        self.run(milliseconds)
+        return sum(node.inspect().frames for node in self.nodes.values()) - before
+
+    def alarms(self):
+        return [each for name, each in self.events if name in ("raftplug_peer", "raftplug_peer_state")]
+
+    def stir(self, chance, client):
+        """Requests, and outages that nodes which never rest would not notice."""
+        for _ in range(6):
+            self.run(chance.randrange(500, 2500))
+            links = [(a, b) for a in IDS for b in IDS if a != b]
+            self.broken, before = chance.sample(links, chance.choice((0, 1, 2, 6))), chance.randrange(290)
+            self.run(before)
+            if (id := chance.choice((*IDS, None, None, None))) is not None:
+                self.propose(id, {"add": 1})
+            self.run(290 - before)
+            self.broken = ()
+        self.result(self.ask(client, {"add": 1}))
+
+
+def test_idle_nodes_send_each_peer_one_frame_a_second(core):
+    world = Resting(core)
+    leader, *_ = world.settled()
+    assert world.frames_in(10_000) == 60
+    assert not world.alarms() and not world.driver(leader).status()["problems"]
+
+
+def test_nobody_rests_beside_a_node_that_does_not(core):
+    world = Resting(core)
+    *_, other = world.settled()
+    for options in (
+        lambda: {"cluster": MemoryCluster(world.hub, other, world.uuid)},
+        lambda: {"settings": Settings(election_timeout_ms=700)},
+    ):
+        world.restart(other, **options())
+        world.settled()
+        assert world.frames_in(3000) == 180 and not world.alarms()
+
+
+@pytest.mark.parametrize("asker", ["client", "follower", "reader", "nobody"])
+def test_a_silent_leader_is_missed_in_time_after_any_history(core, asker):
+    for seed in range(SEEDS):
+        chance = random.Random(f"{asker}{seed}")
+        world = Resting(core, seed, Settings(lease_ms=chance.choice((0, 0, 300))))
+        leader, *others = world.settled()
+        client, term = world.client(), world.raft(leader).term
+        world.stir(chance, client)
+        world.run(chance.randrange(1000, 4000))
+        assert not world.alarms() and world.raft(leader).term == term, seed
+        world.cut.add(leader)
+        world.run(chance.randrange(2, 100))
+        if asker == "client":
+            world.ask(client, {"add": 1})
+        elif asker == "follower":
+            world.propose(others[0], {"add": 1})
+        elif asker == "reader":
+            world.read(others[1])  # Its turn comes last, so its note misses the heartbeat of the other.
+        world.run(1600 if asker == "nobody" else 503)  # A hop takes a millisecond.
+        assert all(leader in world.nodes[id].inspect().lost for id in others), seed
+        world.until(world.leader, 100)
+        world.cut.clear()
+        world.settled()
+        assert world.frames_in(2000) == 12, seed
+
+
+def test_status_names_a_node_that_fell_silent_during_a_rest(core):
+    world = Resting(core)
+    *_, other = world.settled()
+    world.cut.add(other)
+    world.client().status(future := core.Future(), world.now + 1_100_000)
+    assert [row["id"] for row in world.result(future)["nodes"] if row["liveness"] == "dead"] == [other]
+
+
+def test_an_idle_client_sleeps_and_then_finds_the_present_leader_at_once(core):
+    world = Resting(core)
+    leader, *_ = world.settled()
+    client = world.client()
+    client.cluster.is_metered = True
+    world.result(world.ask(client, {"add": 1}))
+    world.run(2500)
+    assert client.turn(world.now) > world.now + 50_000_000
+    del world.nodes[leader]
+    world.settled()
+    client.info(future := core.Future(), world.now + 60_000)
+    assert world.result(future)
+
+
+class Timed(Counter):
+    def apply_at(self, transition, context):
+        return self.apply_transition(transition)
+
+    def due(self):
+        return 30_000_000
+
+    def tick(self, context):
+        pass
+
+
+def test_nobody_rests_in_the_last_seconds_before_a_deadline(core):
+    world = Resting(core, machine=Timed)
+    world.elect()
+    world.run(22_000)
+    for _ in range(70):
+        assert world.frames_in(100) >= 6
+
+
+class Distant(Timed):
+    def due(self):
+        return 600_000_000
+
+    def query(self, request):
+        return Wait("change")
+
+
+class Watched(Counter):
+    query = Distant.query
+
+
+class Counted(Resting):
+    """Counts the frames on each link.  Between two followers there are only node heartbeats."""
+
+    def __init__(self, *arguments, **options):
+        self.links = collections.Counter()
+        super().__init__(*arguments, **options)
+
+    def _drop(self, source, target, message):
+        self.links[source, target] += 1
+        return super()._drop(source, target, message)
+
+
+def test_a_parked_watch_costs_only_its_answers(core):
+    world = Resting(core, machine=Watched)
+    world.settled()
+    world.client().wait(codec.encode(None), core.Future(), world.now + 100_000_000)
+    world.run(3000)
+    assert world.frames_in(12_000) == 12 * 6 + 3
+
+
+@pytest.mark.parametrize("work", ["mirror", "read", "write"])
+def test_occasional_work_ends_no_rest(core, work):
+    world = Counted(core, machine=Watched)
+    leader, one, other = world.settled()
+    client = world.client()
+    world.result(world.ask(client, {"add": 1}))
+    world.run(3030 - world.now // 1000 % 100)
+    world.links.clear()
+    for _ in range(4):
+        if work == "mirror":
+            client.wait(codec.encode(None), future := core.Future(), world.now + 2_490_000)
+        else:
+            future = world.read(one) if work == "read" else world.ask(client, {"add": 1})
+        world.run(2500)
+        future.result(0)
+    each = 9 if work == "write" else 5  # A round, and the group's heartbeats until it quiesces.
+    assert world.links[one, other] == 10 and world.links[leader, other] <= 10 + 4 * each
+
+
+def test_a_distant_deadline_ends_no_rest(core):
+    world = Counted(core, machine=Distant)
+    leader, one, other = world.settled()
+    world.run(10_000)
+    world.links.clear()
+    last = world.raft(leader).log.last_index
+    world.run(10_000)
+    assert world.links[one, other] == 10 and world.raft(leader).log.last_index > last
+
+
+@pytest.mark.parametrize("silent", ["leader", "followers"])
+def test_a_read_finds_silent_nodes_in_time_at_any_moment_after_occasional_work(core, silent):
+    for pause in range(5, 450, 55):
+        world = Resting(core, pause)
+        leader, *others = world.settled()
+        world.result(world.read(leader))
+        world.run(pause)
+        cut, live = ([leader], others) if silent == "leader" else (others, [leader])
+        world.cut.update(cut)
+        world.run(2)
+        world.read(live[0])
+        world.run(503)
+        assert all(world.nodes[id].inspect().lost == set(cut) for id in live), pause
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_a_group_quiesces_although_its_followers_agree_in_different_rounds(core, late):
+    world = Resting(core)
+    leader, *others = world.settled()
+    world.result(world.read(leader))
+    world.run(150)
+    world.broken = [(others[late], leader)]
+    world.until(lambda: world.driver(leader).quiescence.agreed)
+    world.run(5)
+    world.broken = ()
+    world.settled()
+    assert world.frames_in(2000) == 12

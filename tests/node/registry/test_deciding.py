@@ -1,0 +1,193 @@
+"""One group decides on new groups, also where groups have different members; a removed one leaves nothing behind."""
+
+import pytest
+
+from raftplug.client.backup import Archive
+from raftplug.client.restore import restore
+from raftplug.errors import InvalidArgument
+from raftplug.node.registry.profiles import Profile
+from raftplug.node.start.recovery import recover
+from support.deployment import IDS, Deployment, Ledger
+
+NEW = ("n4", "n5", "n6")
+
+
+def file(names):
+    return dict.fromkeys(names, Ledger)
+
+
+def restart(cluster, ids, names):
+    for id in sorted({*ids} & {*cluster.nodes}):
+        cluster.stop(id)
+    cluster.start(*ids, groups=file(names))
+
+
+def move(cluster, group, pairs=3):
+    for old, new in list(zip(IDS, NEW, strict=True))[:pairs]:
+        cluster.start(new, groups=file(group)).until(lambda new=new: cluster.has_caught_up(new, group))
+        cluster.client(group).change_members("remove", old)
+    cluster.sleep(1)
+
+
+def split(cluster):
+    cluster.hub.drop = lambda source, target, _: bool({source, target} & {*IDS} and {source, target} & {*NEW})
+
+
+def heal(cluster):
+    cluster.hub.drop = lambda *_: False
+
+
+def has_one_log(cluster, group, ids):
+    for id in ids:
+        cluster.until(lambda id=id: cluster.has_caught_up(id, group))
+        cluster.nodes[id].propose(id, group=group).result()
+    return all(cluster.nodes[id].read(None, group=group) == list(ids) for id in ids)
+
+
+@pytest.fixture
+def both(tmp_path):
+    with Deployment(tmp_path, file("ab")) as cluster:
+        cluster.start().client().propose(1)
+        cluster.client("b").propose(2)
+        cluster.sleep(1)
+        yield cluster
+
+
+@pytest.fixture
+def six(both):
+    move(both, "b")
+    restart(both, IDS, "a")
+    both.sleep(2)
+    return both
+
+
+@pytest.mark.parametrize(("moved", "kept", "new"), ["bac", "ab0"])
+def test_a_group_is_founded_once_by_sides_that_cannot_see_each_other(both, moved, kept, new):
+    move(both, moved)
+    split(both)
+    restart(both, IDS, kept + new)
+    restart(both, NEW, moved + new)
+    both.sleep(3)
+    assert [bool(both.nodes[id].status(new)["voters"]) for id in ("n1", "n4")] == [kept == "a", moved == "a"]
+    heal(both)
+    assert has_one_log(both, new, IDS + NEW)
+
+
+def test_a_group_is_founded_outside_the_deciding_one_and_listed_by_all(six):
+    restart(six, NEW, "0b")
+    assert has_one_log(six, "0", NEW) and six.voters("0") == list(NEW)
+    six.client("b").add_group("d")
+    six.sleep(1)
+    assert six.client().groups() == six.client("b").groups() == six.client("0").groups()
+    assert six.states() == {"0": "active", "a": "active", "b": "active", "d": "waiting"}
+    with pytest.raises(InvalidArgument, match="configured on n4, n5, n6"):
+        six.client().remove_group("0")
+
+
+def test_a_removed_decider_passes_its_role_on_and_can_come_back(six):
+    six.client("b").remove_group("a", force=True)
+    six.until(lambda: all(six.nodes[id].join(0) for id in IDS))
+    restart(six, NEW, "bc")
+    assert has_one_log(six, "c", NEW)
+    six.client("c").add_group("a")
+    split(six)
+    restart(six, IDS, "ac")
+    six.sleep(3)
+    assert six.nodes["n1"].read(None, group="a") == [1] and not six.nodes["n1"].status("c")["voters"]
+
+
+def test_a_lost_decider_is_replaced_only_on_the_operators_word(six):
+    for id in IDS:
+        six.kill(id)
+    restart(six, NEW, "bc")
+    six.client("b").remove_group("a", force=True)
+    six.sleep(3)
+    problems = six.nodes["n4"].status("c")["problems"]
+    assert any("run `raftplug groups remove a` with force=True" in each for each in problems)
+    six.client("b").remove_group("a", force=True)
+    assert has_one_log(six, "c", NEW)
+
+
+def test_a_decider_that_was_left_out_does_not_decide_when_it_returns(both):
+    restart(both, IDS, "b")
+    both.sleep(2)
+    move(both, "b")
+    split(both)
+    restart(both, NEW, "bc")
+    restart(both, IDS, "ac")
+    assert has_one_log(both, "c", NEW)
+    both.sleep(3)
+    assert not both.nodes["n1"].status("c")["voters"]
+
+
+def test_a_node_that_has_left_every_group_does_not_join_a_new_one(both):
+    both.stop("n3")
+    for group in "ab":
+        both.client(group).change_members("remove", "n3")
+    both.roll(groups=file("abc"))
+    both.start("n3").sleep(3)
+    assert both.voters("c") == ["n1", "n2"]
+
+
+def test_files_may_alternate_between_groups(both):
+    for names in ("bc", "ad", "ce"):
+        restart(both, IDS, names)
+        assert has_one_log(both, names[1], IDS)
+
+
+def test_a_group_is_founded_once_on_overlapping_groups(both):
+    move(both, "b", 2)
+    both.stop()
+    both.start("n1", "n2", groups=file("ac")).start("n4", "n5", groups=file("bc")).start("n3", groups=file("abc"))
+    assert has_one_log(both, "c", (*IDS, "n4", "n5"))
+
+
+@pytest.mark.parametrize("is_in_file", [False, True])
+@pytest.mark.parametrize(("removed", "kept"), ["ab", "ba"])
+def test_a_removed_group_stops_no_later_node(both, tmp_path, removed, kept, is_in_file):
+    names = kept + removed * is_in_file
+    both.client(kept).remove_group(removed, force=True)
+    both.roll(groups=file(names))
+    both.start("n4").until(lambda: both.has_caught_up("n4", kept))
+    both.replace_volume("n1")
+    both.until(lambda: both.has_caught_up("n1", kept))
+    both.until(lambda: {group for record in both.hub.records.values() for group in record["groups"]} == {kept})
+    both.sleep(1)
+    both.stop()
+    survivor = "n1" if is_in_file else "n2"
+    recover(tmp_path / survivor, survivor)
+    restart(both, [survivor], names + "c")
+    assert has_one_log(both, "c", [survivor])
+    both.forget_clients()
+    with Archive(tmp_path / "backup", 1) as archive:
+        both.client(kept).backup(archive)
+    restore(tmp_path / "backup", tmp_path / "new" / "n1", id="n1", peers=["n1"])
+    with Deployment(tmp_path / "new", file(names + "d"), seed=1, peers=["n1"]) as new:
+        assert has_one_log(new.start("n1"), "d", ["n1"])
+
+
+def test_a_node_that_only_left_another_group_joins_a_new_one(six):
+    six.client("b").remove_group("a", force=True)
+    six.until(lambda: all(six.nodes[id].join(0) for id in IDS))
+    restart(six, NEW, "bc")
+    six.until(lambda: six.has_caught_up("n4", "c"))
+    restart(six, IDS, "ac")
+    assert has_one_log(six, "c", IDS + NEW)
+
+
+def test_a_removed_group_does_not_let_a_removed_node_into_a_new_one(both):
+    both.client().remove_group("b", force=True)
+    both.stop("n3")
+    both.client().change_members("remove", "n3")
+    both.roll(groups=file("ac"))
+    both.start("n3").sleep(3)
+    assert both.voters("c") == ["n1", "n2"]
+
+
+def test_a_waiting_group_names_the_nodes_of_an_earlier_release(both, monkeypatch):
+    plain = Profile.plain  # Release 0.3.0 sends seven fields.
+    monkeypatch.setattr(Profile, "plain", lambda self: plain(self)[: None if "c" in self.machines else 7])
+    monkeypatch.setattr("raftplug.node.registry.group_list.GroupList._choose_founders", lambda *_: None)
+    restart(both, IDS[:2], "abc")
+    both.sleep(3)
+    assert any("waits for the upgrade of n3," in each for each in both.nodes["n1"].status("c")["problems"])

@@ -1,0 +1,198 @@
+"""Groups are added and removed through the cluster, and no group is founded twice."""
+
+import pytest
+
+from raftplug.client.backup import Archive
+from raftplug.client.restore import restore
+from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.node.start.recovery import recover
+from support.deployment import IDS, Deployment, Journal, Ledger
+
+BOTH = {"a": Ledger, "b": Ledger}
+
+
+@pytest.fixture
+def three(tmp_path):
+    with Deployment(tmp_path) as deployment:
+        deployment.start().client().propose(1)
+        yield deployment
+
+
+@pytest.fixture
+def both(tmp_path):
+    with Deployment(tmp_path, BOTH) as deployment:
+        deployment.start().client().propose(1)
+        deployment.client("b").propose(2)
+        yield deployment
+
+
+def announced(deployment):
+    return {group for record in deployment.hub.records.values() for group in record["groups"]}
+
+
+@pytest.mark.parametrize("auto_join", [False, True])
+def test_a_group_is_founded_once_a_majority_has_it_and_is_hidden_until_then(three, auto_join):
+    three.restart("n1", groups=BOTH, auto_join=auto_join)
+    three.sleep(5)
+    assert three.nodes["n1"].status("b")["waiting"] and three.codes("n1", "b") == {"group_waiting"}
+    assert announced(three) == {"a"} and three.states() == {"a": "active", "b": "waiting"}
+    three.restart("n2", groups=BOTH, auto_join=auto_join)
+    three.client("b").propose(2)
+    three.restart("n3", groups=BOTH, auto_join=auto_join)
+    assert [three.nodes[id].read(None, group="b") for id in IDS] == [[2]] * 3
+    three.sleep(1)
+    assert three.states() == {"a": "active", "b": "active"} and not three.codes("n3", "b")
+
+
+def test_a_group_is_founded_on_the_present_members_whatever_peers_says(three):
+    for new, old in (("n4", "n1"), ("n5", "n2")):
+        three.start(new).until(lambda new=new: three.has_caught_up(new))
+        three.client().change_members("remove", old)
+        three.stop(old)
+    three.roll(groups=BOTH)
+    assert three.voters("b") == ["n3", "n4", "n5"]
+
+
+def test_a_sole_voter_adds_a_group_by_a_restart(tmp_path):
+    with Deployment(tmp_path, peers=["n1"]) as one:
+        one.start("n1").client().propose(1)
+        one.restart("n1", groups={"0": Journal, "a": Ledger})
+        assert one.nodes["n1"].propose(2, group="0").result() is None
+
+
+def test_a_misspelt_group_on_one_node_leaves_no_trace(three, caplog):
+    three.restart("n1", groups={"a": Ledger, "bb": Ledger})
+    three.sleep(3)
+    three.restart("n1")
+    three.sleep(1)
+    assert three.states() == {"a": "active"} and "not started" not in caplog.text
+
+
+def test_a_group_with_two_machines_waits_for_a_majority_of_one(three):
+    three.restart("n1", groups=BOTH)
+    three.restart("n2", groups={"a": Ledger, "b": Journal})
+    three.sleep(3)
+    assert three.states()["b"] == "waiting"
+
+
+@pytest.mark.parametrize("left", ["a", "b"])
+@pytest.mark.parametrize("replaced", [2, 3])
+def test_a_group_that_was_left_out_while_volumes_were_replaced_is_not_founded_again(both, left, replaced):
+    (kept,) = set(BOTH) - {left}
+    both.roll(groups={kept: Ledger})
+    assert both.states(kept)[left] == "not started"
+    for id in IDS[:replaced]:
+        both.replace_volume(id)
+        both.until(lambda id=id: both.has_caught_up(id, kept))
+    both.roll(groups=BOTH)
+    with pytest.raises(Unavailable):
+        both.nodes["n1"].read(None, group=left)
+    assert not both.nodes["n1"].status(left)["waiting"]  # It is missing, so the node is not ready.
+    if replaced == 2:
+        both.stop()
+        recover(both.root / "n3", "n3")
+        assert both.start("n3").nodes["n3"].read(None, group=left) == [{"a": 1, "b": 2}[left]]
+
+
+def test_an_added_group_is_not_founded_again_either(three):
+    three.roll(groups=BOTH)
+    three.client("b").propose(2)
+    three.roll(groups={"a": Ledger})
+    for id in ("n1", "n2"):
+        three.replace_volume(id)
+        three.until(lambda id=id: three.has_caught_up(id))
+    three.stop("n3")
+    three.roll(groups=BOTH)
+    with pytest.raises(Unavailable):
+        three.nodes["n1"].read(None, group="b")
+
+
+def test_recover_does_not_found_a_group_that_the_survivor_never_had(three):
+    three.restart("n1", groups=BOTH)
+    three.stop()
+    assert [each["group"] for each in recover(three.root / "n1", "n1")] == ["a"]
+
+
+def test_without_bootstrap_a_group_needs_an_operator(three):
+    three.roll(bootstrap=False, auto_join=False)
+    with pytest.raises(InvalidArgument, match="raftplug groups add b"):
+        three.restart("n1", groups=BOTH)
+    three.start("n1").client().add_group("b")
+    three.sleep(1)
+    three.roll(groups=BOTH)
+    assert three.voters("b") == list(IDS)
+
+
+def test_auto_join_alone_founds_no_group(three):
+    three.roll(bootstrap=False, groups=BOTH)
+    three.sleep(2)
+    assert "no node has bootstrap" in three.nodes["n1"].status("b")["problems"][0]
+    three.client().add_group("b")
+    assert three.voters("b") == list(IDS)
+
+
+def test_a_group_in_use_is_removed_only_by_force_and_comes_back_with_its_data(both):
+    with pytest.raises(InvalidArgument, match="configured on n1, n2, n3"):
+        both.client().remove_group("b")
+    both.client().remove_group("b", force=True)
+    both.until(lambda: announced(both) == {"a"})
+    both.roll()
+    assert both.states() == {"a": "active", "b": "removed"} and announced(both) == {"a"}
+    both.client().add_group("b")
+    both.roll()
+    assert both.client("b").read(None) == [2]
+
+
+def test_the_first_group_can_be_removed_and_others_added_afterwards(both):
+    both.roll(groups={"b": Ledger})
+    both.client("b").remove_group("a")
+    both.roll(groups={"b": Ledger, "c": Ledger})
+    both.client("c").propose(3)
+    assert both.states("c") == {"a": "removed", "b": "active", "c": "active"}
+
+
+def test_removing_an_unknown_group_or_the_own_one_is_refused(both):
+    with pytest.raises(InvalidArgument, match="has no group 'c'; it has: a, b"):
+        both.client().remove_group("c")
+    with pytest.raises(InvalidArgument, match="cannot remove itself"):
+        both.client().remove_group("a", force=True)
+
+
+def test_members_that_lack_a_group_are_named(both):
+    both.restart("n1", groups={"a": Ledger})
+    both.sleep(1)
+    row = both.nodes["n3"].status("b")
+    assert "the group is missing from the configuration of n1" in row["problems"] and not row["lacks_nodes"]
+    both.restart("n2", groups={"a": Ledger})
+    both.sleep(1)
+    row = both.nodes["n3"].status("b")
+    assert row["lacks_nodes"] and not row["waiting"]
+
+
+def test_a_removed_group_causes_no_warning(both, caplog):
+    both.roll(groups={"a": Ledger})
+    assert "not started: b" in caplog.text
+    both.client().remove_group("b")
+    both.sleep(1)
+    caplog.clear()
+    both.roll()
+    assert "not started" not in caplog.text
+
+
+def test_a_restored_cluster_starts_with_further_groups_and_refuses_to_lack_the_one_it_needs(both, tmp_path):
+    with Archive(tmp_path / "backup", 2) as archive:
+        for group in BOTH:
+            both.client(group).backup(archive)
+    restore(tmp_path / "backup", tmp_path / "new" / "n1", id="n1", peers=["n1"])
+    with Deployment(tmp_path / "new", {"0": Ledger, **BOTH}, seed=1, peers=["n1"]) as new:
+        with pytest.raises(InvalidArgument, match="has the group 'a', which the new cluster needs"):
+            new.start("n1", groups={"b": Ledger})
+        new.start("n1").client("0").propose(3)
+        assert new.client("b").read(None) == [2]
+
+
+def test_an_idle_cluster_logs_nothing_more(both):
+    both.sleep(3)
+    before = [both.nodes["n1"].status(group)["last"] for group in BOTH]
+    both.sleep(20)
+    assert [both.nodes["n1"].status(group)["last"] for group in BOTH] == before

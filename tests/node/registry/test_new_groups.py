@@ -1,0 +1,372 @@
+"""Each condition under which a group is founded, listed or stopped, and under which the deciding role passes."""
+
+from types import SimpleNamespace as Fake
+
+import pytest
+
+from raftplug import core
+from raftplug._base.constants import NOOP
+from raftplug.errors import InvalidArgument
+from raftplug.node.registry import deciding, group_list
+from raftplug.node.registry.profiles import Profile
+from raftplug.wire.description import Decider, Description, GroupEntry, MachineName, description_of
+
+cases = pytest.mark.parametrize
+MACHINE, NONE = MachineName("m", ("M",)), Decider()
+A, CLAIMED, B = Decider(1, "a"), Decider(1, "a", "b"), Decider(2, "b")
+ALLOWED, ACTIVE, REMOVED = GroupEntry(), GroupEntry(0, True), GroupEntry(1, True)
+
+
+def members(voters="123", decider=NONE, machine=None, reported=None, departed="", outgoing="", **groups):
+    """A configuration.  Nodes are digits, and groups are letters."""
+    services = {id: [] for id in (voters if reported is None else reported)}
+    note = Description(machine, "", groups, services, 0, decider).encode()
+    directories, gone = {id: id.encode() * 16 for id in voters}, dict.fromkeys(departed, b"note")
+    return core.Configuration([*voters], [*outgoing], directory_ids=directories, departed=gone, description=note)
+
+
+def listing(decider=A, **changes):
+    return members(decider=decider, **{"a": ACTIVE, "b": ACTIVE} | changes)
+
+
+def running(ids="123", groups="ab", waiting="", newest=A, **fields):
+    """The profiles of nodes that are the voters of their groups."""
+    machines, holders = dict.fromkeys(groups + waiting, MACHINE), dict.fromkeys(groups, members(ids).encode())
+    profile = Profile("", True, [], machines, waiting, groups, Description(decider=newest), newest, "123", holders)
+    return dict.fromkeys(ids, profile._replace(**fields))
+
+
+def founded_by(voters):
+    return GroupEntry(0, True, members(voters).encode())
+
+
+class Node:
+    """The list of node 1.  A group has its configuration as its only entry, unless it is `empty` or has no voters."""
+
+    def __init__(self, nodes=None, unstarted=None, empty="", raft=(), **groups):
+        self.nodes, self.drivers = nodes or running(), {}
+        for name, configuration in groups.items():
+            own = Fake(log=core.Log(), configuration=configuration, joined=not configuration.voters)
+            vars(own).update(dict.fromkeys(["leader", "term", "commit", "leader_commit", "configuration_index"], 1))
+            vars(own).update(raft, set_configuration=lambda first, own=own: setattr(own, "configuration", first))
+            if configuration.voters and name not in empty:
+                own.log.append(1, NOOP, b"")
+            self.drivers[name] = Fake(group=name, raft=own, core=core)
+        self.list = group_list.GroupList(
+            identity=Fake(node="1", directory_id=b"1" * 16),
+            profiles=Fake(of=self.nodes.get, all=self.nodes.values),
+            drivers=self.drivers,
+            unstarted=unstarted or {},
+            mark_ready=id,
+            stop=lambda driver, _: self.drivers.pop(driver.group),
+        )
+        self.list.open()
+        for driver in self.drivers.values():
+            self.list.notice(driver)
+        self.tick()
+
+    def tick(self, has_profiles=False):
+        return "".join(driver.group for driver in self.list.tick(has_profiles, "123456"))
+
+    def of(self, group):
+        return self.drivers[group].raft.configuration
+
+    def report(self):
+        return self.list.report(running()["1"])
+
+    def logs(self, holder="a"):
+        """The description that the leader of a group would log next."""
+        return self.list.complete(holder, self.of(holder), description_of(self.of(holder)))
+
+    def founders(self, group="x", holder="a"):
+        encoded = self.logs(holder).groups.get(group, ALLOWED).founders
+        return core.Configuration.decode(encoded) if encoded else members("")
+
+
+# -- following the list ----------------------------------------------------------------------------------------------
+
+
+@cases("raft", [{}, {"leader": None}, {"term": 2}, {"configuration_index": 2}, {"leader_commit": 2}])
+def test_only_a_list_that_is_known_to_be_committed_founds_a_group(raft):
+    assert bool(Node(raft=raft, a=listing(x=founded_by("123")), x=members("")).of("x").voters) == (not raft)
+
+
+@cases(
+    ("one", "other", "voters"),
+    [
+        (founded_by("12"), ACTIVE, "12"),
+        (founded_by("12"), founded_by("13"), ""),
+        (founded_by("23"), ACTIVE, ""),
+        (GroupEntry(0, True, b"junk"), ACTIVE, ""),
+    ],
+)
+def test_only_an_undisputed_founder_takes_the_first_members(one, other, voters):
+    assert Node(a=listing(x=one), b=listing(x=other), x=members("")).of("x").voters == (*voters,)
+
+
+def test_later_members_are_not_replaced_by_the_founders():
+    node = Node(a=listing(x=founded_by("123")), x=members(""))
+    node.drivers["x"].raft.configuration = members("45")
+    assert node.tick(True) and node.of("x").voters == ("4", "5")
+
+
+def test_a_tick_visits_the_holders_only_after_news():
+    node = Node(a=listing(), b=members())
+    node.report()
+    node.list.notice(node.drivers["b"])
+    assert not (node.list.update_own() or node.tick() or node.list.is_unreported) and node.tick(True) == "ab"
+    del node.nodes["3"]
+    assert node.tick() == "ab"
+    node.list.notice(node.drivers["a"])
+    assert node.report() and node.tick() == "ab" and not node.list.is_unreported
+
+
+def test_the_first_four_running_groups_with_entries_hold_the_list_and_former_holders_keep_it():
+    node = Node(a=listing(), b=members(""), **dict.fromkeys("cdef", members()), g=listing(), x=members(""))
+    assert node.tick(True) == "acdeg" and not node.logs("f").groups and node.logs("e").groups
+    node.list.learn(Description(decider=B))
+    assert node.logs("g").decider == B
+    node.list.notice(node.drivers.pop("a"))
+    del node.drivers["x"]
+    assert node.tick() == "cdefg"
+    node.drivers["b"].raft.log.append(1, NOOP, b"")
+    assert node.list.update_own() and node.tick() == "bcdeg"
+
+
+@cases(("empty", "unstarted", "stored"), [("ab", {}, "ab"), ("b", {}, "a"), ("ab", {"u": members()}, "u")])
+def test_empty_groups_count_as_stored_only_in_a_new_cluster(empty, unstarted, stored):
+    report = Node(None, unstarted, empty, a=members(), b=members(), x=members("")).report()
+    assert (report.stored, report.waiting) == ({*stored}, {"x"})
+
+
+def test_only_a_new_node_announces_groups_that_wait():
+    assert not Node(x=members("")).list.unannounced() and Node(a=members(), x=members("")).list.unannounced() == {"x"}
+
+
+def test_a_report_has_what_the_stored_groups_do_not_imply_and_no_joint_members():
+    held = listing(b=GroupEntry(2, True), c=founded_by("1"), x=ALLOWED)
+    unstarted = {"u": members(v=ACTIVE, w=ALLOWED)}
+    report = Node(None, unstarted, a=held, b=listing(outgoing="4"), c=members()).report()
+    assert (report.stored, {*report.committed.groups}, {*report.holders}) == ({*"abcuv"}, {*"bcx"}, {"a"})
+    assert report.voters == {*"123"} and not Node(None, {"a": members()}, b=listing()).report().voters
+
+
+@cases(
+    ("own", "decider", "nodes", "unstarted", "is_stopped"),
+    [
+        (listing(), A, running(), {}, False),
+        (members(""), A, running(), {}, True),
+        (listing(), B, running(), {}, False),
+        (listing(), B, running(groups="a", newest=B), {}, False),
+        (listing(), B, running(newest=B), {}, True),
+        (listing(B), B, running(), {}, True),
+        (listing(B), B, running(), {"u": members(a=GroupEntry(2, True))}, False),
+    ],
+)
+def test_a_removed_group_runs_until_its_heir_knows_or_if_it_is_added_again(own, decider, nodes, unstarted, is_stopped):
+    assert ("a" not in Node(nodes, unstarted, a=own, b=listing(decider, a=REMOVED)).drivers) == is_stopped
+
+
+# -- the deciding role -----------------------------------------------------------------------------------------------
+
+
+@cases(
+    ("own", "joined", "on_disk", "decider"),
+    [
+        (members(), True, NONE, Decider(1, "b")),
+        (members(machine=MACHINE), False, NONE, Decider(1, "b")),
+        (members(machine=MACHINE), True, NONE, NONE),
+        (members(machine=MACHINE, a=ACTIVE), True, NONE, A),
+        (members(a=ALLOWED), False, NONE, Decider(1, "b")),
+        (members(a=REMOVED), False, NONE, Decider(1, "b")),
+        (members(), False, A, A),
+        (members(), False, Decider(2, "a"), NONE),
+    ],
+)
+def test_a_first_decider_is_named_only_if_the_cluster_can_have_no_other(own, joined, on_disk, decider):
+    logged = Node(running(groups="b", newest=NONE), {"u": listing(on_disk)}, raft={"joined": joined}, b=own).logs("b")
+    assert logged.decider == decider and bool(logged.groups) == bool(decider.epoch)
+
+
+def without(ids, group, **fields):
+    return running(**fields) | running(ids, "ab".replace(group, ""), holders={}, **fields)
+
+
+@cases(
+    ("entries", "nodes", "decider"),
+    [
+        ({}, running(), A),
+        ({}, without("3", "a"), B),
+        ({"b": REMOVED}, without("3", "a"), A),
+        ({}, running() | running("3", ""), A),
+        ({}, running(holders={"a": members("12").encode()}) | running("3", ""), A),
+        ({"a": REMOVED}, running(), B),
+        ({"a": REMOVED}, without("3", "b"), B),
+        ({"a": REMOVED}, without("23", "b"), A),
+        ({"a": REMOVED}, running(holders={"b": b"junk"}), A),
+    ],
+)
+def test_a_decider_that_is_on_its_way_out_passes_the_role_to_a_group_that_runs(entries, nodes, decider):
+    logged = Node(nodes, a=listing(**entries)).logs()
+    assert logged.decider == decider and logged.groups["a"].removals == 0
+
+
+@cases(
+    ("holder", "own", "on_disk", "nodes", "decider"),
+    [
+        ("b", A, A, running(groups="b"), CLAIMED),
+        ("c", A, A, running(groups="bc"), A),
+        ("c", A, A, running(groups="c") | running("456", "b"), Decider(1, "a", "c")),
+        ("b", A, A, running(groups="b") | running("3"), A),
+        ("b", A, A, running(groups="b", voters="124"), A),
+        ("b", A, A, running("12", "b"), A),
+        ("b", CLAIMED, A, running(groups="b"), CLAIMED),
+        ("b", CLAIMED, A, running(groups="b", newest=CLAIMED), B),
+        ("c", A, CLAIMED, running(groups="c", newest=CLAIMED), CLAIMED),
+        ("a", A, CLAIMED, running(), B),
+        ("b", A, B, running(groups="b", newest=B), B),
+        ("b", A, B, running(groups="b", newest=B) | running("3", "b"), A),
+    ],
+)
+def test_the_role_of_a_stopped_group_passes_only_through_all_of_its_voters(holder, own, on_disk, nodes, decider):
+    unstarted = {"u": listing(on_disk), "v": listing(voters="1")}
+    assert Node(nodes, unstarted, **{holder: listing(own)}).logs(holder).decider == decider
+
+
+@cases(
+    ("nodes", "can"),
+    [
+        (running("12"), True),
+        (running("12", voters="1234"), False),
+        (without("23", "a"), False),
+        (running("1") | running("2", voters=""), False),
+    ],
+)
+def test_a_decider_needs_a_majority_of_voters_that_run_it_and_have_its_log(nodes, can):
+    assert deciding.can_decide(A, nodes) == can
+
+
+# -- choosing founders -----------------------------------------------------------------------------------------------
+
+WANTING = running(groups="a", waiting="x")
+
+
+@cases(
+    ("held", "nodes", "voters"),
+    [
+        (listing(), WANTING, "123"),
+        (listing(), running("12", "a", "x"), "123"),
+        (listing(), running("12", "a", "x") | running("3", "a") | running("456", "b", "x"), "12"),
+        (listing(), running() | running("456", "b", "x"), "456"),
+        (listing(), WANTING | running("456", "b", "x"), "123"),
+        (listing(), running(waiting="x", founds=False), ""),
+        (listing(x=ALLOWED), running(waiting="x", founds=False), "123"),
+        (listing(), WANTING | running("23", "a", machines={"a": MACHINE}), ""),
+        (listing(), WANTING | running("23", "a", "x", CLAIMED), ""),
+        (listing(), WANTING | running("4", "x"), ""),
+        (listing(B), WANTING, ""),
+        (listing(a=REMOVED), WANTING, ""),
+        (listing(x=ACTIVE), WANTING, ""),
+        (listing(x=GroupEntry(1)), WANTING, ""),
+        (listing(reported=""), running("12", "a", "x"), ""),
+    ],
+)
+def test_only_a_confirmed_decider_founds_and_only_what_no_disk_may_hold(held, nodes, voters):
+    assert Node(nodes, a=held).founders().voters == (*voters,)
+
+
+@cases(
+    ("b", "started", "stored", "retired"),
+    [
+        (ACTIVE, {"b": members("14")}, "ab", "5"),
+        (ACTIVE, {}, "ab", ""),
+        (REMOVED, {}, "ab", "45"),
+        (REMOVED, {}, "a", ""),
+        (ALLOWED, {}, "a", "45"),
+    ],
+)
+def test_a_new_group_bars_only_nodes_that_are_known_to_have_left_all_groups(b, started, stored, retired):
+    node = Node(running(groups=stored, waiting="x"), a=listing(b=b, departed="45"), **started)
+    assert {*node.founders().departed} == {*retired}
+
+
+def test_a_full_list_takes_no_further_name(monkeypatch):
+    monkeypatch.setattr(group_list, "_MOST_GROUPS", 3)
+    node = Node(running(waiting="xy"), a=(held := listing(y=ALLOWED)))
+    assert node.founders("y").voters and not node.founders("x").voters
+    assert node.list.change("a", held, "y", False, False) == description_of(held)
+    with pytest.raises(InvalidArgument, match="at most 3"):
+        node.list.change("a", held, "x", False, False)
+    assert Node(running(groups="abc"), a=held).logs() == description_of(held)
+
+
+def test_a_groups_own_log_names_its_machine_whatever_the_nodes_were_given():
+    named, own = GroupEntry(0, True, b"", "old"), members(machine=MachineName("new", ("M",)))
+    groups = Node(a=listing(a=named, b=named), b=own, c=own).logs().groups
+    assert {name: each.machine for name, each in groups.items()} == {"a": "old", "b": "new"}
+
+
+def test_addresses_are_those_that_members_have_reported():
+    node = Node(running("1", services=["url"]), a=listing(reported="12"))
+    logged = node.logs()
+    assert logged.services == {"1": ["url"], "2": []}
+    node.drivers["a"].raft.configuration = core.Configuration([*"123"], description=logged.encode())
+    node.list.notice(node.drivers["a"])
+    assert node.list.addresses("123") == {"1": ["url"]}
+
+
+# -- operators -------------------------------------------------------------------------------------------------------
+
+
+@cases(
+    ("name", "entry", "remove", "force", "runs", "decider"),
+    [
+        ("a", REMOVED, True, True, "b", B),
+        ("a", REMOVED, True, True, "ab", A),
+        ("a", REMOVED, True, False, "b", A),
+        ("a", REMOVED, True, False, "ab", A),
+        ("a", REMOVED, False, True, "b", A),
+        ("a", ACTIVE, True, True, "b", A),
+        ("a", ACTIVE, True, True, "ab", A),
+        ("a", ACTIVE, True, False, "b", A),
+        ("c", REMOVED, True, True, "b", A),
+    ],
+)
+def test_only_a_second_forced_removal_deposes_a_decider_that_is_down(name, entry, remove, force, runs, decider):
+    held = listing(**{name: entry}, reported="")
+    changed = Node(running(groups=runs), b=held).list.change("b", held, name, remove, force)
+    assert (changed.decider, changed.groups[name].is_removed) == (decider, remove)
+    assert (changed == description_of(held)) == (decider == A and entry.is_removed == remove)
+
+
+def test_groups_that_do_not_run_here_have_their_state():
+    node = Node(running("12", waiting="x"), {"c": members(), "d": members()}, a=listing(c=ACTIVE, d=REMOVED))
+    states = {name: state for name, (_, state) in node.list.others().items()}
+    assert states == {"b": "unknown", "c": "not started", "d": "removed", "x": "waiting"}
+    assert node.list.forgotten() == ["c"] and node.list.rows(node.of("a"))[0][2:] == ["active", ["1", "2"]]
+
+
+@cases(
+    ("held", "nodes", "text"),
+    [
+        (listing(), WANTING | running("4", "x"), None),
+        (listing(x=founded_by("23")), WANTING, None),
+        (listing(x=founded_by("12")), WANTING, "elect their first leader"),
+        (members(""), WANTING, "other groups"),
+        (listing(reported="12"), WANTING, "until 3 has run raftplug 0.3.0 or later"),
+        (listing(), running(), "with one machine"),
+        (listing(), running(waiting="x", founds=False), "groups add x`"),
+        (listing(B, x=ALLOWED), running(waiting="x", holders={}), "waits for the leader of group b"),
+        (
+            listing(NONE),
+            running(waiting="x", newest=NONE) | running("4", "", "", NONE),
+            "waits for the leader of group a",
+        ),
+        (listing(), WANTING | running("4", newest=NONE, holders={}), "upgrade of 4, or for the leader of group a"),
+        (listing(B), WANTING, "remove b` with force=True twice"),
+        (listing(B, b=REMOVED), WANTING, "remove b` with force=True"),
+    ],
+)
+def test_a_waiting_group_names_its_obstacle(held, nodes, text):
+    groups = Node(nodes, {"u": members()}, a=held, x=members("")).list
+    assert str(groups.obstacle("x")).endswith(str(text)) and groups.obstacle("y") is None

@@ -1,0 +1,266 @@
+"""What one new data directory drops, asks and logs, given what it has heard of the other nodes."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftplug._base.constants import APPEND, PRE_VOTE, PRE_VOTE_RESPONSE, REPLY, REQUEST, VOTE
+from raftplug.errors import DiskFull, InvalidArgument, Unavailable, WrongDirectory
+from raftplug.identity.facts import Declared
+from raftplug.node.start.joining import Joining
+from raftplug.node.trust.incarnations import Incarnations
+from raftplug.replica.members.liveness import Probes
+from raftplug.storage.interface import Identity
+from raftplug.wire.administration import JoinState
+
+TIMEOUT = 100
+NAMES, CLUSTER, DIRECTORY = b"n" * 16, b"c" * 16, b"d" * 16
+
+
+class Driver:
+    """Stands for a group's driver, its rules and its requester."""
+
+    def __init__(self, core, group, joined):
+        self.group, self.joined, self.configuration = group, joined, core.Configuration([] if joined else list("abc"))
+        self.core = SimpleNamespace(Configuration=core.Configuration, Message=SimpleNamespace(decode=lambda body: body))
+        self.raft = self.requester = self.membership = self
+        self.admits = self.leader = None
+        self.log, self.directory_ids = SimpleNamespace(last_index=0, base_index=1), SimpleNamespace(joined=joined)
+        self.answers, self.nodes = [], ["earlier"]
+        self.compaction = SimpleNamespace(is_empty=lambda: False)
+
+    def forget_role(self):
+        pass
+
+    def set_configuration(self, configuration):
+        self.configuration = configuration
+
+    def set_nodes(self, nodes):
+        self.nodes = nodes
+
+    def ask(self, request, answer, deadline):
+        self.answers.append(answer)
+
+    def passes(self, kind, source="b", index=0, flag=True):
+        return self.admits is None or self.admits(self, source, kind, SimpleNamespace(index=index, flag=flag))
+
+
+class Newcomer:
+    """The node `a` with the groups g and h.  It is its own storage, transport and cluster identity."""
+
+    def __init__(self, core, automatic=False, joined=False, id=None):
+        self.drivers = {group: Driver(core, group, joined) for group in "gh"}
+        self.driver, self.identity = self.drivers["g"], Identity("a", NAMES, DIRECTORY, 1, 1)
+        self.id, self.names, self.is_full, self.now = id, NAMES, False, 1
+        self.heard, self.founders, self.records, self.greeted, self.forgotten = ["b", "c"], [], [], [], 0
+        given = {"storage": self, "cluster": self, "identity": self, "drivers": self.drivers, "keys": ()}
+        given |= {"declared": Declared(id="a"), "incarnations": Incarnations(()), "names": list, "since_ms": 0}
+        self.joining = Joining(
+            **given, obstacle=lambda _: None, timeout_us=TIMEOUT, mark_ready=lambda _: None, greet=self.greeted.append
+        )
+        if automatic:
+            self.joining.automate()
+
+    def groups(self):
+        return []
+
+    def founded(self):
+        return self.founders
+
+    def has_heard(self, id):
+        return id in self.heard
+
+    def directory(self):
+        return self.records
+
+    def forget(self, id, replaced):
+        pass
+
+    def forget_founders(self, groups, configuration):
+        if self.is_full:
+            raise DiskFull("no room")
+        self.forgotten += 1
+
+    def record(self, id, groups=("g", "h"), names=NAMES, founded=CLUSTER):
+        self.records.append({"id": id, "groups": list(groups), "cluster": names.hex(), "founded": founded.hex()})
+
+    def tick(self, after=0):
+        self.now += after
+        self.joining.tick(self.now, True)
+
+    def problem(self):
+        return " ".join(self.joining.problems("g"))
+
+    def answer(self, answer):
+        """Have it ask, and give it this answer or error."""
+        self.tick(TIMEOUT)
+        future = self.driver.answers.pop()
+        (future.set_exception if isinstance(answer, Exception) else future.set_result)(answer)
+        self.tick()
+
+
+@pytest.fixture
+def applicant(core):
+    return Newcomer(core, automatic=True, joined=True, id=CLUSTER)
+
+
+def test_another_process_under_an_id_restarts_the_claim():
+    claims = Probes(100)
+    claims.observe("a", 0)
+    claims.end("a")
+    assert claims.observe("a", 50).lasted == 0
+
+
+# -- founding ----------------------------------------------------------------------------------------------------------
+
+
+def test_beside_a_founded_cluster_only_what_elects_an_empty_log_is_dropped(core):
+    node = Newcomer(core)
+    passes, electing = node.driver.passes, (PRE_VOTE, VOTE, PRE_VOTE_RESPONSE)
+    assert all(map(passes, electing)) and not node.problem()
+    node.founders = ["c"]
+    assert not any(map(passes, electing)) and not passes(PRE_VOTE_RESPONSE, "c", index=1)
+    assert passes(APPEND) and passes(PRE_VOTE_RESPONSE, flag=False) and passes(VOTE, index=1) and passes(VOTE, "c")
+    assert "exists already on c" in node.problem() and node.joining.problems("unknown") == []
+
+
+@pytest.mark.parametrize("end", ["cluster id", "entry", "joined"])
+def test_a_node_that_is_no_founder_any_more_drops_nothing_and_loses_its_filter(core, end):
+    node = Newcomer(core)
+    node.founders = ["c"]
+    node.tick()
+    assert not node.driver.passes(VOTE)
+    node.id = CLUSTER if end == "cluster id" else None
+    node.driver.log.last_index, node.driver.joined = int(end == "entry"), end == "joined"
+    assert node.driver.passes(VOTE) and not node.problem()
+    node.tick()
+    assert node.driver.admits is None
+
+
+def test_a_removed_group_is_not_asked_for(applicant):
+    removed = applicant.drivers.pop("h")
+    applicant.tick()
+    assert applicant.driver.answers and not removed.answers
+
+
+def test_a_member_has_no_filter_and_reads_no_directory_at_a_heartbeat(core):
+    node = Newcomer(core, automatic=True, id=CLUSTER)
+    assert node.driver.admits is None
+    node.records = None
+    node.tick()
+
+
+def test_only_a_record_of_another_founded_node_of_this_cluster_prevents_a_founding(core):
+    node = Newcomer(core)
+    node.record("a")
+    node.record("b", founded=b"")
+    node.record("b", names=b"x" * 16)
+    node.tick()
+    assert not node.problem()
+    node.record("c", groups=["g", ["no name"]])
+    node.tick()
+    assert "exists already on c" in node.problem() and not node.greeted
+
+
+@pytest.mark.parametrize("automatic", [False, True])
+def test_only_auto_join_waits_for_all_first_members(core, automatic):
+    node = Newcomer(core, automatic)
+    node.heard = ["b"]
+    assert node.driver.passes(VOTE) != automatic and ("waits for c," in node.problem()) == automatic
+    node.heard = ["b", "c"]
+    assert node.driver.passes(VOTE)
+
+
+def test_auto_join_greets_recorded_nodes_until_it_knows_the_cluster(core):
+    node = Newcomer(core, automatic=True, joined=True)
+    node.record("b")
+    node.tick()
+    node.id = CLUSTER
+    node.tick()
+    assert node.greeted == ["b"]
+
+
+@pytest.mark.parametrize("by", ["tick", "item"])
+def test_auto_join_gives_up_founding_once_and_only_when_that_is_on_disk(core, by):
+    node = Newcomer(core, automatic=True)
+    step = node.tick if by == "tick" else lambda: node.driver.passes(APPEND)
+    node.founders, node.is_full = ["b"], True
+    assert not step() and not node.driver.joined
+    node.is_full = False
+    assert not step() and not step()
+    assert node.forgotten == 1 and node.driver.joined and not node.driver.configuration.members()
+
+
+def test_a_node_that_took_part_in_the_founding_stays_a_founder(core):
+    node = Newcomer(core, automatic=True)
+    node.founders, node.drivers["h"].log.last_index = ["b"], 1
+    assert node.driver.passes(APPEND) and not node.forgotten
+
+
+# -- joining -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_node_whose_directory_is_a_member_does_not_ask_again(core):
+    node = Newcomer(core, joined=True, id=CLUSTER)
+    node.driver.configuration = core.Configuration(["a"], directory_ids={"a": DIRECTORY})
+    node.joining.automate()
+    node.tick()
+    assert not node.driver.answers and node.drivers["h"].answers
+
+
+def test_until_it_is_admitted_a_node_takes_only_requests_and_replies(applicant):
+    for answer in ([JoinState.WAITING, "not yet"], [JoinState.ADMITTED, ""]):
+        assert [applicant.driver.passes(kind) for kind in (APPEND, REQUEST, REPLY)] == [False, True, True]
+        applicant.answer(answer)
+    assert applicant.driver.passes(APPEND) and not applicant.problem()
+    applicant.tick()
+    assert applicant.driver.admits is None
+
+
+def test_a_founder_that_gave_up_loses_its_filter_when_it_is_admitted(core):
+    node = Newcomer(core, automatic=True)
+    node.founders = ["b"]
+    node.answer([JoinState.ADMITTED, ""])
+    node.tick()
+    assert node.driver.admits is None
+
+
+def test_a_node_asks_once_it_is_believed_and_prefers_the_recorded_nodes_of_the_group(core):
+    node = Newcomer(core, automatic=True, joined=True)
+    node.record("b", groups=["g"])
+    node.tick()
+    assert not node.driver.answers
+    node.founders = ["c"]
+    node.tick()
+    assert [driver.nodes for driver in node.drivers.values()] == [["b"], ["c"]]
+
+
+def test_a_node_asks_one_at_a_time_and_at_most_twice_in_a_timeout(applicant):
+    answers = applicant.driver.answers
+    applicant.answer([JoinState.WAITING, "not yet"])
+    applicant.tick(TIMEOUT // 2 - 1)
+    assert not answers and applicant.driver.nodes == ["earlier"]
+    applicant.tick(1)
+    assert len(answers) == 1
+    for _ in range(2):
+        applicant.tick(TIMEOUT)
+    assert len(answers) == 1
+
+
+@pytest.mark.parametrize(("error", "text"), [(InvalidArgument("why"), "refuses: why"), (Unavailable("x"), "no leader")])
+def test_a_refusal_and_a_missing_leader_are_told_apart(applicant, error, text):
+    applicant.answer(error)
+    assert text in applicant.problem()
+
+
+def test_a_node_stops_after_twenty_answers_in_a_row_that_its_id_is_taken(applicant):
+    for state in [*[JoinState.TAKEN] * 19, JoinState.WAITING, *[JoinState.TAKEN] * 19]:
+        applicant.answer([state, "why"])
+    with pytest.raises(WrongDirectory):
+        applicant.answer([JoinState.TAKEN, "why"])
+
+
+def test_a_wait_is_logged_after_three_timeouts_and_once_for_each_reason(applicant, caplog):
+    for after, count in ((0, 0), (3 * TIMEOUT - 1, 0), (1, 1), (3 * TIMEOUT, 1)):
+        applicant.tick(after)
+        assert sum("waits to join" in each.message for each in caplog.records) == count

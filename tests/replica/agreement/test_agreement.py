@@ -1,0 +1,478 @@
+"""What a caller was told stays true through edits, and a replica that differs heals."""
+
+import contextlib
+import itertools
+import random
+from dataclasses import dataclass, make_dataclass
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftplug import Replicated, Types, codec, replicated
+from raftplug._base.constants import SEAL, STALE, TRANSITION
+from raftplug._base.operations import Administer
+from raftplug._base.settings import Settings
+from raftplug._base.statuses import FIRST_STATUSES, PERMISSIONS, May, Status, permissions_of, statuses_after
+from raftplug._machine.fingerprint import Code
+from raftplug.classes.calls import CALL
+from raftplug.client.status import needs_code
+from raftplug.core import Future
+from raftplug.errors import Diverged, MachineFailed, MalformedMessage, TransitionFailed, Unavailable
+from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
+from raftplug.replica.agreement.reports import Report
+from support.fleet import Bank, Digested, Fleet, Plain, doubling
+from support.world import IDS, World
+
+
+def test_a_status_never_permits_more_than_its_row_and_final_ones_stay():
+    assert set(PERMISSIONS) == set(Status)
+    for one, other in itertools.permutations(Status, 2):
+        statuses = statuses_after(statuses_after(FIRST_STATUSES[-1:], one, True), other, True)
+        extra = permissions_of(statuses) & ~PERMISSIONS[other]
+        is_last_snapshot = one is Status.STOPPING and other in (Status.UNSEALED, Status.VERIFYING)
+        assert extra == (May.SAVE if is_last_snapshot else May(0))
+    assert statuses_after((Status.FAILED, Status.SERVING), Status.FAILED, False)[0] is Status.FAILED
+
+
+def test_equal_code_answers_before_any_seal_also_after_a_failover(core):
+    fleet = Fleet(core)
+    del fleet.nodes[fleet.first]
+    assert [fleet.add(1) for _ in range(3)] == [1, 2, 3]
+    assert fleet.acts() == [Act.GRANT]
+    fleet.run(3_000)
+    assert fleet.acts() == [Act.GRANT, Act.SEAL]
+
+
+def test_a_new_strict_group_seals_its_first_answer_also_while_a_member_is_silent(core):
+    world = World(core, machine=Bank, settings=Settings(strict_outcomes=1))
+    world.cut.add("n3")
+    assert world.result(world.propose("n1", 1)) == 1
+    log = world.raft("n1").log
+    assert [seal.act for _, seal in seals_in(log, 0, log.last_index)] == [Act.REVOKE, Act.SEAL]
+
+
+def test_a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_code(core):
+    class Picky(Bank):
+        def set_snapshot(self, snapshot):
+            self.value = range(10)[snapshot.data]
+
+    fleet = Fleet(core, Picky)
+    fleet.deploy(doubling, *fleet.followers)
+    assert fleet.add(10) == 20
+    fleet.until(lambda: fleet.has(Status.UNLOADED, fleet.first))
+    fleet.stop(back := fleet.elect())
+    fleet.start(Picky, back)
+    fleet.run(10_000)
+    assert fleet.add(1) == 22
+    for id in (fleet.first, back):
+        assert "cannot load" in fleet.problems(id)["code_needed"] and not fleet.driver(id).agreement.is_ready()
+    fleet.deploy(doubling, back)
+    assert fleet.add(-10) == 2
+    fleet.run(30_000)
+    assert fleet.values() == [2, 2, 2]
+
+
+@pytest.mark.parametrize("is_field", [False, True])
+def test_a_rollout_of_a_version_hands_out_no_number_twice(core, is_field):
+    before, after = make_dataclass("Account", []), make_dataclass("Account", [("seq", int, 0)] * is_field)
+
+    class Ids(Replicated):
+        code_version, types = "old", Types(before)
+
+        def __init__(self):
+            self.account = before()
+
+        @replicated
+        def take(self):
+            return 0
+
+    old = Ids
+
+    class Ids(Replicated):
+        version, types = 2, Types(after)
+
+        def __init__(self):
+            self.account = after()
+            if not is_field:
+                self.seq = 0
+
+        @replicated
+        def take(self):
+            holder = self.account if is_field else self
+            holder.seq += 1
+            return holder.seq
+
+        def migrate(self, old_version):
+            pass
+
+    fleet, taken = Fleet(core, old), []
+    for ids in ([], fleet.followers, [fleet.first]):
+        fleet.deploy(Ids, *ids)
+        fleet.run(3_000)
+        taken += [fleet.add({CALL: ["take", [], {}]}) for _ in range(2)]
+    assert taken == [0, 0, 1, 2, 3, 4]
+
+
+def test_a_strict_answer_follows_its_committed_seal(core):
+    fleet = Fleet(core, settings=Settings(strict_outcomes=1))
+    assert fleet.add(1) == 1
+    raft = fleet.raft(fleet.first)
+    assert raft.log.kind_at(raft.commit) == SEAL and fleet.acts() == [Act.REVOKE, Act.SEAL]
+
+
+def test_a_rolling_edit_and_its_rollback_keep_every_answer(core):
+    fleet, told = Fleet(core), []
+    for machine in (doubling, Bank):
+        for id in (*fleet.followers, fleet.first):
+            fleet.deploy(machine, id)
+            told.append(fleet.add(10, id))
+            assert fleet.values() == told[-1:] * 3
+    assert told == [10, 30, 50, 70, 80, 90]  # The majority's code decides.
+    assert not any(map(fleet.problems, IDS)) and all("[old]" in fleet.driver(id).status()["code"] for id in IDS)
+
+
+@pytest.mark.parametrize("pause_ms", [0, 500])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (Bank, doubling),
+        (lambda: Bank(shows=lambda value: [1, 2]), lambda: Bank("new", shows=lambda value: [2, 1])),
+        (lambda: Digested(shows=lambda value: None), lambda: Digested("new", 2, lambda value: None)),
+    ],
+    ids=["result", "order", "digest"],
+)
+def test_a_group_names_the_code_that_it_needs_and_serves_once_one_node_runs_it(core, old, new, pause_ms):
+    fleet = Fleet(core, old)
+    fleet.add(5)
+    fleet.run(pause_ms)
+    fleet.start(new, *IDS)
+    fleet.until(lambda: fleet.has(Status.DIVERGED, *IDS))
+    assert "[old]" in fleet.problems("n1")["code_needed"].partition(":")[0]
+    with pytest.raises(Diverged, match="needs the code"):
+        fleet.result(fleet.read("n1", consistency=STALE))
+    fleet.start(old, "n2")
+    fleet.until(lambda: not any(fleet.driver(id).diverged for id in IDS))
+    assert fleet.values() == [5, 5, 5]
+
+
+def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(core):
+    fleet = Fleet(core, settings=Settings(strict_outcomes=1))
+    fleet.propose(fleet.first, 5)
+    fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
+    fleet.cut.add(fleet.first)
+    for id in fleet.followers:
+        del fleet.nodes[id]
+    fleet.stop(fleet.first)
+    fleet.cut.clear()
+    fleet.start(doubling, fleet.first, fleet.followers[0])
+    assert fleet.values() == [5, 5]
+
+
+def test_the_named_code_saves_its_state_before_an_entry_stops_it(core):
+    def poisoned(value):
+        if value > 10:
+            raise MemoryError
+        return value
+
+    fleet = Fleet(core, lambda: Bank(shows=poisoned))
+    old = fleet.machine
+    fleet.add(5)
+    with pytest.raises(MemoryError):
+        fleet.add(100)
+    fleet.start(doubling, *IDS)
+    fleet.until(lambda: fleet.has(Status.DIVERGED, *IDS))
+    fleet.start(old, *IDS)
+    with pytest.raises(MemoryError):
+        fleet.run(5_000)
+    fleet.start(doubling, *IDS)
+    assert fleet.values() == [205] * 3
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_last_leader_with_a_code_yields_also_while_a_member_is_away(core, restarts):
+    fleet = Fleet(core)
+    last, (present, away) = fleet.first, fleet.followers
+    fleet.deploy(doubling, away, present)
+    fleet.cut.add(away)
+    if restarts:  # Then only the other member knows the code of the absent one.
+        fleet.start(Bank, last)
+    fleet.run(3_000)
+    if fleet.elect() != last:
+        fleet.nodes[present].call(fleet.driver(present), fleet.raft(present).transfer, last)
+        fleet.until(lambda: fleet.leader() == last)
+    told = fleet.add(10, last)
+    fleet.start(doubling, last)
+    fleet.cut.clear()
+    assert fleet.values() == [told] * 3 == [20] * 3
+
+
+def test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session(core):
+    fleet = Fleet(core)
+    edited = fleet.followers[0]
+    fleet.deploy(doubling, edited)
+    fleet.run(3_000)
+    fleet.nodes[fleet.first].call(fleet.driver(fleet.first), fleet.raft(fleet.first).transfer, edited)
+    fleet.until(lambda: fleet.leader() == edited)
+    fleet.raft(edited).propose(TRANSITION, codec.encode(10))  # As if the earlier leader had left it.
+    assert fleet.add(0, edited) == 10
+
+
+def test_two_codes_do_not_yield_to_each_other_over_a_member_that_has_run_both(core):
+    fleet = Fleet(core)
+    present, away = fleet.followers
+    fleet.deploy(doubling, away, present)
+    assert fleet.add(10) == 20
+    fleet.deploy(Bank, away)
+    fleet.stop(away)
+    fleet.run(3_000)
+    assert [fleet.add(1), fleet.add(1)] == [21, 22]
+
+
+def test_the_jobs_of_a_backlog_share_a_seal(core):
+    fleet = Fleet(core, settings=Settings(strict_outcomes=1, max_append_bytes=200))
+    futures = [fleet.propose(fleet.first, 1) for _ in range(500)]
+    assert [*map(fleet.result, futures)] == [*range(1, 501)]
+    assert fleet.acts().count(Act.SEAL) <= 5
+
+
+def test_a_client_is_told_which_code_is_needed_if_no_member_can_load_its_snapshot(core):
+    class Unable(Bank):
+        def set_snapshot(self, snapshot):
+            raise KeyError("value")
+
+    fleet = Fleet(core)
+    fleet.add(5)
+    fleet.run(3_000)
+    for id in IDS:
+        fleet.stop(id)
+    fleet.start(lambda: Unable("new"), *IDS)
+    fleet.run(5_000)
+    with pytest.raises(Unavailable, match="needs the code"):
+        fleet.result(fleet.ask(fleet.client(), 1))
+
+
+def test_a_client_is_told_which_code_is_needed(core):
+    fleet = Fleet(core)
+    fleet.add(5)
+    fleet.start(doubling, *IDS)
+    fleet.until(lambda: fleet.has(Status.DIVERGED, *IDS))
+    with pytest.raises(Unavailable, match="needs the code"):
+        fleet.result(fleet.ask(fleet.client(), 1))
+    assert needs_code({"leader": fleet.leader(), "nodes": [fleet.driver(id).status() for id in IDS]})
+
+
+@pytest.mark.parametrize("kind", [Bank, Plain])
+@pytest.mark.parametrize("loses_power", [False, True])
+def test_changed_outcomes_are_accepted_once_and_for_all(core, kind, loses_power):
+    fleet = Fleet(core, kind)
+    fleet.add(5)
+    if loses_power:
+        fleet.lose_power()
+    fleet.start(lambda: kind("new", 2), *IDS, settings=Settings(accept_changed_outcomes=1))
+    fleet.until(lambda: fleet.leader() and Act.GRANT in fleet.acts()[1:])
+    fleet.start(fleet.machine, *IDS)
+    assert fleet.values() == [10, 10, 10] and fleet.acts().count(Act.WAIVE) == 1
+
+
+def test_changed_outcomes_are_not_accepted_while_a_member_has_the_state(core):
+    fleet = Fleet(core)
+    fleet.add(5)
+    fleet.stop(fleet.first)
+    fleet.start(doubling, *IDS, settings=Settings(accept_changed_outcomes=1))
+    assert fleet.values() == [5, 5, 5]
+
+
+def test_a_harmless_edit_takes_over_unsealed_entries_unless_a_record_is_incomplete(core):
+    fleet = Fleet(core)
+    fleet.add(5)
+    fleet.start(lambda: Bank("new"), *IDS)
+    assert fleet.values() == [5, 5, 5] and Act.RELEASE in fleet.acts()
+    fleet.run(500)
+    fleet.add(1)
+    fleet.lose_power()
+    fleet.start(Bank, *IDS)
+    fleet.until(lambda: fleet.leader() and fleet.has(Status.BLOCKED, fleet.leader()))
+    assert "[new]" in fleet.problems(fleet.leader())["code_needed"]
+
+
+def test_a_stable_machine_never_needs_its_earlier_code(core):
+    class Stable(Digested):
+        stable_transitions = True
+
+    class Edited(Digested):
+        stable_transitions = True
+
+        def apply_transition(self, amount):
+            return super().apply_transition(int(amount))
+
+    Edited.__name__ = Edited.__qualname__ = "Stable"
+    fleet = Fleet(core, lambda: Stable(""))
+    fleet.add(5)
+    fleet.lose_power()
+    fleet.start(lambda: Edited(""), *IDS)
+    assert fleet.values() == [5, 5, 5]
+    fleet.run(1_000)
+    assert fleet.acts() == [Act.GRANT]
+
+
+def test_a_record_that_can_be_neither_written_nor_marked_holds_answers_until_their_seal(core):
+    def fail(*_):
+        raise OSError("broken")
+
+    fleet = Fleet(core)
+    file = fleet.rows[fleet.first].outcome_file
+    file.append = file.overwrite = file.replace = fail
+    assert fleet.add(5) == 5
+    assert fleet.acts() == [Act.GRANT, Act.REVOKE, Act.SEAL]
+
+
+def test_lists_that_vary_in_order_survive_edits_without_snapshots(core):
+    chance = random.Random(1)
+    fleet = Fleet(core, lambda: Plain(shows=lambda value: chance.sample(range(20), 20)))
+    fleet.add(5)
+    fleet.run(1_000)
+    fleet.start(lambda: Plain("new", shows=lambda value: chance.sample(range(20), 20)), *IDS)
+    assert fleet.values() == [5, 5, 5]
+
+
+def test_equal_code_with_varying_results_keeps_running_with_a_note(core):
+    numbers = itertools.count()
+    fleet = Fleet(core, lambda: Plain(shows=lambda value: next(numbers)))
+    fleet.add(5)
+    fleet.run(500)
+    assert "not deterministic" in fleet.driver(fleet.followers[0]).status()["notes"][0]
+    del fleet.nodes[fleet.first]
+    assert fleet.values() == [5, 5]
+
+
+def test_an_edit_of_a_machine_without_snapshots_ends_at_its_first_node(core):
+    fleet = Fleet(core, Plain)
+    fleet.add(5)
+    fleet.run(500)
+    fleet.start(lambda: Plain("new", 2), fleet.followers[0])
+    with pytest.raises(MachineFailed, match="needs the code"):
+        fleet.run(1_000)
+
+
+def test_a_replica_that_has_differed_with_equal_code_shows_only_sealed_states(core):
+    fleet = Fleet(core, Digested)
+    wrong = fleet.followers[0]
+    fleet.machines[wrong].rate = 2
+    fleet.add(1)
+    fleet.until(lambda: fleet.driver(wrong).diverged)
+    for value in (2, 3, 4):
+        assert fleet.add(1) == fleet.result(fleet.read(wrong)) == value
+
+
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_a_verdict_outlasts_a_restart_though_the_wrong_state_is_saved(core, on_disk):
+    class Stored(Digested):
+        index = 0
+
+        def applied_index(self):
+            return self.index
+
+        def set_applied_index(self, index):
+            self.index = index
+
+    fleet = Fleet(core, Stored if on_disk else Digested, settings=Settings(snapshot_entries=1))
+    wrong = fleet.followers[0]
+    machine = fleet.machines[wrong]
+    machine.rate = 2
+    fleet.add(1)
+    fleet.until(lambda: fleet.driver(wrong).diverged)
+    fleet.cut.add(wrong)
+    fleet.start((lambda: machine) if on_disk else Digested, wrong)
+    with pytest.raises(Diverged):
+        fleet.result(fleet.read(wrong, consistency=STALE))
+    fleet.cut.clear()
+    fleet.until(lambda: not fleet.driver(wrong).diverged)
+    assert fleet.values() == [1, 1, 1]
+
+
+def test_the_last_member_with_the_right_state_is_not_removed(core):
+    fleet = Fleet(core, Plain)
+    fleet.deploy(lambda: Plain("new", 2), fleet.followers[0])
+    fleet.cut.add(fleet.followers[1])
+    fleet.add(1)
+    fleet.start(fleet.machine, fleet.followers[1])
+    fleet.cut.clear()
+    fleet.until(lambda: len(fleet.driver(fleet.first).divergences.known) == 2)
+    driver, future = fleet.driver(fleet.first), Future()
+    request = Administer("remove", [fleet.first], driver.raft.configuration_index)
+    fleet.nodes[fleet.first].call(driver, driver.requester.ask, request, future, fleet.now + 1_000_000)
+    with pytest.raises(Unavailable, match="no remaining member has the right state"):
+        fleet.result(future)
+
+
+def account(**members):
+    class Account(Replicated):
+        value = 0
+
+        @replicated
+        def add(self, amount):
+            self.value += amount
+            return self.value
+
+    return type(Account)("Account", (Account,), members)
+
+
+def test_a_failed_migration_can_be_rolled_back_after_a_crash_and_corrected(core):
+    def broken(self, old_version):
+        self.value = -1
+        raise KeyError("typo")
+
+    def migrate(self, old_version):
+        self.value *= 100
+
+    fleet = Fleet(core, account())
+    fleet.add(["add", 1])
+    fleet.deploy(account(version=2, migrate=broken), *IDS)
+    fleet.until(lambda: fleet.driver(fleet.elect()).applier.failed_migration)
+    assert "typo" in fleet.problems(fleet.leader())["migration_failed"] and fleet.add(["add", 1]) == 2
+    fleet.start(account(), *IDS)
+    assert fleet.add(["add", 1]) == 3
+    fleet.deploy(account(version=2, migrate=migrate), *IDS)
+    fleet.run(1_500)
+    assert fleet.add(["add", 1]) == 301 and not any(map(fleet.problems, IDS))
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+def test_a_new_class_is_stored_only_once_every_member_can_load_it(core, frozen):
+    @dataclass(frozen=frozen)
+    class Note:
+        amount: int
+
+    def add(self, amount):
+        self.value = [Note(amount)]
+
+    fleet, newer = Fleet(core, account()), account(version=2, add=replicated(add), types=Types(Note))
+    fleet.deploy(newer, *fleet.followers)
+    with pytest.raises(TransitionFailed, match="UpgradePending"):
+        fleet.add(["add", 1])
+    fleet.run(500)
+    assert [each.value for each in fleet.machines.values()] == [0, 0, 0]
+    fleet.deploy(newer, fleet.first)
+    fleet.run(1_500)
+    fleet.add(["add", 1])
+    assert fleet.machines[fleet.leader()].value == [Note(1)]
+
+
+NUMBERS = st.integers(-1, 2**63 - 1)
+CODES = st.builds(Code, st.binary(min_size=8, max_size=8), st.text())
+
+
+@given(st.builds(Seal, st.sampled_from(Act), CODES, st.builds(Sums, *[NUMBERS] * 4), st.booleans()))
+def test_a_seal_is_read_as_it_was_written(seal):
+    assert Seal.decode(seal.encode()) == seal
+
+
+@given(st.integers(0, len(Report._fields) - 1), st.none() | NUMBERS | st.binary() | st.lists(NUMBERS), st.binary())
+def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
+    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], []]
+    kind, fields[place] = type(fields[place]), value
+    with contextlib.suppress(MalformedMessage):
+        assert type(Report.decode(codec.encode(fields))[place]) is kind
+    with contextlib.suppress(MalformedMessage):
+        assert Seal.decode(data).act == data[0]

@@ -1,0 +1,331 @@
+"""Each condition under which a replica executes, shows, or disowns a state."""
+
+from array import array
+from zlib import crc32
+
+import pytest
+
+from raftplug._base.constants import CLAIM, LEADER, NEVER, SEAL
+from raftplug._base.statuses import Status
+from raftplug.errors import MalformedMessage
+from raftplug.replica.agreement.divergences import Divergence
+from raftplug.replica.agreement.entries import Act, Seal, seals_in
+from support.lone_replica import FIXED, OTHER, OWN, Replica
+
+cases = pytest.mark.parametrize
+EXECUTES = {"raft.role": LEADER, "verifier.executes_in": 1}
+
+
+def summed(*checksums, seed=0):
+    return crc32(array("I", checksums), seed)
+
+
+# -- seals and sums --------------------------------------------------------------------------------------------------
+
+
+def test_malformed_seals_and_seals_of_the_future_are_ignored(core):
+    log = Replica("| grant seal:2 seal:2").log
+    for payload in (b"", b"\6" + Seal(Act.SEAL, OWN).encode()[1:]):
+        log.append(1, SEAL, payload)
+    assert [at for at, _ in seals_in(log, 1, 5)] == [3] and not [*seals_in(log, 7, 7)]
+    assert [act for act in Act if core.may_change(SEAL, bytes([act]))] == [Act.COMPARE, Act.WAIVE]
+    assert not core.may_change(SEAL, b"")
+
+
+def test_a_second_revocation_reserves_no_further_entries():
+    assert Replica("grant t revoke t revoke").seals.grant == (OWN, 1, 3)
+    assert Replica().write("t revoke", commits=False).seals.newest_grant() == (OWN, 1, 3)
+
+
+def test_an_older_snapshot_revives_neither_a_grant_nor_a_waived_seal():
+    a = Replica("grant t")
+    saved = a.verifier.plain()
+    a.write("seal:2 waive t seal:5 grant* seal:1").verifier.update()
+    a.verifier.load(2, saved)
+    assert a.seals.grant == (OTHER, 7, NEVER)
+    a.seals.scan(4, 1)
+    assert a.seals.grant == (OTHER, 7, NEVER) and not a.seals.pending
+    a.verifier.update()
+    assert [seal.sums.index for seal in a.seals.pending] == [a.seals.sealed] == [5]
+
+
+def test_a_seal_that_does_not_advance_is_passed_over():
+    a = Replica("grant t t").write("seal:3").write("seal:3* seal:2*", (1, 1)).apply()
+    assert (a.trail.verified, a.seals.sealed, a.verifier.needed) == (3, 3, None)
+
+
+def test_a_snapshot_may_know_of_seals_that_the_log_lacks():
+    a = Replica("grant | t").write("grant", commits=False)
+    a.agreement.loaded(1, Replica("grant | t grant grant*").verifier.plain())
+    assert a.seals.newest_grant() == (OTHER, 4, NEVER) and a.trail.proof == 2
+    assert Replica("grant t t").trail.proof == 1
+
+
+@cases("jobs", [[(5, 4)], [(2, 2), (3, 2), (4, 4), (5, 4)], [(3, 2), (5, 4)]])
+def test_the_claim_ends_at_the_last_change_however_the_jobs_are_cut(core, jobs):
+    trail = core.Trail(True)
+    trail.begin(1)
+    for last, changed in jobs:
+        checksums = array("I", range(trail.last + 1, last + 1))
+        trail.append(checksums, checksums, changed, 0 if changed > trail.last else 9)
+    assert CLAIM.unpack(trail.claim())[:4] == trail.sums_at(4) == (4, summed(2, 3, 4), summed(2, 3, 4), 0)
+
+
+@cases(("sealed", "seed"), [(7, 7), (-1, 0)])
+def test_sums_go_on_from_the_seal_and_earlier_digests_are_dropped(sealed, seed):
+    trail = Replica("grant | t t n").apply(digest=5).apply().apply().trail
+    trail.accept(2, sealed, sealed)
+    assert trail.sums_at(3) == (3, summed(3, seed=seed), summed(4, seed=seed), -1) and not trail.digests
+    trail.accept(4, 0, 0)
+    assert trail.changed == 4
+
+
+@cases(("on_disk", "results"), [(1, summed(2)), (2, -1)])
+def test_sums_are_unknown_for_what_was_on_disk_and_orders_for_a_stable_machine(on_disk, results):
+    a = Replica("grant t", FIXED, on_disk=on_disk)
+    assert a.trail.sums_at(2) == (2, results, -1, -1) and not a.trail.plain()[6]
+
+
+@cases(("saved_by", "code", "orders"), [(OWN, OWN, [3]), (FIXED, OWN, [0]), (OWN, FIXED, [])])
+def test_a_snapshot_has_an_order_for_each_entry_unless_the_machine_is_stable(saved_by, code, orders):
+    trail = Replica(code=code).trail
+    trail.load(2, Replica("grant t", saved_by).trail.plain())
+    assert [*array("I", trail.plain()[6])] == orders
+
+
+@cases(("verified", "changed", "count"), [(0, 1, 2), (1, 3, 1), (1, 2, 2)])
+def test_a_snapshot_with_inconsistent_checksums_is_refused(verified, changed, count):
+    verifier = Replica("grant t").verifier
+    saved = verifier.plain()
+    saved[3] = [verified, changed, 0, 0, 0, bytes(4 * count), b"", []]
+    with pytest.raises(MalformedMessage):
+        verifier.load(2, saved)
+
+
+# -- the state -------------------------------------------------------------------------------------------------------
+
+
+def test_only_a_proven_state_has_a_checkpoint():
+    assert Replica("revoke t").verifier.checkpoint() is Replica("t").verifier.checkpoint() is None
+    assert Replica("grant t seal:2").verifier.checkpoint()[5] == 2
+
+
+@cases("differs", [False, True])
+def test_only_the_copy_that_heals_discards_the_recorded_outcomes(differs):
+    a = Replica("grant t")
+    (a.differ() if differs else a).verifier.load(2, None)
+    assert a.replay.forget_outcomes.called == differs
+
+
+@cases(("on_disk", "unknown"), [(2, 0), (3, 3)])
+def test_a_disk_ahead_of_the_snapshot_has_unknown_outcomes_but_does_not_differ(on_disk, unknown):
+    a = Replica("|", on_disk=on_disk)
+    a.verifier.load(2, Replica("grant t").verifier.plain())
+    assert a.trail.unknown == unknown and a.verifier.needed is None
+
+
+@cases(("log", "proven"), [("grant t", 2), ("grant t revoke t t", 3), ("revoke t t t seal:3", 3)])
+def test_a_state_is_proven_up_to_its_first_entry_without_grant_or_seal(log, proven):
+    assert Replica(log).verifier.proven() == proven
+
+
+@cases(("log", "proven"), [("revoke n t seal:3 grant t", 3), ("grant t revoke t", 3), ("grant t", 1)])
+def test_a_difference_disproves_what_only_a_grant_covered(log, proven):
+    assert Replica(log).differ().verifier.proven() == proven
+
+
+@cases(("log", "recorded", "is_own"), [("grant t t", 2, True), ("grant t t", 3, False), ("revoke t t", 2, False)])
+def test_a_member_has_shown_its_record_or_a_later_proven_state(log, recorded, is_own):
+    a = Replica(log)
+    a.replay.record.append(1, recorded, 0, array("I"), CLAIM.pack(recorded, 7, 7, 7, 0))
+    assert a.verifier.shown() == (a.trail.sums_at(3) if is_own else (recorded, 7, 7, 7))
+
+
+def test_a_state_behind_the_log_reads_no_seals_and_one_ahead_goes_on_from_its_end():
+    a = Replica().write("t revoke n t")
+    a.log.compact(3)
+    assert a.lead() == "" and (a.seals.scanned, a.verifier.next_change()) == (1, 5)
+    a.verifier.load(9, Replica("grant" + " t" * 8).verifier.plain())
+    a.verifier.update()
+    assert (a.seals.scanned, a.verifier.next_change()) == (9, 10)
+
+
+@cases(
+    ("log", "facts", "statuses"),
+    [
+        ("revoke", {}, []),
+        ("revoke | t", {}, [Status.WAITING]),
+        ("revoke | t", {"skips.holds_at": True}, []),
+        ("revoke t", {}, [Status.UNSEALED]),
+        ("revoke t", {"verifier.needed": OTHER}, []),
+        ("revoke t | t seal:3", {}, [Status.VERIFYING]),
+        ("revoke | t seal:2", {}, []),
+        ("grant | waive", {}, [Status.UNSEALED, Status.WAITING]),
+    ],
+)
+def test_the_status_says_what_the_state_waits_for(log, facts, statuses):
+    (a := Replica(log).given(facts)).verifier.update()
+    assert [*a.standing.statuses] == [*statuses, Status.SERVING]
+
+
+@cases(("log", "act", "is_touched"), [("grant", "t", False), ("grant", "revoke", True), ("revoke", "grant", True)])
+def test_only_an_unbroken_grant_keeps_the_fast_path(log, act, is_touched):
+    (a := Replica(log).write(act).given({"context.touch": None})).verifier.update()
+    assert a.context.touch.called == is_touched
+
+
+@cases(("options", "is_saved"), [({}, True), ({"code": FIXED}, False), ({"snapshot_entries": 0}, False)])
+def test_the_state_before_the_first_seal_is_saved_for_other_code(options, is_saved):
+    assert Replica("t grant", **options).compaction.pin.called == is_saved
+
+
+def test_a_replica_that_was_outvoted_heals_once_seals_begin():
+    a = Replica("t | grant").given({Status.OUTVOTED: True})
+    assert a.apply().verifier.needed == OWN and not a.verifier.is_proven
+
+
+def test_a_waiver_takes_effect_once_and_not_on_a_state_that_is_sealed_beyond_it():
+    a = Replica("grant t waive seal:3")
+    a.agreement.loaded(4, a.verifier.plain())
+    a.replay.forget_outcomes.assert_called_once_with(3)
+
+
+# -- matching --------------------------------------------------------------------------------------------------------
+
+RESULT, ORDER, DIGEST = (0, -1, -1), (-1, 0, -1), (-1, -1, 0)
+TRACKS = {"applier.abilities.tracks": True}
+
+
+@cases(
+    ("seal", "sums", "options", "facts", "differs"),
+    [
+        ("seal:2*", RESULT, {}, {}, True),
+        ("seal:2*", RESULT, {"on_disk": 2}, {}, False),
+        ("seal:2*", ORDER, {}, {}, True),
+        ("seal:2*", ORDER, {}, {"seals.is_unordered": True}, False),
+        ("seal:2*", ORDER, {}, {"verifier.author": FIXED}, False),
+        ("seal:2", RESULT, {}, {}, False),
+        ("seal:2", RESULT, {"strict_outcomes": 1}, {}, True),
+        ("seal:2", ORDER, {"strict_outcomes": 1}, {}, True),
+        ("seal:2", RESULT, {}, TRACKS, True),
+        ("seal:2", RESULT, {"digest_entries": 0}, TRACKS, False),
+        ("seal:2", RESULT, {}, {"seals.waived": 2}, True),
+    ],
+)
+def test_which_differences_from_a_seal_count(seal, sums, options, facts, differs):
+    a = Replica("grant t", **options).given(facts).write(seal, sums).apply()
+    assert bool(a.verifier.needed) == differs
+
+
+@cases(
+    ("first", "digests", "seal", "sums", "on_disk", "differs"),
+    [
+        ("revoke", (-1, 5), "seal:2*", DIGEST, 0, True),
+        ("revoke", (-1, 5), "seal:2*", DIGEST, 2, False),
+        ("revoke", (-1, 5), "seal:2*", (), 0, False),
+        ("revoke", (-1, 5), "seal:2", DIGEST, 0, False),
+        ("revoke", (0, 5), "seal:2*", DIGEST, 0, False),
+        ("revoke", (-1, -1), "seal:2*", DIGEST, 0, False),
+        ("grant", (-1, 5), "seal:2*", DIGEST, 0, False),
+    ],
+)
+def test_an_unproven_state_that_has_passed_other_codes_digest_is_replaced(first, digests, seal, sums, on_disk, differs):
+    a = Replica(f"{first} | t t", on_disk=on_disk).apply(digests[0]).apply(digests[1])
+    assert bool(a.write(seal, sums).apply().verifier.needed) == differs
+
+
+@cases(("sums", "is_unordered", "warnings"), [((), False, 0), (ORDER, True, 0), ((0, 0, -1), False, 1)])
+def test_equal_code_notes_another_order_or_warns_once_of_other_results(caplog, sums, is_unordered, warnings):
+    a = Replica("grant t t").write("seal:2 seal:3", sums).apply()
+    assert (a.verifier.is_unordered, len(caplog.records), len(a.agreement.notes())) == (is_unordered, *[warnings] * 2)
+
+
+@cases(
+    ("seal", "entry", "named"),
+    [("seal:3", 0, "an entry from 2 to 3"), ("seal:3*", 2, "entry 2"), ("seal:3*", 3, "entry 3")],
+)
+def test_a_difference_names_its_entry_and_discredits_only_equal_code(seal, entry, named):
+    a = Replica("grant t t", strict_outcomes=1).given({"replay.first_difference": entry})
+    own, is_equal = a.write(seal, (1, -1, -1)).apply().divergences.own, "*" not in seal
+    assert own.cause.startswith(named) and own.expected == b"\1" + bytes(11)
+    assert a.replay.forget_outcomes.called == bool(a.verifier.wary_until) == ("equal code" in own.cause) == is_equal
+    assert a.replay.record.diverged == 4 * is_equal and len(a.agreement.notes()) == is_equal
+
+
+@cases(("on_disk", "index"), [(1, 2), (5, 5)])
+def test_the_verdict_on_a_disk_covers_all_that_it_holds(on_disk, index):
+    assert Replica("grant t", on_disk=on_disk).differ().replay.record.diverged == index
+
+
+@cases(("is_edit", "logged"), [(True, [("WARNING", "runs other code")]), (False, [("ERROR", "has diverged")] * 2)])
+def test_an_edit_is_logged_once_and_a_fault_each_time(caplog, is_edit, logged):
+    divergences = Replica().divergences
+    for _ in range(2):
+        divergences.add(Divergence("b", 1, b"", b"", "why", is_edit))
+        divergences.known.clear()
+    assert [(r.levelname, r.message) for r in caplog.records] == [(a, f"group g: b {b}: why") for a, b in logged]
+    assert "digest 01, expected 02" in str(Divergence("b", 1, b"\1", b"\2"))
+
+
+# -- the limit -------------------------------------------------------------------------------------------------------
+
+
+@cases(
+    ("log", "facts", "limit"),
+    [
+        ("| t", {}, NEVER),
+        ("| n grant t", {}, 2),
+        ("grant | t", {}, NEVER),
+        ("grant | t", {"verifier.needed": OTHER}, 0),
+        ("grant | t", {"compaction.is_keeping": True}, 1),
+        ("grant | t", {"verifier.wary_until": 1}, 1),
+        ("grant | t t seal:2", {}, 2),
+        ("revoke | t grant t", {}, 1),
+        ("revoke t grant | t", {}, 3),
+        ("revoke | n compare", {}, 2),
+        ("revoke | t", EXECUTES, NEVER),
+        ("revoke | t", {"raft.role": LEADER}, 1),
+        ("revoke | t", {"verifier.executes_in": 1}, 1),
+        ("revoke t | t", EXECUTES, 2),
+        ("revoke t | t", EXECUTES | {"verifier.continues_at": 2}, NEVER),
+        ("revoke t | waive", EXECUTES, NEVER),
+        ("revoke waive | t", EXECUTES, 2),
+        ("grant | t revoke", EXECUTES, NEVER),
+        ("grant* n | t", EXECUTES, 2),
+        ("grant* revoke | t", EXECUTES, NEVER),
+        ("grant* | t revoke release", EXECUTES, NEVER),
+        ("revoke | t grant* t revoke", EXECUTES, 3),
+        ("grant* | t t revoke", EXECUTES | {"applier.on_disk": 2}, 2),
+    ],
+)
+def test_how_far_a_replica_may_execute(log, facts, limit):
+    (a := Replica(log).given(facts)).verifier.update()
+    assert a.trail.limit == limit
+
+
+@cases(
+    ("log", "is_kept"),
+    [
+        ("grant t seal:2 | t seal:4*", True),
+        ("grant t seal:2 | t seal:4 grant*", False),
+        ("grant t seal:2 | grant* t revoke", True),
+        ("grant t seal:2 | revoke*", True),
+        ("grant t seal:2* | revoke*", False),
+        ("revoke t seal:2 t | revoke*", False),
+    ],
+)
+def test_what_this_code_has_sealed_is_saved_before_other_code_goes_on(log, is_kept):
+    assert Replica(log).compaction.keep.called == is_kept
+
+
+def test_a_state_that_came_from_a_snapshot_is_not_saved_again():
+    a = Replica("grant t")
+    a.write("seal:2 revoke*").agreement.loaded(2, a.verifier.plain())
+    assert a.trail.verified == 2 and not a.compaction.keep.called
+
+
+def test_a_revocation_in_the_log_at_the_start_holds_until_it_is_overwritten():
+    a = Replica("|", stored="revoke grant seal:1 revoke").given({"raft.commit": 2}).apply()
+    assert not a.verifier.has_grant()
+    a.log.truncate(4)
+    assert a.verifier.has_grant()

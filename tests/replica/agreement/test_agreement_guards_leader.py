@@ -1,0 +1,256 @@
+"""Each condition under which a leader seals, grants, releases, waives or hands over."""
+
+import pytest
+
+from raftplug._base.constants import FOLLOWER, NEVER
+from raftplug._base.statuses import Status
+from raftplug.core import Configuration
+from support.lone_replica import FIXED, OTHER, START, Replica
+
+cases = pytest.mark.parametrize
+EDITED, SILENT = {"code": OTHER.id, "proven": 9}, {"upgrades.is_known": False}
+WITNESS = {"raft.configuration": Configuration([*"abc"], witnesses=["c"])}
+
+
+@cases(
+    ("log", "strict", "facts", "done"),
+    [
+        ("| n", 0, {}, "grant"),
+        ("n", 1, {}, "revoke"),
+        ("n", 0, {"versions.is_held": True}, ""),
+        ("n", 0, {Status.HEALING: True}, ""),
+        ("n", 0, {"raft.transferee": "b"}, ""),
+        ("t", 0, {}, "grant compare"),
+        ("u", 0, {}, "grant compare"),
+        ("t | n", 0, {}, ""),
+    ],
+)
+def test_seals_begin_once_the_machine_has_applied_the_earlier_log(log, strict, facts, done):
+    assert Replica(log, strict_outcomes=strict).given(facts).lead() == done
+
+
+@cases(("log", "done"), [("t n", "grant compare"), ("grant | n", "")])
+def test_a_snapshot_counts_as_a_state_once_it_is_loaded(log, done):
+    (a := Replica(log).hear()).log.compact(2)
+    assert a.lead() == done
+
+
+@cases(("log", "strict", "is_old", "done"), [("n", 1, 0, "revoke"), ("n", 0, 0, ""), ("t", 1, 0, ""), ("n", 1, 1, "")])
+def test_only_a_new_strict_group_passes_over_a_silent_member(log, strict, is_old, done):
+    a = Replica(log, strict_outcomes=strict).given(SILENT | {"upgrades.is_missing": is_old})
+    assert [a.at(ms).lead() for ms in (0, 499, 500)] == ["", "", done]
+
+
+@cases(
+    ("facts", "due"), [({}, START + 100_000), ({"raft.quiesced": 1}, NEVER), ({"context.node.protocol_of": 0}, NEVER)]
+)
+def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
+    a = Replica("n").given(SILENT | facts)
+    assert not a.lead() and a.agreement.deadline() == due
+
+
+@cases(
+    ("log", "b", "c", "facts", "done", "open_term"),
+    [
+        ("grant", None, None, {}, "execute", NEVER),
+        ("grant", {}, EDITED, {}, "revoke", 1),
+        ("grant", {}, {"is_cautious": True}, {}, "revoke", 1),
+        ("grant", {}, {}, {"replay.record.is_failing": True}, "revoke", 1),
+        ("grant*", {}, {}, {}, "revoke", 1),
+        ("| grant", {}, {}, {}, "", NEVER),
+        ("grant", {}, {"is_unordered": True}, {}, "seal", NEVER),
+        ("grant", {}, {}, {"verifier.is_unordered": True}, "seal", NEVER),
+        ("grant", {}, {"is_unordered": True}, {"seals.is_unordered": True}, "execute", NEVER),
+        ("grant", {}, {"proven": 1}, {Status.HELD: True}, "execute", NEVER),
+        ("revoke", {}, {"proven": 1}, {Status.HELD: True}, "to c", 1),
+        ("revoke", {}, {}, {}, "grant", NEVER),
+        ("revoke", {}, None, {}, "", 0),
+        ("revoke", {}, None, {"lost": "c"}, "grant", NEVER),
+        ("revoke", {}, None, WITNESS, "grant", NEVER),
+        ("revoke", {}, EDITED, {}, "execute", 1),
+        ("revoke", {}, EDITED, {"sealer.is_blocked": True}, "execute", 0),
+        ("revoke t", {}, {}, {}, "seal:2", 1),
+        ("revoke | t seal:2", {}, {}, {}, "", 1),
+        ("revoke t | waive", {}, {}, {}, "execute", 1),
+        ("revoke waive", {}, {}, {}, "seal:2", 1),
+        ("grant | t revoke", {}, {}, {}, "execute", 1),
+        ("grant | t revoke", EDITED, EDITED, {}, "execute", 0),
+        ("revoke", EDITED, EDITED, {}, "", 0),
+        ("revoke", EDITED, EDITED, {"has_callers": True}, "to c", 0),
+        ("revoke | t", EDITED, EDITED, {}, "to c", 0),
+        ("revoke | t", EDITED, EDITED, {"proposals.pending": [1]}, "execute", 0),
+        ("revoke | t", EDITED, EDITED | {"may_lead": False}, {}, "to b", 0),
+        ("revoke | t", EDITED, EDITED | {"is_stranded": True}, {}, "execute", 1),
+        ("revoke | t", EDITED, EDITED, {"lost": "bc"}, "execute", 1),
+        ("revoke t seal:2 | t", EDITED | {"proven": 2}, EDITED | {"proven": 1}, {}, "to b", 0),
+        ("grant revoke | t", EDITED, None, WITNESS, "to b", 0),  # Of two halves, the newer code.
+        ("grant* revoke | t", EDITED, None, WITNESS, "execute", 1),
+        ("grant* | t revoke", {"code": OTHER.id}, {}, {}, "to b", 0),
+        ("grant* | t revoke", {"proven": 2}, {"proven": 1}, {}, "to b", 0),
+        ("revoke", {"proven": 2}, {"proven": 1}, {"verifier.needed": OTHER}, "to b", 0),
+        ("| revoke", {"proven": 2}, {}, {"verifier.needed": OTHER}, "to b", 0),
+    ],
+)
+def test_what_a_leader_does_next_and_whether_it_takes_proposals(log, b, c, facts, done, open_term):
+    a = Replica(log).given(facts)
+    for id, report in {"b": b, "c": c}.items():
+        if report is not None:
+            a.hear(id, **report)
+    assert (a.lead(), a.leadership.open_term) == (done, open_term)
+
+
+@cases(("log", "open_term"), [("grant", NEVER), ("grant*", 0), ("grant revoke", 0), ("n", None)])
+def test_a_follower_is_ready_to_take_proposals_only_under_its_grant(log, open_term):
+    assert Replica(log).turn().leadership.open_term == open_term
+
+
+def test_a_silent_member_is_asked_each_heartbeat_for_one_election_timeout():
+    a = Replica("revoke").hear("b")
+    turns = [(a.at(ms).lead(), *a.told(), (a.sealer.due - START) // 1000) for ms in (0, 99, 100, 500)]
+    assert turns == [("", "c", 100), ("", 100), ("", "c", 200), ("grant", 600)]
+
+
+# -- yielding --------------------------------------------------------------------------------------------------------
+
+
+@cases(("wary_until", "done"), [(0, "to c"), (NEVER, "execute")])
+def test_a_leader_yields_to_a_majority_that_has_differed_unless_it_has_too(wary_until, done):
+    a = Replica("revoke | t").given({"verifier.wary_until": wary_until})
+    assert a.hear(is_wary=True, is_cautious=True).lead() == done
+
+
+@cases(("learners", "lost", "done"), [("", "", "to d"), ("", "e", "to d"), ("ef", "", "execute")])
+def test_only_voters_make_the_majority_and_only_its_members_succeed(learners, lost, done):
+    members = Configuration([*"abcd", "g" if learners else "e"], learners=[*learners])
+    a = Replica("revoke | t").given({"raft.configuration": members, "lost": lost})
+    assert a.hear("bg").hear("cdef", **EDITED).lead() == done
+
+
+def test_writes_wait_for_a_successor_once_for_twenty_timeouts():
+    a = Replica("revoke | t")
+    turns = [a.at(ms).hear(**EDITED, may_lead=False).lead() for ms in (0, 9_999, 10_000, 10_001)]
+    assert turns == ["", "", "execute", "execute"] and "different code" in a.agreement.notes()[0]
+    assert a.hear("b").lead() == "execute" and a.hear(**EDITED).lead() == "to c"
+    assert not a.given({"raft.role": FOLLOWER}).agreement.notes()
+
+
+def test_a_successor_must_have_reported_since_the_pause_and_within_a_timeout():
+    a = Replica("revoke | t").hear(**EDITED)
+    assert [a.at(1).lead(), a.hear(**EDITED).lead(), a.at(501).lead(), a.at(502).lead()] == ["", "to c", "to b", ""]
+
+
+# -- sealing ---------------------------------------------------------------------------------------------------------
+
+
+@cases(
+    ("log", "facts", "done"),
+    [
+        ("t t", {}, "execute"),
+        ("t", {}, "seal:2"),
+        ("t t", {"trail.compared": 1}, "execute"),
+        ("t t", {"trail.compared": 2}, "seal:2"),
+        ("t t", {Status.HELD: True}, "seal:2"),
+        ("t t", {Status.STOPPING: True}, "seal:2"),
+        ("t t", {"raft.term": 2}, "seal:2"),
+        ("t grant* t revoke", {}, "seal:2"),
+    ],
+)
+def test_a_batch_goes_on_only_with_entries_that_it_can_execute(log, facts, done):
+    a = Replica(f"revoke | {log}", strict_outcomes=1).hear()
+    assert a.lead() == "execute" and a.apply().given(facts).lead() == done
+
+
+@cases(("log", "ms", "done"), [("t t t", 99, "execute"), ("t t t", 100, "seal:3"), ("t t", 0, "seal:3")])
+def test_a_batch_takes_no_later_entries_and_begins_no_job_after_a_heartbeat(log, ms, done):
+    a = Replica(f"revoke | {log}", strict_outcomes=1).hear()
+    assert a.lead() == a.apply().lead() == a.write("t").at(ms).lead() == "execute" and a.apply().lead() == done
+
+
+def test_a_grant_needs_no_batch():
+    a = Replica("grant | t t").hear()
+    assert a.lead() == "execute" and not a.agreement.notes()
+    assert [a.apply().lead(), a.at(200).lead()] == ["", "seal:2"]
+
+
+@cases(("writes", "ms"), [(0, 200), (1, 400), (30, 2_000)])
+def test_under_a_grant_a_seal_follows_a_pause_or_twenty_heartbeats(writes, ms):
+    a, now = Replica("grant t"), 0
+    while not a.at(now).lead() and now < 3_000:
+        if (now := now + 100) <= 100 * writes:
+            a.write("t").apply()
+    assert now == ms
+
+
+@cases(
+    ("log", "compared", "done"),
+    [("grant t t", 1, ""), ("grant t t t", 1, "seal:4"), ("grant t t", 2, "seal:2"), ("revoke t t", 2, "seal:3")],
+)
+def test_a_stable_machine_is_sealed_at_a_digest_or_after_many_entries(monkeypatch, log, compared, done):
+    monkeypatch.setattr("raftplug.replica.agreement.sealer._SEAL_ENTRIES", 3)
+    assert Replica(log, FIXED).given({"trail.compared": compared}).lead() == done
+
+
+def test_an_alarm_only_advances_the_turn_and_only_on_the_leader():
+    (a := Replica("grant t")).sealer.notice()
+    assert a.sealer.due == NEVER and not a.lead()
+    for due in (NEVER, 5):
+        a.given({"sealer.due": due}).sealer.notice()
+        assert a.sealer.due == min(due, START + 200_000)
+
+
+@cases(("own", "other"), [(False, False), (True, False), (False, True)])
+def test_a_seal_says_if_any_member_has_seen_another_order(own, other):
+    a = Replica("revoke t").given({"verifier.is_unordered": own}).hear(is_unordered=other)
+    assert a.lead() == "seal:2" and a.proposed.is_unordered == (own or other)
+
+
+# -- releasing and waiving -------------------------------------------------------------------------------------------
+
+
+def on_another_directory(id):
+    return {"raft.configuration": Configuration([*"abc"], directory_ids={id: b"x" * 16})}
+
+
+@cases(
+    ("shown", "revoked", "facts", "done"),
+    [
+        (1, 3, {}, "release"),
+        (2, 3, {}, "seal:2* release"),
+        (3, 3, {}, "release"),
+        (0, 3, {}, ""),
+        (1, 2, {}, ""),
+        (0, 0, WITNESS, "release"),
+        (1, 3, {"raft.configuration": Configuration([*"abc"], learners=["d"])}, ""),
+        (1, 3, {"replay.record.is_complete": False}, ""),
+        (1, 3, on_another_directory("a"), ""),
+        (1, 3, on_another_directory("c"), ""),
+    ],
+)
+def test_a_release_needs_the_word_of_every_directory_after_the_revocation(shown, revoked, facts, done):
+    a = Replica("grant* | t revoke").given(facts).hear("b", revoked=3, shown=[0] * 4)
+    assert a.hear("c", revoked=revoked, shown=[shown] * 4 if shown else []).lead() == done
+
+
+@cases(("own", "other", "done"), [(0, False, "block"), (1, False, "waive"), (0, True, "waive")])
+def test_any_member_may_accept_changed_outcomes_after_four_timeouts_without_help(own, other, done):
+    a = Replica("grant* | t revoke", accept_changed_outcomes=own)
+    assert [a.at(ms).hear(accepts=other).lead() for ms in (0, 1_999, 2_000)] == ["", "", done]
+
+
+def test_nothing_is_waived_while_a_copy_is_under_way_or_a_member_can_go_on():
+    a = Replica("revoke t", accept_changed_outcomes=1).differ().given({"installer.is_idle": False})
+    assert a.lead() == a.at(9_000).lead() == ""
+    a = Replica("grant* | t revoke", accept_changed_outcomes=1)
+    assert not a.lead() and a.at(9_000).hear("b", **EDITED).lead() == "to b"
+
+
+def test_a_sole_member_waives_at_once():
+    a = Replica("revoke t", members="a", accept_changed_outcomes=1).differ()
+    assert a.lead() == "waive" and not a.stop.called
+
+
+def test_a_blocked_leader_logs_once_asks_less_often_and_recovers_as_a_follower(caplog):
+    a = Replica("grant* | t revoke")
+    assert [a.at(ms).lead() for ms in (0, 2_000, 2_100)] == ["", "block", "block"]
+    assert (a.sealer.due, len(caplog.records), a.standing.statuses[0]) == (START + 2_600_000, 1, Status.BLOCKED)
+    assert a.given({"raft.role": FOLLOWER}).turn().standing.may_lead and not a.agreement.problem

@@ -1,0 +1,241 @@
+"""The logged protocol version, closed sessions, epochs, and logged time across changes of the leader."""
+
+import sqlite3
+
+import pytest
+
+from raftplug import codec
+from raftplug._base.constants import CONFIGURATION, NODE_HEARTBEAT, SEAL, TICK
+from raftplug._base.operations import CloseSession, MakeSnapshot, OpenSession
+from raftplug._base.protocol import FENCES, Protocol, new_epoch
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import Snapshot
+from raftplug.client.restore import fill
+from raftplug.core import Future
+from raftplug.errors import LocalFailure, MachineFailed, MalformedMessage
+from raftplug.replica.apply import results
+from raftplug.storage.interface import StoredSnapshot
+from raftplug.storage.snapshot_format import Reader
+from support.world import GROUP, IDS, World
+
+
+class Tokens:
+    version = 2
+
+    def __init__(self):
+        self.ends, self.calls = None, []
+
+    def apply_at(self, transition, at):
+        self.ends = transition and at.time_us + transition
+        return at.serial
+
+    def upgraded(self, at):
+        self.calls.append(["upgraded", at.version])
+
+    def restored(self, at):
+        self.calls.append(["restored", at.epoch])
+
+    def due(self):
+        return self.ends
+
+    def tick(self, at):
+        self.ends = None
+
+    def create_snapshot(self, index, term):
+        return Snapshot(index, term, self.calls[:])
+
+    def set_snapshot(self, snapshot):
+        self.calls = snapshot.data[:]
+
+
+def ask(world, operation):
+    """The leader's answer, asked by a follower."""
+    id = next(id for id in IDS if id != world.leader())
+    future, driver = Future(), world.driver(id)
+    world.nodes[id].call(driver, driver.requester.ask, operation, future, world.now + 5_000_000)
+    return world.result(future)
+
+
+def make_old(node):
+    """A process of protocol 1 neither asks nor answers."""
+    node.releases.ask = node.releases.receive = lambda *_: None
+    node.tap(lambda _, items: [(*each[:2], b"") if each[1] == NODE_HEARTBEAT else each for each in items], None)
+
+
+def test_a_closed_session_is_dropped_everywhere_unless_it_has_a_name(core, has_seals):
+    world = World(core)
+    world.elect()
+    world.run(300)
+    anonymous, named = ask(world, OpenSession(None)), ask(world, OpenSession("importer"))
+    ask(world, CloseSession(anonymous))
+    ask(world, CloseSession(named))
+    world.run(200)
+    for id in IDS:
+        sessions = world.driver(id).sessions
+        assert anonymous not in sessions and named in sessions
+        assert core.Sessions.restore(sessions.snapshot()).protocol == Protocol(3 if has_seals else 2)
+
+
+@pytest.mark.usefixtures("protocol_2")
+def test_the_protocol_rises_only_when_the_last_member_is_upgraded(core):
+    world = World(core)
+    leader = world.elect()
+    world.run(300)
+    old = next(id for id in IDS if id != leader)
+    world.restart(old)
+    make_old(world.nodes[old])
+    world.run(300)
+    session = ask(world, OpenSession(None))
+    ask(world, CloseSession(session))
+    world.run(4_000)
+    status = world.driver(leader).status()
+    assert status["protocol"] == 1 and session in world.driver(leader).sessions
+    assert f"{old} runs an older release" in status["notes"][0] and not status["problems"]
+
+    world.restart(old)
+    world.run(500)
+    ask(world, CloseSession(session))
+    status = world.driver(leader).status()
+    assert (status["protocol"], status["notes"]) == (2, [])
+
+    world.restart(old)
+    make_old(world.nodes[old])
+    world.run(4_000)
+    assert "too old" in world.driver(leader).status()["problems"][0]
+
+
+@pytest.mark.usefixtures("protocol_2")
+def test_protocol_2_begins_with_an_entry_that_release_892cfac_refuses(core):
+    world = World(core)
+    leader = world.elect()
+    world.run(300)
+    session, raft = ask(world, OpenSession(None)), world.raft(leader)
+    index, members = raft.log.last_index + 1, raft.configuration
+    ask(world, CloseSession(session))
+    assert raft.log.kind_at(index) == CONFIGURATION and len(codec.decode(raft.log.payload_at(index))) > 7
+    for id in IDS:
+        world.restart(id)
+    world.elect()
+    world.run(300)
+    assert all(
+        (world.raft(id).configuration, world.driver(id).sessions.protocol) == (members, Protocol(2)) for id in IDS
+    )
+
+
+def test_seals_begin_behind_a_fence_when_the_last_member_is_upgraded(core):
+    world = World(core, settings=Settings(snapshot_entries=0))
+    make_old(world.nodes["n3"])
+    world.result(world.propose(world.elect(), {"add": 1}))
+    world.run(4_000)
+    assert all(world.driver(id).sessions.protocol == Protocol(1) and not world.count(id, SEAL) for id in IDS)
+    world.restart("n3")
+    world.result(world.propose("n1", {"add": 1}))
+    world.until(lambda: all(world.driver(id).sessions.protocol == Protocol(3) for id in IDS))
+    log = world.raft(world.elect()).log
+    assert FENCES[log.payload_at(log.find(SEAL, 1) - 1)] == 3
+
+
+def test_a_replica_stops_at_a_newer_protocol_and_names_it(core):
+    world = World(core)
+    leader = world.elect()
+    world.raft(leader).propose(TICK, Protocol(99).encode())
+    with pytest.raises(MachineFailed, match="protocol version 99"):
+        world.run(500)
+
+
+def test_a_newer_snapshot_layout_is_refused_by_name():
+    data = codec.encode([9, "anything"])
+    with pytest.raises(MalformedMessage, match="layout 9 is newer"):
+        Reader(StoredSnapshot(1, 1, 0, len(data), 1, bytes(32)), lambda number: data)
+
+
+def test_serial_numbers_grow_over_each_restore_of_one_backup(core):
+    world = World(core, machine=Tokens)
+    leader = world.elect()
+    world.result(world.propose(leader, None))
+    ask(world, MakeSnapshot(world.driver(leader).applied))
+    world.run(200)
+    backup = world.storages[leader]
+    snapshot = backup.load(GROUP).snapshot
+    tokens = [world.result(world.propose(leader, None)) for _ in range(20)]
+    for wall_ms in (1_800_000_000_000, 1_800_000_060_000):
+        world = World(core, machine=Tokens)
+        for id in IDS:
+            reader = Reader(snapshot, lambda number: backup.piece(GROUP, snapshot.slot, number))
+            fill(world.storages[id], GROUP, snapshot, reader, core.Configuration(IDS).plain(), 1_000)
+            world.restart(id, wall_ms=lambda wall_ms=wall_ms: wall_ms)
+        tokens += [world.result(world.propose("n1", None)) for _ in range(20)]
+        world.run(200)
+        assert all(each.calls == [["upgraded", 2], ["restored", 1000 * wall_ms]] for each in world.machines.values())
+    assert tokens == sorted(set(tokens)) and tokens[-1] < 2**53
+
+
+def test_an_epoch_begins_once_per_restore_and_never_goes_back():
+    begun = Protocol(2, 500, restoring=True).after(new_epoch(100, restoring=True))
+    assert begun == Protocol(2, 501)
+    assert begun.after(new_epoch(900, restoring=True)) == begun
+    assert begun.after(new_epoch(900, restoring=False)).epoch == 900
+    assert Protocol.in_tick(new_epoch(2**62, restoring=False).encode()).epoch < 2**53
+
+
+def test_a_deadline_passes_though_leaders_change_and_never_early(core):
+    world = World(core, machine=Tokens)
+    leader = world.elect()
+    world.result(world.propose(leader, 6_000_000))
+    for second in range(1, 9):
+        world.run(990)
+        leader = world.elect()
+        assert world.machines[leader].ends or second > 6
+        world.nodes[leader].call(world.driver(leader), world.raft(leader).transfer, None)
+    world.run(500)
+    assert not any(machine.ends for machine in world.machines.values())
+
+
+def error_of(statement, database=":memory:"):
+    connection = sqlite3.connect(database)
+    with pytest.raises(sqlite3.Error) as raised:
+        connection.executescript(f"create table t(a unique); {statement}")
+    connection.close()
+    return raised.value
+
+
+def test_a_failure_of_the_machines_storage_stops_the_replica_and_a_wrong_statement_does_not(tmp_path):
+    (tmp_path / "damaged").write_bytes(b"x" * 4096)
+    full = error_of("pragma max_page_count=1; insert into t values(zeroblob(99999))")
+    wrapped = RuntimeError("of an ORM")
+    wrapped.__cause__ = full
+    local = [full, wrapped, error_of("", tmp_path / "damaged"), sqlite3.Error("disk I/O error"), LocalFailure("gone")]
+    assert all(map(results.stops, local))
+    assert not any(map(results.stops, [error_of("insert into t values(1), (1)"), error_of("select b from t")]))
+
+
+def test_a_client_that_never_learns_the_cluster_id_is_named_while_it_asks(core):
+    world = World(core)
+    leader = world.elect()
+    sender = core.Sender("~old", world.uuid, bytes(16), 0, 7, None)
+    for _ in range(5):
+        world.nodes[leader].cluster.send_message(leader, sender.encode(leader, []))
+        world.run(1_000)
+    assert "release 0.1.0" in world.driver(leader).status()["problems"][0]
+    world.run(9_000)
+    assert not world.driver(leader).status()["problems"]
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_only_a_member_that_has_run_holds_the_protocol_back_for_ever(core, has_run):
+    world = World(core, machine=Tokens)
+    if has_run:
+        make_old(world.nodes["n3"])
+        world.elect()
+        world.run(1_000)
+    world.cut.add("n3")
+    world.nodes.pop("n3").cluster.close()
+    world.run(10)
+    for id in ("n1", "n2"):
+        world.restart(id)
+    versions = []
+    for _ in range(2):
+        world.run(40 * world.settings.election_timeout_ms)
+        world.result(world.propose("n1", 0))
+        versions.append(world.driver("n1").sessions.protocol.version)
+    assert versions == [1, 1 if has_run else 3]

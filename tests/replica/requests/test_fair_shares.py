@@ -1,0 +1,171 @@
+"""Reads beside writes, slow queries, batch sizes, logged limits, and bounds in bytes."""
+
+import copy
+from concurrent import futures
+
+import pytest
+
+from raftplug import codec, replicated
+from raftplug._base.constants import SEAL, STALE
+from raftplug._base.settings import Settings
+from raftplug._machine.state_machine import Wait
+from raftplug.core import Future
+from raftplug.errors import Overloaded, QueryFailed, QuotaExceeded, Unavailable
+from raftplug.node.monitoring.events import LOST, Event, Subscription
+from support.world import IDS, Counter, World
+
+
+def call(world, id, method, query, *more, timeout_ms=10_000):
+    future, driver = Future(), world.driver(id)
+    function = driver.requester.read if method == "remote" else getattr(driver, method)
+    world.nodes[id].call(driver, function, query, future, world.now + 1000 * timeout_ms, *more)
+    return future
+
+
+def started(core, **options):
+    world = World(core, **options)
+    leader = world.elect()
+    world.run(300)
+    return world, leader, next(id for id in IDS if id != leader)
+
+
+def test_a_backlog_of_stale_reads_is_served_in_order_and_delays_no_write(core):
+    world, leader, _ = started(core)
+    served = []
+
+    def look(number):
+        world.now += 2_000
+        served.append(number)
+
+    reads = [call(world, leader, "read", lambda _, number=number: look(number), STALE) for number in range(100)]
+    world.result(world.propose(leader, {"add": 1}))
+    assert len(served) < 10
+    world.result(reads[-1])
+    assert served == list(range(100))
+
+
+def deferring(core):
+    asked = []
+
+    class Reports(Counter):
+        def query(self, request):
+            asked.append(futures.Future())
+            return asked[-1]
+
+    return *started(core, machine=Reports), asked
+
+
+def test_a_deferred_query_runs_once_for_as_long_as_its_caller_waits_and_writes_go_on(core):
+    world, leader, follower, asked = deferring(core)
+    patient = call(world, follower, "remote", codec.encode(1))
+    hasty = call(world, follower, "remote", codec.encode(2), timeout_ms=1_000)
+    world.run(4_000)
+    assert world.result(world.propose(leader, {"add": 1})) == 1
+    assert [each.cancelled() for each in asked] == [False, True]
+    asked[0].set_result("report")
+    assert world.result(patient) == "report" and isinstance(hasty.exception(0), Unavailable)
+    assert not world.driver(leader).inspect().held["deferred reads"]
+
+
+@pytest.mark.parametrize("method", ["remote", "wait"])
+def test_the_exception_of_a_deferred_query_reaches_its_caller(core, method):
+    world, _, follower, asked = deferring(core)
+    answer = call(world, follower, method, codec.encode(1))
+    world.until(lambda: asked)
+    asked[0].set_exception(ValueError("no report"))
+    with pytest.raises(QueryFailed, match="ValueError: no report"):
+        world.result(answer)
+
+
+def test_a_slow_commit_logs_a_forwarded_transition_once(core):
+    world, leader, follower = started(core)
+    world.result(world.propose(follower, {"add": 1}))
+    log = world.raft(leader).log
+    world.until(lambda: log.kind_at(log.last_index) == SEAL)
+    world.run(50)
+    last = log.last_index
+    world.stuck = {id: [] for id in IDS}
+    world.propose(follower, {"add": 1})
+    world.run(2_000)
+    assert world.raft(leader).log.last_index == last + 1
+
+
+@pytest.mark.parametrize(("fixed_us", "each_us", "least", "most"), [(2_000, 1, 200, 1_024), (0, 2_000, 1, 8)])
+def test_batches_are_large_only_if_their_cost_is_fixed(core, fixed_us, each_us, least, most):
+    class Database(Counter):
+        def apply_batch(self, transitions):
+            if self is world.machines[leader]:
+                world.now += fixed_us + each_us * len(transitions)
+                sizes.append(len(transitions))
+            return [None] * len(transitions)
+
+    sizes = []
+    world, leader, _ = started(core, machine=Database)
+    world.result([world.propose(leader, bytes(1_000)) for _ in range(1_000)][-1])
+    assert least <= max(sizes[-3:]) <= most
+
+
+class Full(Counter):
+    def apply_at(self, transition, at):
+        if transition:
+            raise QuotaExceeded("full")
+        return [at.max_state_bytes, at.history_bytes]
+
+    def state_sizes(self):
+        return {"state": 990}
+
+    def query(self, request):
+        return Wait("never")
+
+
+def test_the_leaders_limits_bind_every_replica_and_outlast_the_log(core):
+    settings = Settings(max_state_bytes=1_000, history_bytes=7, snapshot_entries=2)
+    world, leader, follower = started(core, machine=Full, settings=settings)
+    for id in (leader, follower):
+        assert world.result(world.propose(id, None)) == [1_000, 7]
+        with pytest.raises(QuotaExceeded) as raised:
+            world.result(world.propose(id, "more"))
+        assert copy.copy(raised.value).message == "full"
+    world.run(200)
+    world.restart(follower, settings=Settings())
+    status = world.driver(follower).status()
+    assert status["sizes"]["quota"] == 1_000 and status["sizes"]["snapshot"]
+    assert [each["code"] for each in status["problem_details"]] == ["quota_reached", "no_leader"]
+
+
+class Unmeasured:
+    def __init__(self):
+        self.text = ""
+
+    @replicated
+    def put(self, text):
+        self.text = text
+
+
+def test_a_machine_without_sizes_has_a_problem_while_its_snapshot_exceeds_the_quota(core):
+    world, leader, _ = started(core, machine=Unmeasured, settings=Settings(max_state_bytes=2_000, snapshot_entries=2))
+    for text, codes in [("x" * 5_000, ["quota_reached"]), ("", [])]:
+        for _ in range(6):
+            world.result(world.propose(leader, ["put", text]))
+        world.run(200)
+        assert [each["code"] for each in world.driver(leader).status()["problem_details"]] == codes
+
+
+@pytest.mark.parametrize("arguments", [("wait", codec.encode(bytes(600))), ("read", id, STALE, 600)])
+def test_queries_are_refused_beyond_their_bytes_until_there_is_room_again(core, arguments):
+    world, leader, _ = started(core, machine=Full, settings=Settings(max_uncommitted_bytes=1_000))
+    for _ in range(2):
+        calls = [call(world, leader, *arguments, timeout_ms=20) for _ in range(3)]
+        world.run(50)
+        assert [isinstance(each.exception(0), Overloaded) for each in calls] == [False, False, True]
+
+
+def test_calls_and_events_are_bounded_in_bytes(core):
+    calls = core.Calls(int, int, int)
+    assert [calls.admit(40 << 20, 100, 64 << 20) for _ in range(3)] == [True, True, False]
+    calls.end_sleep()
+    assert calls.admit(40 << 20, 100, 64 << 20)
+    events = Subscription("n1")
+    for _ in range(20):
+        events.put(Event("transition_state", "g", "n1", {"transition_id": bytes(1 << 20)}))
+    assert events.get(0) == Event(LOST, None, "n1", {"count": 4})

@@ -1,0 +1,159 @@
+"""Keyed objects start from a checkpoint only where a replay would do the same."""
+
+import shutil
+
+import pytest
+
+import raftplug
+from raftplug._base.constants import NOOP
+from raftplug._base.settings import Settings
+from raftplug._base.statuses import Status
+from raftplug.classes.store import FILE, Store
+from raftplug.errors import MachineFailed
+from raftplug.replica.skips import SKIP
+from support.fleet import Fleet
+from support.world import IDS
+
+
+class Account(raftplug.Replicated):
+    RATE = 1
+
+    def __init__(self):
+        self.value = 0
+
+    @raftplug.replicated
+    def add(self, amount):
+        self.value += self.RATE * amount
+        return self.value
+
+
+Doubling = type(Account)("Account", (Account,), {"__module__": __name__, "RATE": 2, "code_version": "new"})
+ADD = {"key": "a", "call": ["add", 1]}
+
+
+class Keyed(Fleet):
+    def __init__(self, core, root, **options):
+        self.root = root
+        super().__init__(core, Account, **options)
+        self.one = self.followers[0]
+
+    def boot(self, id, **options):
+        if id in self.machines:
+            self.machines[id].close()
+        (self.root / id).mkdir(parents=True, exist_ok=True)
+        kind, self.machine = self.machine, lambda: raftplug.keyed(kind)(self.root / id, {})
+        super().boot(id, **options)
+        self.machine = kind
+
+    def resumes(self, kind=Account):
+        """Kill and start a follower; return whether it has loaded a checkpoint."""
+        self.start(kind, self.one)
+        return self.driver(self.one).applied > self.raft(self.one).snapshot_index
+
+
+@pytest.fixture
+def fleet(core, tmp_path):
+    fleet = Keyed(core, tmp_path)
+    assert fleet.result(fleet.ask(fleet.client(), ADD)) == 1
+    fleet.run(1_500)
+    return fleet
+
+
+@pytest.fixture
+def reads_no_rows(monkeypatch):
+    monkeypatch.delattr(Store, "_replace")
+
+
+def test_an_idle_group_restarts_with_its_sessions_and_without_a_replay_or_a_snapshot(fleet, reads_no_rows):
+    def states():
+        return [(each.applied, each.raft.commit, each.sessions.snapshot()) for each in map(fleet.driver, IDS)]
+
+    before, snapshot = states(), fleet.raft(fleet.one).snapshot_index
+    fleet.start(Account, *IDS)
+    assert states() == before
+    assert fleet.add(ADD) == 2
+    assert fleet.raft(fleet.one).snapshot_index == snapshot
+
+
+def test_a_kill_at_any_moment_reads_no_rows(core, tmp_path, reads_no_rows):
+    fleet = Keyed(core, tmp_path, settings=Settings(snapshot_entries=7))
+    for count in range(1, 30):
+        assert fleet.add(ADD) == count
+        fleet.run(13 * count)
+        fleet.resumes()
+
+
+def test_a_kill_during_a_snapshot_resumes_from_its_state(fleet, reads_no_rows):
+    driver = fleet.driver(fleet.one)
+    fleet.add(ADD)
+    fleet.until(lambda: driver.applied == fleet.driver(fleet.first).applied)
+    driver.compaction.want(driver.applied)
+    driver.apply()
+    assert driver.snapshots.making is not None
+    assert fleet.resumes()
+
+
+def test_edited_code_reads_no_rows_after_a_clean_stop(fleet, reads_no_rows):
+    fleet.stop(fleet.one)
+    assert not fleet.resumes(Doubling)
+
+
+def test_edited_code_replays_after_a_kill(fleet):
+    assert not fleet.resumes(Doubling)
+
+
+def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
+    other = Keyed(core, tmp_path / "other", seed=2)
+    for each in (other, fleet, fleet):
+        each.add(ADD)
+        each.run(1_000)
+    for machine in (other.machines[other.one], fleet.machines[fleet.one]):
+        machine.close()
+    shutil.copy(other.root / other.one / FILE, fleet.root / fleet.one)
+    assert not fleet.resumes()
+
+
+def test_a_checkpoint_beyond_the_record_of_outcomes_is_ignored(fleet):
+    fleet.rows[fleet.one].outcome_file = None
+    assert not fleet.resumes()
+
+
+def test_a_checkpoint_of_a_diverged_state_is_ignored(fleet):
+    driver = fleet.driver(fleet.one)
+    driver.agreement.verifier.differ(driver.applied, driver.applied, driver.agreement.verifier.code)
+    assert not fleet.resumes()
+
+
+def test_a_checkpoint_does_not_hide_that_a_skipped_entry_was_executed(fleet):
+    assert fleet.resumes()
+    index = fleet.driver(fleet.one).applied
+    for id in set(IDS) - {fleet.one}:
+        fleet.driver(id).replay.record.skipped = [index]
+    decision = SKIP + index.to_bytes(8, "little")
+    fleet.nodes[fleet.first].call(fleet.driver(fleet.first), fleet.raft(fleet.first).propose, NOOP, decision)
+    with pytest.raises(MachineFailed, match="which the others skipped"):
+        fleet.run(1_000)
+    assert not fleet.resumes()
+
+
+def test_no_checkpoint_overtakes_a_snapshot_that_is_owed(fleet):
+    driver = fleet.driver(fleet.one)
+    before = driver.applied
+    driver.compaction.pin(before + 100)
+    fleet.add(ADD)
+    fleet.run(1_000)
+    assert fleet.resumes() and fleet.driver(fleet.one).applied == before
+
+
+def test_the_state_of_a_checkpoint_is_kept_before_entries_of_other_code(fleet):
+    changed = fleet.driver(fleet.one).agreement.verifier.trail.changed
+    del fleet.nodes[fleet.one]
+    for id in (others := list(fleet.nodes)):
+        fleet.stop(id)
+    fleet.start(Doubling, *others)
+    assert fleet.add(ADD) == 3
+    assert fleet.resumes()
+    fleet.until(lambda: fleet.has(Status.HEALING, fleet.one))
+    fleet.cut.add(fleet.one)
+    fleet.run(100)
+    assert fleet.raft(fleet.one).snapshot_index >= changed

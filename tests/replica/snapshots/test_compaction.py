@@ -1,0 +1,95 @@
+"""Snapshots come in proportion to the log, bound it in bytes, and hold up no commit."""
+
+import threading
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+
+from raftplug import Node, Settings
+from raftplug.replica.snapshots import compaction
+from support.waiting import wait_until
+from support.world import GROUP, Counter, World
+
+ENTRY = {"add": 1, "padding": bytes(1000)}
+DEFAULT = replace(Settings(), max_transition_bytes=2000, snapshot_piece_bytes=1000)
+
+
+class Streaming(Counter):
+    def __init__(self, parts):
+        super().__init__()
+        self.parts = parts
+
+    def stream_snapshot(self, index, term):
+        return self.parts()
+
+    def load_snapshot(self, index, term, pieces):
+        list(pieces)
+
+
+@pytest.fixture(autouse=True)
+def small_bounds(monkeypatch):
+    monkeypatch.setattr(compaction, "_LEAST_BYTES", 10_000)
+    monkeypatch.setattr(compaction, "_KEPT_BYTES", 5_000)
+    monkeypatch.setattr(compaction, "_WHOLE_BYTES", 40_000)
+
+
+def write(world, count):
+    """Returns how many snapshots the leader made, and the largest size of its log."""
+    leader, largest = world.elect(), 0
+    log = world.nodes[leader].drivers[GROUP].raft.log
+    for _ in range(count):
+        world.result(world.propose(leader, ENTRY))
+        largest = max(largest, log.bytes_between(log.base_index + 1, log.last_index + 1))
+    return sum(name == "raftplug_snapshot" and event["node"] == leader for name, event in world.events), largest
+
+
+@pytest.mark.parametrize(("state", "interval"), [(10, 10_000), (30_000, 30_000), (60_000, 40_000), (100_000, 50_000)])
+def test_a_snapshot_is_due_when_the_log_equals_a_small_one_or_half_a_large_one(core, state, interval):
+    world = World(core, settings=DEFAULT, machine=lambda: Streaming(lambda: [bytes(state)]))
+    count, largest = write(world, 200)
+    assert 3 <= count <= 1 + 210_000 // interval
+    assert interval <= largest <= interval + 12_000
+
+
+@pytest.mark.parametrize(("every", "count"), [(0, 0), (30, 3), (10_000, 0)])
+def test_explicit_snapshot_entries_counts_entries_whatever_their_size(core, every, count):
+    settings = replace(DEFAULT, snapshot_entries=every)
+    world = World(core, settings=settings, machine=lambda: Streaming(lambda: [bytes(100_000)]))
+    assert write(world, 100)[0] == count
+
+
+def test_entries_commit_while_an_iterator_yields_nothing(core):
+    steps = []
+
+    def parts():
+        while True:
+            world.now += 2_000
+            steps.append(world.now)
+            assert len(steps) < 1_000
+            yield b""
+
+    world = World(core, settings=DEFAULT, machine=lambda: Streaming(parts))
+    assert write(world, 20)[0] == 0
+    assert 0 < len(steps) < 1_000
+
+
+def test_entries_commit_while_an_iterator_blocks(tmp_path):
+    blocked, release = threading.Event(), threading.Event()
+
+    def parts():
+        blocked.set()
+        release.wait()
+        yield bytes(3 << 20)
+
+    options = {"url": "memory://blocked-snapshot", "settings": Settings(snapshot_entries=5), "bootstrap": True}
+    with ExitStack() as stack:
+        node = stack.enter_context(Node("n", peers=["n"], data_dir=tmp_path, state_machine=Streaming(parts), **options))
+        stack.callback(release.set)
+        for _ in range(5):
+            node.propose(ENTRY)
+        assert blocked.wait(30)
+        assert [node.propose(ENTRY).result() for _ in range(3)] == [6, 7, 8]
+        assert not node.status()["sizes"]["snapshot"]
+        release.set()
+        wait_until(lambda: node.status()["sizes"]["snapshot"], "the snapshot")

@@ -1,0 +1,111 @@
+"""When the record of outcomes is believed, rewritten and synced."""
+
+import os
+from array import array
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from raftplug._base.constants import CLAIM
+from raftplug._base.ids import group_number
+from raftplug.storage import outcome_file
+from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
+from raftplug.storage.outcomes import _ROW_CLAIM, Outcomes, _row
+
+
+@pytest.fixture
+def file():
+    file = OutcomeFile()
+    file.replace = Mock(wraps=file.replace)
+    return file
+
+
+def begun(file):
+    outcomes = Outcomes(file, None)
+    outcomes.of("g").is_complete = True
+    outcomes.begin(7)
+    return outcomes.of("g")
+
+
+@pytest.mark.parametrize(("index", "added", "kept"), [(2, [6], [5, 6]), (3, [6], [6]), (2, [], []), (1, [], [])])
+def test_checksums_before_a_gap_are_dropped_also_in_the_file(file, index, added, kept):
+    record = begun(file)
+    record.append(1, 1, 0, array("I", [5]))
+    record.append(index, index, 0, array("I", added))
+    assert [*record.checksums] == [*Outcomes(file, 7).of("g").checksums] == kept
+
+
+def test_a_trim_drops_only_checksums_up_to_its_index(file):
+    (record := begun(file)).append(5, 7, 0, array("I", [5, 6, 7]))
+    record.trim(3)
+    record.trim(5)
+    assert [*record.checksums] == [6, 7]
+
+
+@pytest.mark.parametrize(("kind", "size"), [(_ROW_CLAIM, 4), (99, CLAIM.size)])
+def test_a_short_claim_or_an_unknown_row_is_passed_over(file, kind, size):
+    begun(file)
+    file.append(_row(kind, bytes(size), group_number("g"), 9))
+    assert (record := Outcomes(file, 7).of("g")).is_complete and not record.last
+
+
+@pytest.mark.parametrize("boot", [b"", b"known"])
+def test_an_unclosed_record_is_complete_only_if_the_host_tells_its_boots_apart(file, boot):
+    file.host_boot = boot
+    begun(file)
+    assert Outcomes(file, 7).of("g").is_complete == bool(boot)
+
+
+def test_a_file_of_another_format_is_not_read(file):
+    begun(file).append(1, 1, 0, array("I"))
+    file.data = file.data.replace(b"outcomes 1", b"outcomes 2")
+    assert not Outcomes(file, 7).of("g").last
+
+
+def test_only_a_writer_changes_the_file_and_restarts_do_not_grow_it(file):
+    begun(file)
+    before = file.read()
+    Outcomes(file, 7).close()
+    assert file.read() == before
+    Outcomes(file, 7).store(7)
+    Outcomes(file, 7).begin(7)
+    assert file.read() == before
+
+
+def test_only_a_verdict_or_a_mark_is_worth_a_sync(file):
+    record = begun(file)
+    for index in (5, 5, 0):
+        record.set_diverged(index)
+    record.marks[1] = 1
+    record.rewrite()
+    assert [call.args[1] for call in file.replace.call_args_list] == [False, True, False, True]
+
+
+def test_a_failing_disk_is_tried_again_rarely_and_logged_once(file, caplog):
+    record = begun(file)
+    file.append, file.replace.side_effect = lambda _: 1, OSError
+    for _ in range(600):
+        record.save()
+    assert (file.replace.call_count, len(caplog.records)) == (3, 1)
+
+
+@pytest.mark.parametrize("durably", [False, True])
+def test_a_durable_file_is_synced_with_its_directory_and_closed_once(tmp_path, monkeypatch, request, durably):
+    place, synced = os.open(tmp_path, os.O_RDONLY), []
+    request.addfinalizer(lambda: os.close(place))
+    monkeypatch.setattr(outcome_file, "sync_all", synced.append)
+    (file := DirectoryOutcomeFile(SimpleNamespace(descriptor=place))).replace(b"x", durably)
+    (descriptor,) = file.append.args
+    monkeypatch.setattr(outcome_file, "os", watched := Mock(wraps=os))
+    file.close()
+    file.close()
+    watched.close.assert_called_once_with(descriptor)
+    assert synced == [descriptor, place] * durably
+
+
+@pytest.mark.parametrize("platform", ["darwin", "linux"])
+def test_only_macos_is_asked_for_its_boot_through_a_process(monkeypatch, platform):
+    monkeypatch.setattr(outcome_file, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr("subprocess.run", lambda *_, **__: SimpleNamespace(stdout=b"id\n"))
+    assert (outcome_file.boot_of_host.__wrapped__() == b"id") == (platform == "darwin")

@@ -1,0 +1,13 @@
+"""Pacing of what an outbox sends."""
+
+from types import SimpleNamespace
+
+from raftplug._base.constants import REQUEST
+from raftplug.wire.lanes import Lanes
+from raftplug.wire.window import LEAST_BYTES
+
+
+def test_small_items_fill_the_first_window():
+    lanes = Lanes(SimpleNamespace(paced=set()), 1, 500_000, lambda: 0, lambda _: 2, lambda *_: None)
+    sent = lanes.pace("n1", [(0, REQUEST, bytes(64))] * 1000)
+    assert sum(kind == REQUEST for _, kind, _ in sent) == LEAST_BYTES // 64
