@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from raftplug import codec
@@ -12,24 +12,14 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug.testing.simulation.machines import WRONG, DiskRegister, Log, Register, StreamRegister
 
+if TYPE_CHECKING:
+    from raftplug.testing.simulation.timeline import Timeline
+
 EVENTS_TOPIC = "events"
 _RINGS = 3
 """The most alarms that ring in one tick."""
 _EVENTS = 5
 """The most events in one answer."""
-
-
-class Moments(Protocol):
-    """Compares what the machines see at an index: see `timeline`."""
-
-    def agree(self, what: str, number: int, value: Any) -> None:
-        """Each machine has the same `value` for `what` at `number`."""
-
-    def rang(self, alarm: int, index: int) -> None:
-        """An alarm rings in the entry at `index`."""
-
-    def violated(self, text: str) -> None:
-        """A machine found an invariant violated."""
 
 
 class Alarms(Register):
@@ -45,7 +35,7 @@ class Alarms(Register):
         moments: receives what the machine sees of time.
     """
 
-    moments: Moments
+    moments: Timeline
 
     def __init__(self, log: Log | None = None) -> None:
         super().__init__(log)

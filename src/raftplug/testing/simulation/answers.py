@@ -12,8 +12,9 @@ from raftplug.replica.driver import Driver
 from raftplug.testing import linearizability
 from raftplug.testing.simulation.machines import is_wrong
 from raftplug.testing.simulation.plan import KEYS, MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 _CHECK_STEPS = 1_000_000
 
@@ -70,7 +71,7 @@ class Answers(Component):
         if process is not None:
             self.probe(process)
 
-    def probe(self, process: Process, consistency: str | None = None, key: str | None = None) -> None:
+    def probe(self, process: NodeProcess, consistency: str | None = None, key: str | None = None) -> None:
         """Read a counter on a node, as a caller in its process; by default any counter, with any consistency."""
         node = process.node
         if node is None or self.world.now < process.paused_until:

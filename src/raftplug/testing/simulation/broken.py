@@ -12,10 +12,12 @@ from collections.abc import Callable
 from raftplug._base.constants import NEVER
 from raftplug.core import Future
 from raftplug.replica.leader.stuck import TIMEOUTS
+from raftplug.testing.simulation.client import GroupClient
 from raftplug.testing.simulation.invariants import is_quorum
 from raftplug.testing.simulation.plan import KEYS, MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Client, Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 _RETURN_TIMEOUTS = 60
 _TIMEOUTS = 24  # For so many election timeouts one part is broken …
@@ -30,7 +32,7 @@ class Broken(Component):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         # By the fault that chooses it: the function that breaks a process, whether that leads, the time for a write.
-        self._ways: dict[str, tuple[Callable[[Process], None], bool, int]] = {
+        self._ways: dict[str, tuple[Callable[[NodeProcess], None], bool, int]] = {
             "disk_full": (self._fill_disk, True, _SOON_TIMEOUTS),
             "slow_disk": (self._hang_disk, True, _STUCK_TIMEOUTS),
             "slow_apply": (self._stick_machine, True, _STUCK_TIMEOUTS),
@@ -39,7 +41,7 @@ class Broken(Component):
             "crash": (self._restart, False, _SOON_TIMEOUTS),
         }
 
-    def reach(self, client: Client) -> None:
+    def reach(self, client: GroupClient) -> None:
         """Called when the group has settled and `client` has no operation under way."""
         chosen = [name for name in self._ways if name in self.plan.faults and self.plan.breaks]
         if not chosen or not self._return():
@@ -84,7 +86,7 @@ class Broken(Component):
             self._step(20 * MS)
         return True
 
-    def _watch(self, client: Client, what: str, soon: int) -> None:
+    def _watch(self, client: GroupClient, what: str, soon: int) -> None:
         """Check that one write after another succeeds in time."""
         world, succeeded = self.world, self.world.now
         until, future = world.now + self._for(_TIMEOUTS), Future()
@@ -110,26 +112,26 @@ class Broken(Component):
 
     # -- what breaks ---------------------------------------------------------------------------------------------------
 
-    def _fill_disk(self, victim: Process) -> None:
+    def _fill_disk(self, victim: NodeProcess) -> None:
         victim.rows.full = True
 
-    def _hang_disk(self, victim: Process) -> None:
+    def _hang_disk(self, victim: NodeProcess) -> None:
         victim.disk_us = NEVER
 
-    def _stick_machine(self, victim: Process) -> None:
+    def _stick_machine(self, victim: NodeProcess) -> None:
         victim.apply_us = NEVER
 
-    def _deafen(self, victim: Process) -> None:
+    def _deafen(self, victim: NodeProcess) -> None:
         """It receives nothing, also from clients, and its messages arrive."""
         for id in [*self.plan.ids, *(client.id for client in self.world.clients)]:
             self.world.network.cut_until[id, victim.id] = NEVER
 
-    def _mute(self, victim: Process) -> None:
+    def _mute(self, victim: NodeProcess) -> None:
         """It receives everything, and none of its messages arrives."""
         for id in [*self.plan.ids, *(client.id for client in self.world.clients)]:
             self.world.network.cut_until[victim.id, id] = NEVER
 
-    def _restart(self, victim: Process) -> None:
+    def _restart(self, victim: NodeProcess) -> None:
         """It restarts all the time, mostly before it can contribute."""
         if victim.node is not None:
             victim.kill(self.random.choice((1, 100)) * MS)

@@ -7,8 +7,9 @@ from typing import Any
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown
 from raftplug.testing.simulation.plan import MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Recorded
-from raftplug.testing.simulation.world import Component, Process
+from raftplug.testing.simulation.world import Component
 
 
 class Callers(Component):
@@ -28,7 +29,7 @@ class Callers(Component):
         value = self.random.randrange(1_000_000)
         return {"op": "fail" if self.random.random() < 0.2 else "put", "key": "own", "value": f"{value};"}
 
-    def propose(self, process: Process, operation: dict[str, Any]) -> Future:
+    def propose(self, process: NodeProcess, operation: dict[str, Any]) -> Future:
         """Propose an operation on a node, if it is up."""
         node, future = process.node, Future()
         if node is None:
@@ -47,12 +48,12 @@ class Callers(Component):
         process.wake()
         return future
 
-    def burst(self, process: Process) -> None:
+    def burst(self, process: NodeProcess) -> None:
         """Propose many transitions at once."""
         for _ in range(self.random.randint(2, 20)):
             self.propose(process, self.operation())
 
-    def count_up(self, process: Process, key: str) -> None:
+    def count_up(self, process: NodeProcess, key: str) -> None:
         """Add 1 to a counter, by way of a node."""
         answers = self.world.answers
         recorded = Recorded(process.id, {"op": "add", "key": key, "value": 1}, self.world.now)

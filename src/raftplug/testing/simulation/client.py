@@ -16,10 +16,10 @@ from raftplug.testing.simulation.machines import is_wrong
 from raftplug.testing.simulation.network import Link
 from raftplug.testing.simulation.plan import GROUP, KEYS, MS
 from raftplug.testing.simulation.report import Recorded, Violation
-from raftplug.testing.simulation.world import Client, World
+from raftplug.testing.simulation.world import World
 
 
-class GroupClient(Client):
+class GroupClient:
     """A client outside the group.
 
     Args:

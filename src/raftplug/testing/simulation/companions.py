@@ -9,8 +9,9 @@ from raftplug._base.constants import LEADER
 from raftplug._base.ids import Id
 from raftplug.core import Future, Raft
 from raftplug.testing.simulation.plan import MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 
 class Companions(Component):
@@ -22,7 +23,7 @@ class Companions(Component):
         self._committed: dict[tuple[str, int], int] = {}  # Of each entry by group and index: its checksum.
         self._adds: Counter[tuple[str, str]] = Counter()  # Of each: begun and acknowledged.
 
-    def check(self, process: Process, group: str, raft: Raft) -> None:
+    def check(self, process: NodeProcess, group: str, raft: Raft) -> None:
         """Check that there is one leader per term and one committed entry per index."""
         if raft.role == LEADER and self._leaders.setdefault((group, raft.term), process.id) != process.id:
             raise Violation(f"election safety: two lead term {raft.term} of {group}")
@@ -39,7 +40,7 @@ class Companions(Component):
         if process is not None and self.world.now >= self.world.silent_until:
             self.add(process, group)
 
-    def add(self, process: Process, group: str) -> Future:
+    def add(self, process: NodeProcess, group: str) -> Future:
         """Propose a transition to a group, as a caller in the node's process."""
         node, future = process.node, Future()
         if node is None:
@@ -69,7 +70,7 @@ class Companions(Component):
             if not low <= value <= high:
                 raise Violation(f"exactly once: {group} counts {value}, acknowledged {low} of {high}")
 
-    def agree(self, chosen: list[Process], group: str, add: Future) -> bool:
+    def agree(self, chosen: list[NodeProcess], group: str, add: Future) -> bool:
         """Whether an addition is done, and these nodes have applied all that is committed in its group."""
         drivers = [each.node.drivers[group] for each in chosen if each.node is not None]
         running = [each.node.drivers[group] for each in self.world.processes.values() if each.node is not None]

@@ -21,8 +21,9 @@ from raftplug.node.loop import NodeLoop
 from raftplug.replica.driver import Driver
 from raftplug.storage import snapshot_transfer
 from raftplug.testing.simulation.plan import GROUP
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 _ENTRIES_BYTES = 1_000
 """Bytes that a leader may hold beyond its bound: one transition, and the entries that it appends itself."""
@@ -49,7 +50,7 @@ class Invariants(Component):
         self._leaders.clear()
         self._checks.clear()
 
-    def check(self, process: Process, clock: int) -> None:
+    def check(self, process: NodeProcess, clock: int) -> None:
         """Check the invariants that this process may have violated in its last turn."""
         node = process.node
         if node is None:
@@ -73,7 +74,7 @@ class Invariants(Component):
             if each is not driver and raft.now >= clock:
                 self.world.companions.check(process, group, raft)
 
-    def _check_driver(self, process: Process, node: NodeLoop, driver: Driver, clock: int) -> None:
+    def _check_driver(self, process: NodeProcess, node: NodeLoop, driver: Driver, clock: int) -> None:
         """Check the driver of the group that is checked closely."""
         raft, applied, disk = driver.raft, driver.execution.applied, process.disk
         log, role, term, commit, configuration = raft.log, raft.role, raft.term, raft.commit, raft.configuration
@@ -122,7 +123,7 @@ class Invariants(Component):
             process.state, process.configuration = state, configuration
             process.term, process.commit, process.applied = term, commit, applied
 
-    def _counts_present_disk(self, process: Process, raft: Raft, peer: str) -> bool:
+    def _counts_present_disk(self, process: NodeProcess, raft: Raft, peer: str) -> bool:
         """Whether the latest leader counts the present disk of a member whose directory id no configuration holds yet.
 
         Such a member was added during the leader's term, after any earlier directory was lost.
@@ -132,7 +133,7 @@ class Invariants(Component):
             return False
         return bool(raft.progress[peer].since) and self.world.leading() is process
 
-    def _check_progress(self, process: Process, driver: Driver, term: int, commit: int, applied: int) -> None:
+    def _check_progress(self, process: NodeProcess, driver: Driver, term: int, commit: int, applied: int) -> None:
         if term < process.term:
             raise Violation(f"monotony: term of {process.id} went from {process.term} to {term}")
         # A replica that differed may copy an earlier state, which it must not show.
@@ -140,13 +141,13 @@ class Invariants(Component):
         if commit < process.commit or (applied < process.applied and not has_copied):
             raise Violation(f"monotony: commit or applied index of {process.id} went back")
 
-    def _check_time(self, process: Process, driver: Driver) -> None:
+    def _check_time(self, process: NodeProcess, driver: Driver) -> None:
         """Logged time changes with the entries that are applied.  No run is as long as a session lives."""
         now_us = driver.applier.sessions.now_us
         if now_us > SESSION_TIMEOUT_US + self.world.leapt_us:
             raise Violation(f"sessions: logged time leapt to {now_us} us on {process.id}")
 
-    def _check_behind(self, process: Process, driver: Driver) -> None:
+    def _check_behind(self, process: NodeProcess, driver: Driver) -> None:
         """A node whose machine was too far behind at the last check has appended no transition since."""
         applied, log = driver.applied, driver.raft.log
         if not process.state or driver.is_witness is not False or applied < log.base_index:
@@ -159,7 +160,7 @@ class Invariants(Component):
         if commit > applied and log.bytes_between(applied + 1, commit + 1) > self.plan.settings.max_unapplied_bytes:
             raise Violation(f"bounded queues: {process.id} takes entries, though its machine is too far behind")
 
-    def _check_patience(self, process: Process, driver: Driver, clock: int) -> None:
+    def _check_patience(self, process: NodeProcess, driver: Driver, clock: int) -> None:
         """A node campaigns only after an election timeout without a leader, a reluctant one later (§3.4).
 
         A node that leaves quiescence because its leader is lost need not wait that long.
@@ -174,7 +175,7 @@ class Invariants(Component):
         if requester.pending() > self._max_pending + 1:
             raise Violation(f"bounded queues: {id} waits for {requester.pending()} answers")
 
-    def _check_committed(self, process: Process, log: Log, commit: int) -> None:
+    def _check_committed(self, process: NodeProcess, log: Log, commit: int) -> None:
         base = log.base_index
         if commit > process.commit:
             for index in range(max(process.commit, base) + 1, commit + 1):
@@ -182,7 +183,7 @@ class Invariants(Component):
         elif commit >= base and commit in self.committed and log.checksum_at(commit) != self.committed[commit]:
             raise Violation(f"state machine safety: {process.id} replaced the committed entry {commit}")
 
-    def _check_candidate(self, process: Process, term: int) -> None:
+    def _check_candidate(self, process: NodeProcess, term: int) -> None:
         if term != process.term_campaigned:
             process.term_campaigned = term
             self.world.faults.leaders.deafen(process)
@@ -190,7 +191,7 @@ class Invariants(Component):
             process.term_asked = term
             self.world.faults.moments.asked_for_votes(process)
 
-    def _check_leader(self, process: Process, raft: Raft, clock: int, log_now: tuple[int, int, int]) -> None:
+    def _check_leader(self, process: NodeProcess, raft: Raft, clock: int, log_now: tuple[int, int, int]) -> None:
         """One leader per term.  It only appends, counts durable entries, and hears a quorum."""
         (term, last, _), log, base, configuration = log_now, raft.log, raft.log.base_index, raft.configuration
         if self._leaders.setdefault(term, process.id) != process.id:
@@ -235,7 +236,7 @@ class Invariants(Component):
                 return
             raise Violation(f"check-quorum: {process.id} leads, and has not heard of a quorum for too long")
 
-    def _check_protocol(self, process: Process, raft: Raft, old: Process, first: int) -> None:
+    def _check_protocol(self, process: NodeProcess, raft: Raft, old: NodeProcess, first: int) -> None:
         """A leader's entries from `first` on do not raise the protocol version beside a member that lacks it.
 
         The old node only conceals its version from the others, so its own entries are not checked.
@@ -252,7 +253,7 @@ class Invariants(Component):
             if raised is not None and not raised.epoch:  # A restore requires that all nodes are upgraded.
                 raise Violation(f"protocol: {process.id} raises it to {raised.version}, and {old.id} has version 1")
 
-    def _check_quiet(self, process: Process, node: NodeLoop, group: str, clock: int) -> None:
+    def _check_quiet(self, process: NodeProcess, node: NodeLoop, group: str, clock: int) -> None:
         """A quiesced node hears its leader's process, and a quiesced leader hears a quorum whose logs equal its own."""
         raft, view = node.drivers[group].raft, node.inspect()
         oldest = clock - 2_000 * self.plan.settings.election_timeout_ms
@@ -271,7 +272,7 @@ class Invariants(Component):
             if peer not in view.lost and progress.match != raft.log.last_index:
                 raise Violation(f"quiet: {process.id} sleeps and leads {group}, and {peer} lacks entries")
 
-    def _check_witnesses(self, process: Process, driver: Driver) -> None:
+    def _check_witnesses(self, process: NodeProcess, driver: Driver) -> None:
         """A witness never leads and executes nothing, and another node holds its newest entry."""
         if driver.raft.transferee in self.plan.witnesses:
             raise Violation(f"witnesses: {process.id} hands leadership to one")
@@ -285,7 +286,7 @@ class Invariants(Component):
         if not any(each.lost or each.disk.repairing or each.disk.last >= process.disk.last for each in others):
             raise Violation(f"witnesses: {process.id} alone holds the newest entries")
 
-    def _check_members(self, process: Process, raft: Raft) -> None:
+    def _check_members(self, process: NodeProcess, raft: Raft) -> None:
         """The configuration is the last in the log.  A leader has one change at a time, after a commit in its term."""
         index, log = raft.configuration_index, raft.log
         if index > log.base_index and (index > log.last_index or log.kind_at(index) != CONFIGURATION):
@@ -302,7 +303,7 @@ class Invariants(Component):
             if sum(each > self.highest_commit for each in process.disk.configurations) > 1:
                 raise Violation(f"members: {process.id} has two changes under way")
 
-    def _elected(self, process: Process, term: int, log: Log, clock: int) -> None:
+    def _elected(self, process: NodeProcess, term: int, log: Log, clock: int) -> None:
         """A process leads a new term."""
         process.elected_at = clock
         # A leader that is being removed may lead until the entry is committed (Ongaro 2014 §4.2.2).
@@ -325,7 +326,7 @@ class Invariants(Component):
         if highest > log.last_index or log.checksum_at(highest) != self.committed[highest]:
             raise Violation(f"leader completeness: {id} leads term {term} without what is committed")
 
-    def _commit(self, process: Process, index: int, checksum: int) -> None:
+    def _commit(self, process: NodeProcess, index: int, checksum: int) -> None:
         if self.committed.setdefault(index, checksum) != checksum:
             raise Violation(f"state machine safety: {process.id} committed another entry {index}")
         if index > self.highest_commit:
@@ -362,7 +363,7 @@ class Invariants(Component):
                 if is_quorum(members, voters):
                     raise Violation(f"leader completeness: entry {index} is committed, {each.id} could win without it")
 
-    def check_given(self, process: Process, target: Id, body: bytes) -> None:
+    def check_given(self, process: NodeProcess, target: Id, body: bytes) -> None:
         """A node keeps a snapshot while another node downloads it, also after it has made a newer one."""
         digest, _, data = snapshot_transfer.decode_piece(body)
         now, recently = process.clock(), 2_000 * self.plan.settings.election_timeout_ms

@@ -9,9 +9,10 @@ from raftplug.testing.simulation.client import GroupClient
 from raftplug.testing.simulation.faults.table import OF_DIRECTORIES
 from raftplug.testing.simulation.invariants import is_quorum
 from raftplug.testing.simulation.plan import KEYS, MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.settled import Settled
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 _EVENTS = 200_000
 
@@ -95,7 +96,7 @@ class Liveness(Component):
                 self.world.after(MS, process.complete)  # The disk is fast again.
                 process.wake()
 
-    def _recovers(self, chosen: list[Process], client: GroupClient, limit: int) -> bool:
+    def _recovers(self, chosen: list[NodeProcess], client: GroupClient, limit: int) -> bool:
         """Whether a read and then a write succeed, and all groups converge, before the time or the events run out."""
         world, companions = self.world, self.world.companions
         key = f"c{KEYS}"
@@ -152,7 +153,7 @@ class Liveness(Component):
         fitting = [each.id for each in self.world.newest()[1]]
         return self.random.sample(fitting, len(self.plan.ids) // 2 + 1)
 
-    def _check_divergence(self, chosen: list[Process], client: GroupClient) -> None:
+    def _check_divergence(self, chosen: list[NodeProcess], client: GroupClient) -> None:
         """The digests name a replica whose state was changed, before many more entries are applied."""
 
         def is_named() -> bool:

@@ -18,8 +18,9 @@ from raftplug._base.ids import Id, group_number, is_client
 from raftplug.node.loop import NodeLoop
 from raftplug.testing.simulation.disk import flipped
 from raftplug.testing.simulation.plan import MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 _FAULTS = {"resend", "late_vote", "lose_snapshot", "snapshot_piece_lost", "snapshot_piece_damaged"}
 _Item = tuple[int, int, bytes]
@@ -34,13 +35,13 @@ class Messages(Component):
         self.false: set[int] = set()  # The nonces of copied or older directories, and of clusters before a restore.
         self._has_faults = bool(self.plan.faults & _FAULTS)
 
-    def tap(self, process: Process, node: NodeLoop) -> None:
+    def tap(self, process: NodeProcess, node: NodeLoop) -> None:
         """Pass all items of a node that has just started through here."""
         node.tap(partial(self._sent, process, []), partial(self._admitted, process))
         if "slow_link" in self.plan.faults:
             node.lanes.shrink(200)
 
-    def _sent(self, process: Process, late: list[tuple[Id, _Item]], target: Id, items: list[_Item]) -> list[_Item]:
+    def _sent(self, process: NodeProcess, late: list[tuple[Id, _Item]], target: Id, items: list[_Item]) -> list[_Item]:
         """The items to send now: some are sent late, twice or not at all.
 
         Receivers drop repeated frames by their numbers.  The rules must be correct without that, so these faults act on
@@ -63,7 +64,7 @@ class Messages(Component):
             sent.append(item)
         return sent
 
-    def _with_faults(self, process: Process, late: list[tuple[Id, _Item]], target: Id, item: _Item) -> list[_Item]:
+    def _with_faults(self, process: NodeProcess, late: list[tuple[Id, _Item]], target: Id, item: _Item) -> list[_Item]:
         (group, kind, body), chance, node = item, self.random, process.node
 
         def happens(name: str, probability: float) -> bool:
@@ -90,7 +91,7 @@ class Messages(Component):
             return []
         return [] if kind == SNAPSHOT and happens("lose_snapshot", 0.5) else [(group, kind, body)]
 
-    def _admitted(self, process: Process, source: Id, nonce: int, directory_id: bytes) -> None:
+    def _admitted(self, process: NodeProcess, source: Id, nonce: int, directory_id: bytes) -> None:
         """No item may come from an incarnation older than one accepted before."""
         boot = self.boots.get(nonce)
         if boot is None and not is_client(source):

@@ -15,8 +15,9 @@ from raftplug.replica.driver import Driver
 from raftplug.testing.simulation.alarms import Alarms
 from raftplug.testing.simulation.machines import is_wrong
 from raftplug.testing.simulation.plan import KEYS, MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 _SOON_US = 60_000 * MS  # An alarm that is due later need not ring before the end of the run.
 _FAR = 1_000  # So many events do not happen before the end of the run.
@@ -72,7 +73,7 @@ class Parked(Component):
             for _ in range(self.random.randint(1, 3)):
                 self._wait(process, self._query())
 
-    def wait_for_long(self, process: Process) -> None:
+    def wait_for_long(self, process: NodeProcess) -> None:
         """Several callers wait on a node for an event that is far away."""
         for _ in range(3):
             self._wait(process, {"cursor": self.world.timeline.known + _FAR})
@@ -86,7 +87,7 @@ class Parked(Component):
             return {"key": key, "least": self.world.answers.adds_begun[key] + self.random.randrange(6)}
         return {"cursor": max(0, timeline.known + self.random.choice((-1, 0, 0, 1, 5, 20)))}
 
-    def _wait(self, process: Process, query: dict[str, Any]) -> None:
+    def _wait(self, process: NodeProcess, query: dict[str, Any]) -> None:
         node, future, known = process.node, Future(), self.world.timeline.known
         low = self.world.answers.adds_acknowledged[query["key"]] if "key" in query else 0
         if node is None:
@@ -108,7 +109,7 @@ class Parked(Component):
         node.call(driver, driver.wait, codec.encode(query), future, deadline)
         process.wake()
 
-    def _check_answer(self, process: Process, query: dict[str, Any], answer: Any, known: int, low: int) -> None:
+    def _check_answer(self, process: NodeProcess, query: dict[str, Any], answer: Any, known: int, low: int) -> None:
         """An answer at the deadline hides nothing that was known before the query."""
         if "key" in query:
             self.world.answers.found(query["key"], low, answer, process.id)
@@ -118,7 +119,7 @@ class Parked(Component):
 
     # -- the checks ----------------------------------------------------------------------------------------------------
 
-    def check(self, process: Process) -> None:
+    def check(self, process: NodeProcess) -> None:
         """Check deadlines and parked queries after a turn of a process."""
         driver = process.driver()
         before = self._before.get(process.id)
@@ -146,7 +147,7 @@ class Parked(Component):
                 raise Violation(f"waiting queries: {process.id} has an answer to {codec.decode(query)}, and waits")
         self._check_ticks(process, driver, before, due)
 
-    def _check_ticks(self, process: Process, driver: Driver, before: _Before, due: int | None) -> None:
+    def _check_ticks(self, process: NodeProcess, driver: Driver, before: _Before, due: int | None) -> None:
         """A leader appends a tick once an alarm is due."""
         raft, log = driver.raft, driver.raft.log
         is_overdue = (
@@ -167,7 +168,7 @@ class Parked(Component):
         if ticks:
             before.tick = ticks[-1], log.checksum_at(ticks[-1])
 
-    def _count(self, process: Process, driver: Driver, before: _Before) -> None:
+    def _count(self, process: NodeProcess, driver: Driver, before: _Before) -> None:
         """Count what happened to callers that wait, and to ticks."""
         raft, log = driver.raft, driver.raft.log
         leads, is_member = raft.role == LEADER, before.is_member
@@ -192,7 +193,7 @@ class Parked(Component):
         before.has_diverged, before.applied = driver.diverged is not None, driver.applied
         before.parked = len(driver.waits)
 
-    def left(self, process: Process) -> str | None:
+    def left(self, process: NodeProcess) -> str | None:
         """An alarm that has not rung on a process, although it is due soon."""
         driver = process.driver()
         due = driver.machine.due() if driver.is_witness is False else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
@@ -33,13 +33,13 @@ from raftplug.testing.simulation.plan import GROUP, MS
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.storage import JournalRows, ReportingStorage
 from raftplug.testing.simulation.threads import Threads
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
 
 _UPTIME_US: Final = 30 * 24 * 3_600 * 1_000_000  # The most that a machine's clock shows when a process starts on it.
 _POWER_LOSSES: Final = 0.3  # The share of a process's ends that are its host's.
 
 
-class NodeProcess(Component, Process):
+class NodeProcess(Component):
     """The process of one node.
 
     Args:
@@ -58,13 +58,59 @@ class NodeProcess(Component, Process):
         *("_turning", "served"),
     )
 
+    first: Configuration  # The first disk was made with it.
+    configuration: Configuration  # At the last check.
+    node: NodeLoop | None  # None while the process is down.
+    link: Link | None
+    incarnation: int  # Which start of the process this is.
+    boots: int  # Starts on this disk.
+    saved_through: dict[str, int]  # By group: a snapshot up to this index may be that of a clean stop.
+    paused_until: int
+    pauses: tuple[str, int] | None  # Where its next turn is suspended, and for how long: see `Threads.pause_at`.
+    runs: bool  # It is inside a turn, and not blocked.
+    is_old: bool  # It runs a release of protocol version 1.
+    offset: int  # The time of its clock at `started_at`, µs.
+    wall_us: int  # Its wall clock's time when the run began.
+    disk_us: int  # The mean time of a write.
+    apply_us: int  # The longest time that the machine takes; 0 applies within the turn.
+    applies: list[Callable[[], None]]  # Each ends a call that the machine is at.
+    job: Job | None  # The write under way …
+    complete: Callable[[], None]  # … and its end.
+    observer: Observer
+    deadlines: Deadlines
+    # For the checks, of this incarnation:
+    state: tuple[int, ...]  # See `Invariants.check`.
+    term: int
+    commit: int
+    applied: int
+    last_as_leader: tuple[int, int, int] | None  # Term, last index, its checksum.
+    late_at: int  # The last turn that was late, by the process's clock.
+    quiet_under: dict[str, tuple[int, Any, int]]  # By quiesced group: its term, leader, and the leader's nonce.
+    led_from: int  # The last index of its log when it was elected.
+    elected_at: int
+    term_asked: int
+    term_campaigned: int
+    struck: bytes  # The digest of the snapshot during whose download it was killed.
+    waited: bytes  # The digest of the last snapshot that it could not load yet.
+    kept: list[bytes]  # The digests of the snapshots of this incarnation, the current one last …
+    given: dict[tuple[Id, bytes], int]  # … and when a piece of each was sent last, by the process's clock.
+    heard_lives: dict[tuple[Id, bytes], tuple[int, int]]  # By node and directory: the newest boot and nonce accepted.
+    # Of its disk:
+    disk: Account
+    served: int  # The most transitions in a state that a read has seen.
+    rows: SimulatedRows
+    good_rows: Rows | None  # The rows before they were damaged.
+    lost: list[Account]  # Of earlier disks.
+    older: Older | None  # A copy of this disk.
+    displaced: bool  # The members know the node by another disk, or by a newer incarnation of this one.
+    mistaken: bool  # An operator bootstraps it although its group exists.
+    outdated: bool  # An older copy took the place of its disk.
+
     def __init__(self, world: World, id: str, configuration: Configuration) -> None:
         super().__init__(world)
         self.id = id
         self.first = self.configuration = configuration
-        self.node: NodeLoop | None = None
-        self.link: Link | None = None
-        self.job: Job | None = None
+        self.node = self.link = self.job = None
         self.incarnation = self.boots = 0
         self.started_at = 0
         self.rate = 1.0  # The speed of its clock.
@@ -73,7 +119,7 @@ class NodeProcess(Component, Process):
         self.timers: list[int] = []  # … and the events that were queued for turns, the last one first.
         self.term = self.commit = self.applied = 0
         self.turned_at = self.late_at = self.wall_us = 0
-        self.saved_through: dict[str, int] = {}  # By group: a snapshot up to this index may be that of a clean stop.
+        self.saved_through = {}
         self.led_from = self.elected_at = self.term_asked = self.term_campaigned = 0
         self.struck = self.waited = b""
         self._heartbeat_us = self.plan.settings.heartbeat_ms * MS

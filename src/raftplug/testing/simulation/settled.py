@@ -8,9 +8,11 @@ from raftplug._base.ids import Id
 from raftplug.core import Requester
 from raftplug.node.loop import NodeLoop
 from raftplug.storage.records import pieces_named_by
+from raftplug.testing.simulation.client import GroupClient
 from raftplug.testing.simulation.plan import MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Client, Component, Process
+from raftplug.testing.simulation.world import Component
 
 _TIMEOUTS = 60  # Election timeouts; longer than a node keeps a snapshot for another one that downloads it.
 _LOOK_US = 20 * MS
@@ -20,7 +22,7 @@ _TIMERS = 200  # The most that ended calls leave behind: see `Requester._tidy`.
 class Settled(Component):
     """Waits until nothing is left, for a limited time."""
 
-    def reach(self, chosen: list[Process]) -> None:
+    def reach(self, chosen: list[NodeProcess]) -> None:
         """Called when these processes have converged.  Nodes that are no members are not checked."""
         leader = self.world.leading()
         members = leader.driver().raft.configuration.members() if leader is not None else []
@@ -36,7 +38,7 @@ class Settled(Component):
             while self.world.now < until and self.world.queue:
                 self.world.step()
 
-    def _left(self, chosen: list[Process]) -> Iterator[str]:
+    def _left(self, chosen: list[NodeProcess]) -> Iterator[str]:
         """Descriptions of what is left."""
         for client in self.world.clients:
             yield from self._of_client(client)
@@ -44,11 +46,11 @@ class Settled(Component):
             if process.node is not None:
                 yield from self._of_process(process, process.node)
 
-    def _of_client(self, client: Client) -> Iterator[str]:
+    def _of_client(self, client: GroupClient) -> Iterator[str]:
         yield from _filled(client.id, client.loop.inspect().held)
         yield from _of_requester(str(client.id), client.loop.requester)
 
-    def _of_process(self, process: Process, node: NodeLoop) -> Iterator[str]:
+    def _of_process(self, process: NodeProcess, node: NodeLoop) -> Iterator[str]:
         yield from _filled(process.id, node.inspect().held)
         if self.plan.has_alarms and (left := self.world.parked.left(process)) is not None:
             yield left
@@ -64,7 +66,7 @@ class Settled(Component):
                 yield f"{who} remembers directories of {strangers}, who are no members"
             yield from self._on_disk(process, group)
 
-    def _on_disk(self, process: Process, group: str) -> Iterator[str]:
+    def _on_disk(self, process: NodeProcess, group: str) -> Iterator[str]:
         """The disk holds exactly the pieces of its snapshots, and no compacted entries."""
         rows, who = process.rows, f"the disk of {process.id} in {group}"
         named: set[int] = set()

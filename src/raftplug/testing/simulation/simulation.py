@@ -41,12 +41,6 @@ class Simulation(World):
         keep_trace: whether the report holds the trace's lines.
     """
 
-    answers: Answers
-    callers: Callers
-    companions: Companions
-    faults: Faults
-    parked: Parked
-
     def __init__(
         self,
         seed: int,

@@ -9,13 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import count
+from typing import TYPE_CHECKING
 
 from raftplug._util.threads import Done, Job, outcome_of, run_here
 from raftplug.node.assembly import Executors
 from raftplug.node.loop_thread import Superseded
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Component, Process, World
+from raftplug.testing.simulation.world import Component, World
+
+if TYPE_CHECKING:
+    from raftplug.testing.simulation.process import NodeProcess
 
 _STALLS = 0.01
 
@@ -32,7 +36,7 @@ class Threads(Component):
         heard: the incarnations that the node had accepted when its latest commit began.
     """
 
-    def __init__(self, world: World, process: Process, check: Callable[[], None]) -> None:
+    def __init__(self, world: World, process: NodeProcess, check: Callable[[], None]) -> None:
         super().__init__(world)
         self.heard: dict[tuple[str | int, bytes], tuple[int, int]] = {}
         self._process = process

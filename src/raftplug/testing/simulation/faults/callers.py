@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
-from raftplug.testing.simulation.world import Process
+from raftplug.testing.simulation.process import NodeProcess
 
 
 class CallerFaults(Kind):
@@ -15,7 +15,7 @@ class CallerFaults(Kind):
         if node is not None:
             self.burst(node)
 
-    def burst(self, process: Process) -> None:
+    def burst(self, process: NodeProcess) -> None:
         """Callers in the node's process propose many transitions at once."""
         self.world.fault("node_burst", process.id)
         self.world.callers.burst(process)

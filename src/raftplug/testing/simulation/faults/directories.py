@@ -12,8 +12,9 @@ from raftplug.storage.snapshot_format import Reader
 from raftplug.testing.simulation.disk import SimulatedRows
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import GROUP, MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Process, World
+from raftplug.testing.simulation.world import World
 
 
 class DirectoryFaults(Kind):
@@ -172,7 +173,7 @@ class DirectoryFaults(Kind):
         if self._deposes:
             self.world.after(self.random.choice((20, 200)) * MS, self._depose, leader, leader.incarnation)
 
-    def _depose(self, leader: Process, incarnation: int) -> None:
+    def _depose(self, leader: NodeProcess, incarnation: int) -> None:
         """Restart the leader and pause the others, so that it leads again in a later term."""
         if not self.world.quiet and leader.node is not None and leader.incarnation == incarnation:
             leader.kill(1 * MS)
@@ -204,7 +205,7 @@ class DirectoryFaults(Kind):
         known += [each.driver().raft.configuration for each in nodes if each.node is not None]
         return [each for each in known if each.voters]
 
-    def is_expendable(self, node: Process) -> bool:
+    def is_expendable(self, node: NodeProcess) -> bool:
         """Whether all members know the node's disk, form a quorum without it, and no other disk is lost."""
         if self.world.originals or any(each.displaced or each.disk.repairing for each in self.world.processes.values()):
             return False
@@ -213,7 +214,7 @@ class DirectoryFaults(Kind):
         known = self.known(self.plan.ids)
         return all(len(each.voters) > 2 and each.directory_ids.get(node.id) == node.disk.directory_id for each in known)
 
-    def _go_without(self, node: Process) -> None:
+    def _go_without(self, node: NodeProcess) -> None:
         """Restart a node whose disk was lost or replaced; an operator replaces the node later."""
         down = self.down_for()
         node.kill(down)
@@ -248,7 +249,7 @@ class DirectoryFaults(Kind):
             self._go_without(node)
             node.put_back()
 
-    def _all_know(self, node: Process, boot: int) -> bool:
+    def _all_know(self, node: NodeProcess, boot: int) -> bool:
         """Whether the disks of all others hold this boot of the node's directory, or a later one."""
         others = [each for each in self.world.processes.values() if each.id != node.id]
         return all(
@@ -277,7 +278,7 @@ class DirectoryFaults(Kind):
         copied.boot()
         self._hold(node, copied.boots)
 
-    def _hold(self, original: Process, boot: int) -> None:
+    def _hold(self, original: NodeProcess, boot: int) -> None:
         """Resume the original when that is safe, or kill it in the liveness phase."""
         if original.node is None:
             return

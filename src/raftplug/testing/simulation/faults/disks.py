@@ -10,7 +10,7 @@ from raftplug.errors import StorageFailed
 from raftplug.testing.simulation.disk import SimulatedRows, current_pieces, fetched_pieces, flipped
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import GROUP, MS
-from raftplug.testing.simulation.world import Process
+from raftplug.testing.simulation.process import NodeProcess
 
 
 class DiskFaults(Kind):
@@ -44,7 +44,7 @@ class DiskFaults(Kind):
                 self.world.fault(name, node.id)
                 node.good_rows = copy
 
-    def may_repair(self, process: Process) -> bool:
+    def may_repair(self, process: NodeProcess) -> bool:
         """Whether an operator lets a node repair its log: the others must be able to elect a leader without it."""
         world = self.world
         others = [each for each in world.newest()[1] if each is not process]
@@ -52,7 +52,7 @@ class DiskFaults(Kind):
             return False
         return all(self._can_elect(each, others) for each in world.faults.directories.known(self.plan.ids))
 
-    def _can_elect(self, members: Configuration, nodes: list[Process]) -> bool:
+    def _can_elect(self, members: Configuration, nodes: list[NodeProcess]) -> bool:
         """Whether they are a quorum, and no witness alone has the newest log.
 
         It never leads, and votes for no node with an older log.
@@ -77,13 +77,13 @@ class DiskFaults(Kind):
         """Damage a downloaded piece, which the node must notice before it uses the snapshot."""
         self._rot(list(self.world.processes.values()))
 
-    def rot_at_the_end(self, process: Process) -> None:
+    def rot_at_the_end(self, process: NodeProcess) -> None:
         """Maybe damage the last piece of a download before the node reads it."""
         fetch = process.driver().installer.download
         if fetch is not None and fetch.is_complete() and self.random.random() < self.plan.strike_chance:
             self._rot([process], last=True)
 
-    def _rot(self, processes: list[Process], last: bool = False) -> None:
+    def _rot(self, processes: list[NodeProcess], last: bool = False) -> None:
         """Flip a bit in a downloaded piece; with `last` in the last one, most of which is read only when it is used."""
         fitting = [
             (each, row)

@@ -8,7 +8,7 @@ from raftplug._base.constants import LEADER, LINEARIZABLE
 from raftplug.errors import RaftplugError
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
-from raftplug.testing.simulation.world import Process
+from raftplug.testing.simulation.process import NodeProcess
 
 
 class LeaderFaults(Kind):
@@ -29,7 +29,7 @@ class LeaderFaults(Kind):
         self.world.answers.probe(leader, LINEARIZABLE)
         node.call(None, hand_over)
 
-    def deafen(self, successor: Process) -> None:
+    def deafen(self, successor: NodeProcess) -> None:
         """Cut off the leader that hands over to `successor`, so that it does not learn of the election."""
         if not self.world.may("deaf_leader"):
             return
@@ -85,7 +85,7 @@ class LeaderFaults(Kind):
             if self.random.random() < 0.9:
                 self.world.after(self.random.choice((1, 10, 10, 30, 300)) * MS, self._report, process, gone)
 
-    def _report(self, process: Process, gone: str) -> None:
+    def _report(self, process: NodeProcess, gone: str) -> None:
         if process.node is not None and not self.world.quiet:
             process.node.report_gone(gone)
             process.wake()
@@ -101,7 +101,7 @@ class LeaderFaults(Kind):
         self.world.after(150 * MS, self.world.network.cut_links, [(leader.id, rival)], 1_500 * MS)
         self.world.after(400 * MS, self._await_rival, leader, leader.incarnation, self.world.processes[rival])
 
-    def _await_rival(self, leader: Process, incarnation: int, rival: Process) -> None:
+    def _await_rival(self, leader: NodeProcess, incarnation: int, rival: NodeProcess) -> None:
         """Cause the fault just before the rival campaigns."""
         if rival.node is not None and rival.driver().raft.role != LEADER:
             patience = rival.driver().raft.deadline() - rival.clock() - self.random.randint(5, 100) * MS
@@ -109,7 +109,7 @@ class LeaderFaults(Kind):
                 max(0, patience), self.world.faults.moments.strike, "early_rival", leader, incarnation, rival.id
             )
 
-    def ask_deposed(self, process: Process, incarnation: int, left: int = 60) -> None:
+    def ask_deposed(self, process: NodeProcess, incarnation: int, left: int = 60) -> None:
         """Read a counter on a leader again and again, while a leader of a later term adds to that counter."""
         if (
             self.world.quiet

@@ -6,13 +6,13 @@ from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_transfer import SnapshotDownload
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
-from raftplug.testing.simulation.world import Process
+from raftplug.testing.simulation.process import NodeProcess
 
 
 class Moments(Kind):
     """Faults at moments that the invariants report."""
 
-    def elected(self, process: Process) -> None:
+    def elected(self, process: NodeProcess) -> None:
         """Called when a process leads a new term."""
         if self.world.quiet:
             return
@@ -24,7 +24,7 @@ class Moments(Kind):
         if self.random.random() < 0.5:
             self.world.answers.probe(process)
 
-    def asked_for_votes(self, process: Process) -> None:
+    def asked_for_votes(self, process: NodeProcess) -> None:
         """Called when a candidate has a durable vote for itself and has sent its requests."""
         if self.world.strikes("mute_candidate"):
             others = [id for id in self.plan.ids if id != process.id]
@@ -37,7 +37,7 @@ class Moments(Kind):
             for client in self.world.clients:
                 client.expect(process.id)
 
-    def changed_members(self, process: Process, new_voters: set[str]) -> None:
+    def changed_members(self, process: NodeProcess, new_voters: set[str]) -> None:
         """Called when a leader has appended a configuration."""
         if self.world.strikes("crash_in_change"):
             delay = self.random.choice((0, 300, 1_000, 5_000))
@@ -54,7 +54,7 @@ class Moments(Kind):
                 self.world.fault("cut_off_newcomer", newcomer)
                 self.world.network.cut_off(newcomer, 3_000 * MS)
 
-    def ticks(self, process: Process) -> None:
+    def ticks(self, process: NodeProcess) -> None:
         """Called when a leader has appended a tick for an alarm, which no other node holds yet."""
         if self.world.strikes("crash_at_due"):
             self.world.after(self.random.randint(0, 3_000), self.strike, "crash_at_due", process, process.incarnation)
@@ -62,7 +62,7 @@ class Moments(Kind):
             self.world.fault("rival_ticks", process.id)
             self.world.network.cut_off(process.id, 1_500 * MS)
 
-    def fetches(self, process: Process, fetch: SnapshotDownload) -> None:
+    def fetches(self, process: NodeProcess, fetch: SnapshotDownload) -> None:
         """Called while a process downloads a snapshot."""
         if not 0 < fetch.have < fetch.snapshot.count or process.struck == fetch.snapshot.digest:
             return
@@ -72,7 +72,7 @@ class Moments(Kind):
                 self.random.randint(0, 3) * MS, self.strike, "crash_in_fetch", process, process.incarnation
             )
 
-    def waits(self, process: Process, snapshot: StoredSnapshot) -> None:
+    def waits(self, process: NodeProcess, snapshot: StoredSnapshot) -> None:
         """Called while a process has a snapshot on its disk and does not know yet whether it keeps a state machine.
 
         A newer snapshot names the node as a member.  It replaces the first one if the leader that holds the entries
@@ -95,7 +95,7 @@ class Moments(Kind):
         if leader is not None and not self.world.quiet:
             self.world.faults.operators.snapshot(leader.id)
 
-    def strike(self, name: str, process: Process, incarnation: int, *more: str) -> None:
+    def strike(self, name: str, process: NodeProcess, incarnation: int, *more: str) -> None:
         """Cause a fault, unless the process has restarted since it was chosen."""
         if self.world.quiet or incarnation != process.incarnation or process.node is None:
             return

@@ -9,7 +9,7 @@ from raftplug.errors import RaftplugError
 from raftplug.node.shutdown import Shutdown
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
-from raftplug.testing.simulation.world import Process
+from raftplug.testing.simulation.process import NodeProcess
 
 
 class ProcessFaults(Kind):
@@ -48,7 +48,7 @@ class ProcessFaults(Kind):
         node.wake()
         self.world.after(2 * MS, self._stop, node, node.incarnation, until)
 
-    def _stop(self, node: Process, incarnation: int, until: int) -> None:
+    def _stop(self, node: NodeProcess, incarnation: int, until: int) -> None:
         if self.world.quiet or node.node is None or node.incarnation != incarnation:
             return
         if node in self.world.turning or (self.world.now < until and node.driver().leader in (None, node.id)):
@@ -58,7 +58,7 @@ class ProcessFaults(Kind):
         else:
             self._save(node, incarnation, Shutdown(node.node))
 
-    def _save(self, node: Process, incarnation: int, shutdown: Shutdown, ended: list[bool] | None = None) -> None:
+    def _save(self, node: NodeProcess, incarnation: int, shutdown: Shutdown, ended: list[bool] | None = None) -> None:
         """Have the node leave its snapshots, then end it."""
         if node.node is None or node.incarnation != incarnation:
             return
@@ -164,7 +164,7 @@ class ProcessFaults(Kind):
                 self.world.network.cut_links([(leader.id, client.id)], self.for_a_while())
         self.world.after(self.random.choice((2, 20, 200)) * MS, self._leap, leader, leader.incarnation, False)
 
-    def _leap(self, leader: Process, incarnation: int, hears: bool) -> None:
+    def _leap(self, leader: NodeProcess, incarnation: int, hears: bool) -> None:
         """Let a leader's clock leap while answers to its own round wait, so that it continues to lead."""
         if not self.world.may("session_expiry") or leader.node is None or leader.incarnation != incarnation:
             return
@@ -198,7 +198,7 @@ class ProcessFaults(Kind):
         ):
             self.diverge(node)
 
-    def diverge(self, node: Process) -> None:
+    def diverge(self, node: NodeProcess) -> None:
         """Change the state of a running node's machine."""
         self.world.fault("diverge", node.id)
         self.world.diverged = True
@@ -208,7 +208,7 @@ class ProcessFaults(Kind):
             self.world.after(2_000 * MS, setattr, node, "apply_us", 0)
         self._press(node, node.incarnation)
 
-    def _press(self, node: Process, incarnation: int) -> None:
+    def _press(self, node: NodeProcess, incarnation: int) -> None:
         """Send requests to a diverged node until it knows of its divergence."""
         if self.world.quiet or node.incarnation != incarnation or node.node is None:
             return

@@ -5,8 +5,8 @@ from __future__ import annotations
 from raftplug.testing.simulation.account import Older
 from raftplug.testing.simulation.faults.kind import Kind
 from raftplug.testing.simulation.plan import MS
+from raftplug.testing.simulation.process import NodeProcess
 from raftplug.testing.simulation.report import Violation
-from raftplug.testing.simulation.world import Process
 
 
 class VolumeFaults(Kind):
@@ -40,17 +40,17 @@ class VolumeFaults(Kind):
             self.world.after(2_500 * MS, self._mount, each, each.keep_copy())
             self._empty(each)
 
-    def _may_lose(self, node: Process) -> bool:
+    def _may_lose(self, node: NodeProcess) -> bool:
         founders = [self.world.processes[id].node for id in self.plan.first_members]
         is_founded = all(each is not None and each.cluster_id is not None for each in founders)
         return is_founded and self.world.faults.directories.is_expendable(node)
 
-    def _empty(self, node: Process) -> None:
+    def _empty(self, node: NodeProcess) -> None:
         node.displaced = True
         node.lose_disk(node.first)
         node.disk.join_automatically(self.world.core.Configuration(()))
 
-    def _mount(self, node: Process, own: Older) -> None:
+    def _mount(self, node: NodeProcess, own: Older) -> None:
         """Give the node its own disk again."""
         if node.disk.last != (0, 0):
             raise Violation(f"identity: {node.id} has entries on an empty disk that no quorum can have admitted")
