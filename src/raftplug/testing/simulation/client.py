@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftplug import codec, core
-from raftplug._base.constants import LEASE, LINEARIZABLE, NEVER
+from raftplug import codec
+from raftplug._base.constants import LEASE, LINEARIZABLE
 from raftplug._base.ids import Id
-from raftplug.client.assembly import make_loop
 from raftplug.core import Future
 from raftplug.errors import OutcomeUnknown, SessionExpired
 from raftplug.testing.simulation.deadlines import Deadlines
+from raftplug.testing.simulation.host import Turns, start_client
 from raftplug.testing.simulation.machines import is_wrong
-from raftplug.testing.simulation.network import Link
-from raftplug.testing.simulation.plan import GROUP, KEYS, MS
+from raftplug.testing.simulation.plan import KEYS, MS
 from raftplug.testing.simulation.report import Recorded, Violation
 from raftplug.testing.simulation.world import World
+
+_TIMEOUTS_MS = (100, 1_000, 5_000, 5_000)
 
 
 class GroupClient:
@@ -34,27 +36,16 @@ class GroupClient:
         self._number = number
         self._idle = idle
         self._incarnations = 0
-        self._wake_at = -1
         self._got: dict[str, Any] = {}  # The last value that was read, by key.
         self._start()
 
     def _start(self) -> None:
         world = self.world
         self._incarnations += 1
-        self._wake_at = -1
+        self._turns = Turns(world, self._turn)
         self.id = f"~c{self._number}.{self._incarnations}"
-        link = Link(world.network, self.id, self.turn)
-        world.network.links[self.id] = link
-        self.loop = make_loop(
-            core=core,
-            cluster=link,
-            own_id=self.id,
-            group=GROUP,
-            settings=world.plan.settings,
-            generator=random.Random(world.random.getrandbits(32)),
-            session=self.session(),
-            keys=world.keys.of(self.id),
-        )
+        seed, keys = world.random.getrandbits(32), world.keys.of(self.id)
+        self.loop = start_client(world.network, self.id, self.turn, seed, session=self.session(), keys=keys)
         self.deadlines = Deadlines(self.id)
         self._pending = 0
         if not self._idle:
@@ -70,6 +61,7 @@ class GroupClient:
         if self._incarnations % 2:  # An orderly end.
             self.loop.release_session()
         self.world.network.links.pop(self.id, None)
+        self._turns.cancel()
         self.deadlines.check_closed()
         self._start()
 
@@ -80,17 +72,12 @@ class GroupClient:
 
     def turn(self) -> None:
         """Run the loop: handle the frames that arrived and the timers that are due."""
-        deadline = self.loop.turn(self.world.now)
-        self.deadlines.check(self.world.now)
-        at = max(self.world.now + 1, deadline)
-        if deadline < NEVER and (self._wake_at <= self.world.now or at < self._wake_at):
-            self._wake_at = at
-            self.world.after(at - self.world.now, self._timer, self._incarnations, at)
+        self._turns.take()
 
-    def _timer(self, incarnation: int, at: int) -> None:
-        if incarnation == self._incarnations and at == self._wake_at:
-            self._wake_at = -1
-            self.turn()
+    def _turn(self) -> int:
+        deadline: int = self.loop.turn(self.world.now)
+        self.deadlines.check(self.world.now)
+        return deadline - 1  # At the deadline, not after it.
 
     def _next(self, incarnation: int) -> None:
         world = self.world
@@ -128,10 +115,8 @@ class GroupClient:
         if operation["op"] == "add":
             world.answers.adds_begun[key] += 1
         world.answers.reads += operation["op"] == "get"
-        self._pending += 1
 
         def ended(_: Future) -> None:
-            self._pending -= 1
             error = future.exception(0)
             if error is None and is_wrong(future.result(0)):
                 report.unknown += 1  # It was executed, but its result comes from a state that a fault had changed.
@@ -154,14 +139,30 @@ class GroupClient:
             world.note(self.id, operation["op"], operation["key"], type(error).__name__ if error else "ok")
 
         report.history.append(recorded)
-        future.add_done_callback(ended)
-        deadline = world.now + world.random.choice((100, 1_000, 5_000, 5_000)) * MS
-        self.deadlines.add("a call", future, deadline)
+        deadline = self._begin("a call", future, ended)
         if operation["op"] == "get":
             consistency = LEASE if world.plan.settings.lease_ms and world.random.random() < 0.7 else LINEARIZABLE
             self.loop.read(codec.encode(operation), future, deadline, consistency)
         else:
             self.loop.propose(world.ledger.encode(self.id, operation, future), future, deadline)
-        world.invariants.check_calls(self.id, self.loop.requester)
+        return self._send(future)
+
+    def _begin(
+        self, what: str, future: Future, ended: Callable[[Future], None], timeouts_ms: Sequence[int] = _TIMEOUTS_MS
+    ) -> int:
+        """Count a call as under way until it ends, which it must by the returned deadline."""
+        self._pending += 1
+        future.add_done_callback(self._end)
+        future.add_done_callback(ended)
+        deadline = self.world.now + self.world.random.choice(timeouts_ms) * MS
+        self.deadlines.add(what, future, deadline)
+        return deadline
+
+    def _end(self, _: Future) -> None:
+        self._pending -= 1  # Always of this incarnation: `crash` ends its calls.
+
+    def _send(self, future: Future) -> Future:
+        """Check the call that the loop has just accepted, and let the loop send it."""
+        self.world.invariants.check_calls(self.id, self.loop.requester)
         self.turn()
         return future

@@ -9,7 +9,6 @@ from raftplug._base.constants import NAMED_SESSION_TIMEOUT_US
 from raftplug.core import Future
 from raftplug.errors import SessionExpired, TransitionFailed
 from raftplug.testing.simulation.client import GroupClient
-from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 from raftplug.testing.simulation.world import World
 
@@ -54,12 +53,9 @@ class NamedClient(GroupClient):
     def _ask(self, sequence: int, again: bool = True) -> Future:
         world, future, generation = self.world, Future(), self._generation
         transition = self._transitions[sequence]
-        self._pending += 1
-        incarnation = self._incarnations
 
         def ended(_: Future) -> None:
             error = future.exception(0)
-            self._pending -= incarnation == self._incarnations
             if generation == self._generation and isinstance(error, (type(None), TransitionFailed)):
                 self._open.discard(sequence)
             elif generation == self._generation and isinstance(error, SessionExpired):
@@ -67,13 +63,9 @@ class NamedClient(GroupClient):
             world.note(self.id, "sequence", sequence, type(error).__name__ if error else "ok")
 
         world.ledger.propose(self.id, transition, future, again=again)
-        future.add_done_callback(ended)
-        deadline = world.now + world.random.choice((100, 1_000, 5_000, 5_000)) * MS
-        self.deadlines.add(f"sequence {sequence}", future, deadline)
+        deadline = self._begin(f"sequence {sequence}", future, ended)
         self.loop.propose(codec.encode(transition), future, deadline, sequence)
-        world.invariants.check_calls(self.id, self.loop.requester)
-        self.turn()
-        return future
+        return self._send(future)
 
     def _go_on_under_another_name(self) -> None:
         if self.world.leapt_us + self.world.now < NAMED_SESSION_TIMEOUT_US:

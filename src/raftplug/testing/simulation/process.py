@@ -9,7 +9,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
-from raftplug import codec
 from raftplug._base.constants import STALE
 from raftplug._base.ids import Id
 from raftplug._util.threads import Job
@@ -18,7 +17,6 @@ from raftplug.errors import Corrupt, DiskFull, Removed, StorageFailed, WrongDire
 from raftplug.node.loop import NodeLoop
 from raftplug.node.loop_thread import Superseded
 from raftplug.node.registry.registry import Declared
-from raftplug.replica.driver import Driver
 from raftplug.storage.interface import Repair, Write
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.records import RecordStorage
@@ -26,6 +24,7 @@ from raftplug.testing.simulation.account import Account, Older
 from raftplug.testing.simulation.alarms import Alarms
 from raftplug.testing.simulation.deadlines import Deadlines
 from raftplug.testing.simulation.disk import Rows, SimulatedRows
+from raftplug.testing.simulation.host import SimulatedHost
 from raftplug.testing.simulation.machines import DiskRegister, Register
 from raftplug.testing.simulation.network import Link
 from raftplug.testing.simulation.observer import Observer
@@ -39,7 +38,7 @@ _UPTIME_US: Final = 30 * 24 * 3_600 * 1_000_000  # The most that a machine's clo
 _POWER_LOSSES: Final = 0.3  # The share of a process's ends that are its host's.
 
 
-class NodeProcess(Component):
+class NodeProcess(Component, SimulatedHost):
     """The process of one node.
 
     Args:
@@ -60,8 +59,6 @@ class NodeProcess(Component):
 
     first: Configuration  # The first disk was made with it.
     configuration: Configuration  # At the last check.
-    node: NodeLoop | None  # None while the process is down.
-    link: Link | None
     incarnation: int  # Which start of the process this is.
     boots: int  # Starts on this disk.
     saved_through: dict[str, int]  # By group: a snapshot up to this index may be that of a clean stop.
@@ -70,7 +67,6 @@ class NodeProcess(Component):
     runs: bool  # It is inside a turn, and not blocked.
     is_old: bool  # It runs a release of protocol version 1.
     offset: int  # The time of its clock at `started_at`, µs.
-    wall_us: int  # Its wall clock's time when the run began.
     disk_us: int  # The mean time of a write.
     apply_us: int  # The longest time that the machine takes; 0 applies within the turn.
     applies: list[Callable[[], None]]  # Each ends a call that the machine is at.
@@ -98,7 +94,6 @@ class NodeProcess(Component):
     # Of its disk:
     disk: Account
     served: int  # The most transitions in a state that a read has seen.
-    rows: SimulatedRows
     good_rows: Rows | None  # The rows before they were damaged.
     lost: list[Account]  # Of earlier disks.
     older: Older | None  # A copy of this disk.
@@ -107,10 +102,10 @@ class NodeProcess(Component):
     outdated: bool  # An older copy took the place of its disk.
 
     def __init__(self, world: World, id: str, configuration: Configuration) -> None:
-        super().__init__(world)
-        self.id = id
+        Component.__init__(self, world)
+        SimulatedHost.__init__(self, world.network, id)
         self.first = self.configuration = configuration
-        self.node = self.link = self.job = None
+        self.job = None
         self.incarnation = self.boots = 0
         self.started_at = 0
         self.rate = 1.0  # The speed of its clock.
@@ -118,12 +113,11 @@ class NodeProcess(Component):
         self.wake_at = -1  # When its next turn is due …
         self.timers: list[int] = []  # … and the events that were queued for turns, the last one first.
         self.term = self.commit = self.applied = 0
-        self.turned_at = self.late_at = self.wall_us = 0
+        self.turned_at = self.late_at = 0
         self.saved_through = {}
         self.led_from = self.elected_at = self.term_asked = self.term_campaigned = 0
         self.struck = self.waited = b""
         self._heartbeat_us = self.plan.settings.heartbeat_ms * MS
-        self.rows = SimulatedRows(id)
         self._journal: JournalRows | None = None
         self._senders: set[Id] = set()  # Of the frames that this turn has read.
         self._turning = 0  # The incarnation that is inside a turn.
@@ -133,12 +127,6 @@ class NodeProcess(Component):
         self.lost = []
         self.displaced = self.mistaken = self.outdated = False
         self._new_disk(configuration)
-
-    def driver(self) -> Driver:
-        """The driver of the group that is checked closely.  The process must be up."""
-        if self.node is None:
-            raise RuntimeError(f"{self.id} is down")
-        return self.node.drivers[GROUP]
 
     def machine(self) -> Register:
         """The state machine of that group."""
@@ -243,11 +231,7 @@ class NodeProcess(Component):
     def _new_disk(self, configuration: Configuration) -> None:
         self.disk = Account(configuration)
         self.rows.outcome_file, self.served = OutcomeFile(), 0
-        storage = RecordStorage(
-            self.rows, self.id, cluster=self.world.cluster_id, bootstrap=True, entropy=self.random.randbytes
-        )
-        storage.create_all([GROUP, *self.plan.companions], codec.encode(configuration.plain()))
-        self.disk.directory_id = storage.identity.directory_id
+        self.disk.directory_id = self._format(self.world.cluster_id, [GROUP, *self.plan.companions], configuration)
 
     # ----------------------------------------------------------- start and end
 
@@ -284,8 +268,6 @@ class NodeProcess(Component):
         if self.good_rows is not None:
             self._check_damaged(storage, self.good_rows)
             self.good_rows = None
-        self.node, self.link = node, link
-        self.world.network.links[self.id] = link
         if self.world.may("old_inbox") and self.random.random() < 0.3:
             self.world.fault("old_inbox", self.id)
             link.read_to = 0
@@ -314,24 +296,19 @@ class NodeProcess(Component):
         threads = Threads(self.world, self, self._check)
         journal = JournalRows(self.rows, self.world) if self.plan.has_journal else None
         storage = ReportingStorage(journal or self.rows, self.id, entropy=self.random.randbytes)
-        link = Link(self.world.network, self.id, self.wake)
-        link.before_receive = partial(self._before_receive, threads, link)
-        node = NodeLoop(
+        node, link = self._start_node(
+            self.disk.auto_join,
             storage=storage,
-            cluster=link,
             machines={GROUP: machine} | {group: Register() for group in self.plan.companions},
             settings=settings,
             executors=threads.executors(),
             clock=threads.clock,
             generator=random.Random(self.random.getrandbits(32)),
-            core=self.world.core,
             on_event=lambda name, **arguments: self.observer.observe(name, arguments),
             keys=self.world.keys.of(self.id),
-            wall_ms=lambda: (self.wall_us + self.world.now) // MS,
             declared=Declared(plugins={GROUP: "simulated"}),  # Its nodes run variants of one machine.
         )
-        if self.disk.auto_join:
-            node.joining.automate()
+        link.before_receive = partial(self._before_receive, threads, link)
         self._journal, storage.on_commit = journal, partial(self._committed, threads, storage)
         return storage, node, link
 
@@ -468,7 +445,7 @@ class NodeProcess(Component):
         clock = self.clock()
         self.deadlines.check(began if clock == began else began - 1)  # Not the calls that came during the turn.
         self._check()
-        due = 0 if self.link is not None and self.link.inbox else node.due()
+        due = self._due(node)
         if due and self.rate == 1.0:
             self.wake(due - clock + 1)
         else:
@@ -478,7 +455,7 @@ class NodeProcess(Component):
         self._turning, self.runs = self.incarnation, True
         self.world.turning.append(self)
         try:
-            self.world.report.paths["fast_turn" if node.turn() else "full_turn"] += 1
+            self._turn_node(node)
         finally:
             self._turning, self.runs = 0, False
             self.world.turning.pop()

@@ -104,21 +104,14 @@ class Watcher(GroupClient):
         if operation["op"] == "set":
             self._alarms = [*self._alarms[-5:], transition["id"]]
             world.timeline.expect(transition["id"], operation["after"])
-        self._pending += 1
-        incarnation = self._incarnations
 
         def ended(_: Future) -> None:
             error = future.exception(0)
-            self._pending -= incarnation == self._incarnations
             if error is None and operation["op"] == "set" and not is_wrong(future.result(0)):
                 world.timeline.learn(future.result(0))
             world.note(self.id, operation["op"], transition["id"], type(error).__name__ if error else "ok")
 
         world.ledger.propose(self.id, transition, future)
-        future.add_done_callback(ended)
-        deadline = world.now + world.random.choice((100, 1_000, 5_000)) * MS
-        self.deadlines.add("a call", future, deadline)
+        deadline = self._begin("a call", future, ended, (100, 1_000, 5_000))
         self.loop.propose(codec.encode(transition), future, deadline)
-        world.invariants.check_calls(self.id, self.loop.requester)
-        self.turn()
-        return future
+        return self._send(future)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from raftplug._base.constants import LEADER
 from raftplug._base.ids import Id
 from raftplug.testing.simulation.run import Run
 
@@ -59,14 +58,14 @@ class World(Run):
     def some_node(self, up: bool = True) -> NodeProcess | None:
         """A random node that is up, or down; of those that are up, half of the time a leader, where more can fail."""
         fitting = [each for each in self.processes.values() if (each.node is not None) == up]
-        leading = [each for each in fitting if up and each.driver().raft.role == LEADER]
+        leading = [each for each in fitting if each.leads()]
         if leading and self.random.random() < 0.5:
             return self.random.choice(leading)
         return self.random.choice(fitting) if fitting else None
 
     def leaders(self) -> list[NodeProcess]:
         """All nodes in the role of a leader; some may be deposed without knowing it."""
-        return [each for each in self.processes.values() if each.node and each.driver().raft.role == LEADER]
+        return [each for each in self.processes.values() if each.leads()]
 
     def leading(self) -> NodeProcess | None:
         """The leader of the latest term, if one is up."""

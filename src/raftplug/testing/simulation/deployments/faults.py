@@ -129,8 +129,8 @@ class Faults:
         edition = self._other_edition(host)
         for each in self._hosts:
             each.start(edition)
-        if host.loop is not None:
-            host.driver.tap(lambda send: lambda to, kind, body: None if kind == PIECE else send(to, kind, body))
+        if host.node is not None:
+            host.driver().tap(lambda send: lambda to, kind, body: None if kind == PIECE else send(to, kind, body))
         self._stage.poll(5_000, self._operator.serves)
         host.kill()
         host.new_disk(joins=True)
@@ -162,9 +162,9 @@ class Faults:
 
     def _knows_disks(self, host: Host) -> bool:
         """Whether a node knows every voter by its present disk: only then does Raft survive the loss of one."""
-        if host.loop is None or host.driver.applied < host.driver.raft.configuration_index:
+        if host.node is None or host.driver().applied < host.driver().raft.configuration_index:
             return False
-        members = host.driver.raft.configuration
+        members = host.driver().raft.configuration
         return not members.outgoing and all(
             each.id in members.voters and members.directory_ids.get(each.id) == each.directory_id
             for each in self._hosts

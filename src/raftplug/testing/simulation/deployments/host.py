@@ -10,8 +10,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from raftplug import codec
-from raftplug._base.constants import LEADER, NEVER
+from raftplug._base.constants import NEVER
 from raftplug._base.ids import names_digest
 from raftplug._util.threads import Done, Job, run_here
 from raftplug.classes.keyed.machine import keyed
@@ -20,15 +19,14 @@ from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
 from raftplug.node.shutdown import LIMIT_US, Shutdown
 from raftplug.replica.apply.replay import tie_to_log
-from raftplug.replica.driver import Driver
 from raftplug.replica.skips import mark
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.records import RecordStorage, entries_in
 from raftplug.testing.simulation.deployments.editions import EDITIONS, EDITS, POISON, Kind, class_of
 from raftplug.testing.simulation.deployments.scenarios import Code
-from raftplug.testing.simulation.deployments.stage import Stage, Turns
+from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.disk import SimulatedRows
-from raftplug.testing.simulation.network import Link
+from raftplug.testing.simulation.host import SimulatedHost, Turns
 from raftplug.testing.simulation.plan import GROUP, MS
 from raftplug.testing.simulation.report import Violation
 
@@ -49,18 +47,17 @@ class _File(OutcomeFile):
         return super().append(data[: len(data) // 2] if self.is_full else data)
 
 
-class Host:
+class Host(SimulatedHost):
     """One member.
 
     Attributes:
-        loop: None while the node is down.
         failure: why its process last ended by itself, until `start`, or until it answers a read again.
     """
 
     def __init__(self, stage: Stage, id: str) -> None:
-        self.id, self.edition, self.failure = id, EDITS[0], ""
+        super().__init__(stage.network, id)
+        self.edition, self.failure = EDITS[0], ""
         self.is_witness = id in stage.setup.witnesses
-        self.loop: NodeLoop | None = None
         self._stage, self._turns = stage, Turns(stage, self._turn)
         self._jobs: list[Callable[[], None]] = []
         self._restart_at = NEVER
@@ -69,19 +66,9 @@ class Host:
         self.new_disk(joins=False)
         self._monitor()
 
-    @property
-    def driver(self) -> Driver:
-        """The replica of a node that is up."""
-        assert self.loop is not None
-        return self.loop.drivers[GROUP]
-
-    def leads(self) -> bool:
-        """Return whether the node believes that it leads."""
-        return self.loop is not None and self.driver.raft.role == LEADER
-
     def status(self) -> dict[str, Any]:
         """Return its row of `raftplug status`; empty while it is down."""
-        return self.driver.status() if self.loop else {}
+        return self.driver().status() if self.node else {}
 
     def problems(self) -> dict[str, str]:
         """Return the texts of its problems, by code."""
@@ -98,33 +85,30 @@ class Host:
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
         """Call a function in the next turn, if the node is up."""
-        if self.loop is not None:
-            self.loop.call(self.driver, function, *arguments)
+        if self.node is not None:
+            self.node.call(self.driver(), function, *arguments)
             self.wake()
 
     def wake(self) -> None:
-        """Take a turn soon."""
         self._turns.wake()
 
     def new_disk(self, joins: bool) -> None:
         """Install an empty disk, with which the node founds the group or joins it automatically."""
         stage, setup = self._stage, self._stage.setup
-        self._rows, self._joins = SimulatedRows(self.id), joins
-        self._rows.outcome_file = self.file = _File()
+        self.rows, self._joins = SimulatedRows(self.id), joins
+        self.rows.outcome_file = self.file = _File()
         if setup.kind is Kind.KEYED:
             self._directory = stage.resources.enter_context(TemporaryDirectory(prefix="raftplug-"))
         members = stage.core.Configuration(setup.voters, learners=setup.learners, witnesses=setup.witnesses)
-        storage = self._open(self._rows, cluster=names_digest(GROUP, setup.voters), bootstrap=True)
-        storage.create_all([GROUP], codec.encode(members.plain()))
-        self.directory_id = storage.identity.directory_id
+        self.directory_id = self._format(names_digest(GROUP, setup.voters), [GROUP], members)
 
-    def _open(self, rows: SimulatedRows, **options: Any) -> RecordStorage:
-        return RecordStorage(rows, self.id, entropy=self._stage.random.randbytes, **options)
+    def _open(self, rows: SimulatedRows) -> RecordStorage:
+        return RecordStorage(rows, self.id, entropy=self._stage.random.randbytes)
 
     def mark_poison(self) -> None:
         """Do what `raftplug skip` does, for each poisonous entry in the log of the stopped node."""
         rows = SimulatedRows(self.id)  # A copy, since the command does not count as a start.
-        rows.put_back(self._rows.copy())
+        rows.put_back(self.rows.copy())
         rows.outcome_file = self.file
         storage = self._open(rows)
         stored = storage.load(GROUP, repair=True)
@@ -153,32 +137,27 @@ class Host:
         self._restart_at = NEVER
         make = class_of(setup.kind, setup.features, self.edition, setup.scenario.code is Code.HARMLESS)
         noise = Random(stage.random.random()) if setup.scenario.code is Code.RANDOM else None
-        link = stage.network.links[self.id] = Link(stage.network, self.id, self.wake)
         executors = Executors(
             commit=partial(self._submit, setup.disk_us),
             commit_here=None if setup.disk_us else run_here,
             apply=self._apply_slowly if setup.apply_us else run_here,
         )
         try:
-            self.loop = NodeLoop(
-                storage=self._open(self._rows),
-                cluster=link,
+            self._start_node(
+                self._joins,
+                storage=self._open(self.rows),
                 machines={GROUP: self._of_class(make) if setup.kind.is_class else make(noise)},
                 settings=stage.plan.settings,
                 executors=executors,
                 clock=lambda: stage.now,
-                wall_ms=lambda: stage.now // MS,
                 generator=Random(stage.random.random()),
-                core=stage.core,
                 on_event=self._on_event,
             )
         except Exception as error:
             self._fail(error)
             return
-        if self.driver.applied > self.driver.raft.snapshot_index:
-            stage.note(self.id, "has a checkpoint at", self.driver.applied)
-        if self._joins:
-            self.loop.joining.automate()
+        if self.driver().applied > self.driver().raft.snapshot_index:
+            stage.note(self.id, "has a checkpoint at", self.driver().applied)
         self.wake()
 
     def _of_class(self, kind: Any) -> Any:
@@ -192,18 +171,18 @@ class Host:
 
         def begin() -> None:
             with suppress(RaftplugError):
-                self.driver.raft.transfer(None)
+                self.driver().raft.transfer(None)
 
         self.call(begin)
 
     def stop(self) -> None:
         """Stop as `Node.stop` does, while the other events go on."""
-        stage, loop = self._stage, self.loop
+        stage, loop = self._stage, self.node
         stage.fault("stop", self.id)
         if self.leads() and len(stage.setup.voters) > 1:
             self.transfer()
             limit_ms = stage.plan.settings.election_timeout_ms
-            stage.wait(limit_ms, lambda: self.loop is not loop or self.driver.leader not in (None, self.id))
+            stage.wait(limit_ms, lambda: self.node is not loop or self.driver().leader not in (None, self.id))
         shutdown, is_saved = None, False
 
         def step(loop: NodeLoop) -> None:
@@ -211,10 +190,10 @@ class Host:
             if not loop.calls.closed:
                 shutdown = shutdown or Shutdown(loop)
                 if is_saved := shutdown.step():
-                    stage.note(self.id, "stops at", self.driver.applied, *shutdown.unsaved.values())
+                    stage.note(self.id, "stops at", self.driver().applied, *shutdown.unsaved.values())
 
         end = stage.now + LIMIT_US - 1_000 * MS  # A stop that reaches the limit leaves no snapshot.
-        while loop is not None and self.loop is loop and not is_saved:
+        while loop is not None and self.node is loop and not is_saved:
             if stage.now > end:
                 raise Violation(f"liveness: the shutdown of {self.id} does not end")
             loop.call(None, step, loop)
@@ -225,14 +204,14 @@ class Host:
     def _close(self) -> None:
         for finish in list(self._jobs):
             finish()
-        if self.loop is not None:
+        if self.node is not None:
             with suppress(MachineFailed, MemoryError):  # Of the last job; `Node` only logs it.
-                self.loop.close()
+                self.node.close()
         self.kill()
 
     def kill(self) -> None:
         """End the process at once."""
-        self.loop, self._jobs, self._restart_at = None, [], NEVER
+        self.node, self._jobs, self._restart_at = None, [], NEVER
         self._process.close()
         self._stage.network.links.pop(self.id, None)
         self._noted["leads"] = False
@@ -241,7 +220,7 @@ class Host:
         """End the process, and lose any end of what it wrote without a sync."""
         self.kill()
         synced = self.file.data[: self.file.synced]
-        self._rows.lose_power(self._stage.random)
+        self.rows.lose_power(self._stage.random)
         self.file.data[: len(synced)] = synced
 
     def _fail(self, error: Exception) -> None:
@@ -258,19 +237,19 @@ class Host:
         return self._stage.setup.kind is not Kind.STABLE and self._stage.setup.scenario.code is not Code.UNEDITED
 
     def _turn(self) -> int:
-        if self.loop is None:
+        if self.node is None:
             return NEVER
         try:
-            self._stage.report.paths["fast_turn" if self.loop.turn() else "full_turn"] += 1
+            self._turn_node(self.node)
         except Exception as error:
             self._fail(error)
             return NEVER
         self._note_change("leads", self.leads())
-        return 0 if self._stage.network.links[self.id].inbox else self.loop.due()
+        return self._due(self.node)
 
     def _apply_slowly(self, job: Job, done: Done) -> None:
         self._submit(
-            self._stage.setup.apply_us, job, lambda error: self.loop.call(None, done, error) if self.loop else None
+            self._stage.setup.apply_us, job, lambda error: self.node.call(None, done, error) if self.node else None
         )
 
     def _submit(self, longest_us: int, job: Job, done: Done) -> None:
@@ -287,7 +266,7 @@ class Host:
         self._stage.after(200 * MS, self._monitor)
         if self._stage.now >= self._restart_at:
             self._boot()
-        if self.loop is not None:
+        if self.node is not None:
             problems = self.problems()
             self._note_change("problems", sorted(problems))
             if problems.keys() & {"code_needed", "code_differs", "diverged"} and not self._may_need_code():

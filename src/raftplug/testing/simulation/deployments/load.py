@@ -4,22 +4,21 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import count
-from random import Random
 from typing import Any
 
-from raftplug import codec, core
+from raftplug import codec
 from raftplug._base.constants import LEASE, LINEARIZABLE
 from raftplug._machine.adapters import driven
 from raftplug.classes.calls import ONCE, WAIT
-from raftplug.client.assembly import make_loop
+from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
 from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired, TransitionFailed
 from raftplug.testing.simulation.deployments.editions import Kind
 from raftplug.testing.simulation.deployments.history import Answer, History
 from raftplug.testing.simulation.deployments.host import Host
-from raftplug.testing.simulation.deployments.stage import Stage, Turns
-from raftplug.testing.simulation.network import Link
-from raftplug.testing.simulation.plan import GROUP, MS
+from raftplug.testing.simulation.deployments.stage import Stage
+from raftplug.testing.simulation.host import Turns, start_client
+from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 
 TIMEOUT_MS = 3_000
@@ -31,9 +30,7 @@ class Client:
     def __init__(self, stage: Stage, id: str) -> None:
         self.id = id
         self.wake = Turns(stage, lambda: self.loop.turn(stage.now)).wake
-        link = stage.network.links[id] = Link(stage.network, id, self.wake)
-        settings, generator = stage.plan.settings, Random(stage.random.random())
-        self.loop = make_loop(core=core, cluster=link, own_id=id, group=GROUP, settings=settings, generator=generator)
+        self.loop: ClientLoop = start_client(stage.network, id, self.wake, stage.random.random())
 
 
 class Load:
@@ -58,7 +55,7 @@ class Load:
 
     def _call(self) -> None:
         choice = self._stage.random.choice
-        up = [each for each in self._hosts if each.loop and not each.is_witness]
+        up = [each for each in self._hosts if each.node and not each.is_witness]
         callers: list[Host | Client] = [*self.clients, *up, *filter(Host.leads, up)]
         lease = LEASE if self._stage.plan.settings.lease_ms else LINEARIZABLE
         caller, how = choice(callers), choice(("write", "write", "write", "write", "wait", LINEARIZABLE, lease))
@@ -94,16 +91,16 @@ class Load:
         if self._stage.setup.kind is Kind.KEYED:
             request = {"key": key, "call": request}
         future, encoded, deadline = Future(), codec.encode(request), self._stage.now + TIMEOUT_MS * MS
-        assert caller.loop is not None
         if isinstance(caller, Client):
             methods: dict[str, Any] = {"write": caller.loop.propose, "wait": caller.loop.wait}
             caller.loop.call(methods.get(how, partial(caller.loop.read, consistency=how)), encoded, future, deadline)
         elif how == "write":
-            caller.loop.propose(caller.driver, encoded, future, deadline)
+            assert caller.node is not None
+            caller.node.propose(caller.driver(), encoded, future, deadline)
         elif how == "wait":
-            caller.call(caller.driver.wait, encoded, future, deadline)
+            caller.call(caller.driver().wait, encoded, future, deadline)
         else:
-            caller.call(caller.driver.read, lambda machine: driven(machine).query(request), future, deadline, how)
+            caller.call(caller.driver().read, lambda machine: driven(machine).query(request), future, deadline, how)
         caller.wake()
         return future
 

@@ -56,8 +56,8 @@ class Operator:
 
     def is_ready(self, host: Host) -> bool:
         """Try a linearizable read, and ask the node whether a rollout may go on."""
-        answers = host.loop is not None and (host.is_witness or self._succeeds(self._load.read(host)))
-        if not answers or host.loop is None:
+        answers = host.node is not None and (host.is_witness or self._succeeds(self._load.read(host)))
+        if not answers or host.node is None:
             return False
         host.failure = ""
         return bool(host.status()["ready"])
@@ -104,15 +104,15 @@ class Operator:
         forbidden = {"diverged", "code_differs", "code_needed", *["migration_failed"] * (edition != FAILING_UPGRADE)}
         return (
             all(each is not None and each == states[0] for each in states)
-            and all(each.loop and forbidden.isdisjoint(each.problems()) for each in self._hosts)
+            and all(each.node and forbidden.isdisjoint(each.problems()) for each in self._hosts)
             and all(each.status()["machine_version"] == version for each in self.replicas)
-            and len({each.driver.applied for each in self.replicas}) == 1
+            and len({each.driver().applied for each in self.replicas}) == 1
         )
 
     def audit(self) -> list[Rows | None]:
         """Read the rows of each running replica and check all earlier answers; None stands for a failed read."""
         history, after = self._load.history, len(self._load.history.answers)
-        reads = {each.id: self._load.send(each, LINEARIZABLE, ["history"]) for each in self.replicas if each.loop}
+        reads = {each.id: self._load.send(each, LINEARIZABLE, ["history"]) for each in self.replicas if each.node}
         states = {id: future.result(0) for id, future in reads.items() if self._succeeds(future)}
         for id, rows in states.items():
             history.check(id, rows, after)

@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
-from raftplug._base.constants import NEVER
 from raftplug._base.settings import Settings
 from raftplug.testing.simulation.deployments.scenarios import draw
 from raftplug.testing.simulation.network import Network
@@ -49,22 +48,3 @@ class Stage(Run):
                 return False
             self.wait(pause_ms)
         return True
-
-
-class Turns:
-    """Schedules the turns of a loop.  `turn` returns when the next one is due, µs."""
-
-    def __init__(self, run: Run, turn: Callable[[], int]) -> None:
-        self._run, self._turn, self._due = run, turn, NEVER
-
-    def wake(self, at: int = 0) -> None:
-        """Take a turn at this time or earlier."""
-        at = max(at, self._run.now) + 1
-        if at < self._due:
-            self._due = at
-            self._run.after(at - self._run.now, self._take, at)
-
-    def _take(self, at: int) -> None:
-        if at == self._due:
-            self._due = NEVER
-            self.wake(self._turn())
