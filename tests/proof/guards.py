@@ -76,10 +76,12 @@ AREAS = {
     "typed": Area(["raftplug/typed/*.py"], ["tests/typed/test_*.py"]),
     # The record of outcomes, and the agreement on them.
     "outcomes": Area(
-        ["raftplug/storage/outcome*.py", "raftplug/replica/agreement/*.py"],
+        ["raftplug/storage/outcome*.py", "raftplug/replica/agreement/*.py", "raftplug/_compat/vote.py"],
         [
             "tests/storage/test_outcome*.py",
-            *(f"tests/replica/**/test_{name}.py" for name in ("agreement*", "checkpoints", "replay", "skips")),
+            "tests/replica/agreement/test_*.py",
+            "tests/compat/test_vote.py",
+            *(f"tests/replica/**/test_{name}.py" for name in ("checkpoints", "replay", "skips")),
         ],
     ),
     "founding": Area(

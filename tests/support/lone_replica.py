@@ -25,7 +25,12 @@ from raftplug.storage.outcomes import Outcomes
 OWN, OTHER, FIXED = Code(b"own-code", "own"), Code(b"the-next", "other"), Code(STABLE, "stable")
 REPORT = Report(1, 1, OWN.id, False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [])
 START = 100_000_000
+LEADS, ALONE = {"raft.role": LEADER, "raft.leader": "a"}, {"raft.configuration": core.Configuration(["a"])}
 _KINDS = {"t": TRANSITION, "u": SESSION_TRANSITION, "n": NOOP}
+
+
+def snapshot(index):
+    return [index, 1, 0, 100, 1, bytes(32)]
 
 
 def answering(**results):

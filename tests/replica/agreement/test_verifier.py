@@ -1,105 +1,16 @@
-"""Each condition under which a replica executes, shows, or disowns a state."""
+"""When a replica's state is proven, when it differs from a seal, and how far it may execute."""
 
 from array import array
-from zlib import crc32
 
 import pytest
 
-from raftplug._base.constants import CLAIM, LEADER, NEVER, SEAL
+from raftplug._base.constants import CLAIM, LEADER, NEVER
 from raftplug._base.statuses import Status
-from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.divergences import Divergence
-from raftplug.replica.agreement.entries import Act, Seal, seals_in
 from support.lone_replica import FIXED, OTHER, OWN, Replica
 
 cases = pytest.mark.parametrize
 EXECUTES = {"raft.role": LEADER, "verifier.executes_in": 1}
-
-
-def summed(*checksums, seed=0):
-    return crc32(array("I", checksums), seed)
-
-
-# -- seals and sums --------------------------------------------------------------------------------------------------
-
-
-def test_malformed_seals_and_seals_of_the_future_are_ignored(core):
-    log = Replica("| grant seal:2 seal:2").log
-    for payload in (b"", b"\6" + Seal(Act.SEAL, OWN).encode()[1:]):
-        log.append(1, SEAL, payload)
-    assert [at for at, _ in seals_in(log, 1, 5)] == [3] and not [*seals_in(log, 7, 7)]
-    assert [act for act in Act if core.may_change(SEAL, bytes([act]))] == [Act.COMPARE, Act.WAIVE]
-    assert not core.may_change(SEAL, b"")
-
-
-def test_a_second_revocation_reserves_no_further_entries():
-    assert Replica("grant t revoke t revoke").seals.grant == (OWN, 1, 3)
-    assert Replica().write("t revoke", commits=False).seals.newest_grant() == (OWN, 1, 3)
-
-
-def test_an_older_snapshot_revives_neither_a_grant_nor_a_waived_seal():
-    a = Replica("grant t")
-    saved = a.verifier.plain()
-    a.write("seal:2 waive t seal:5 grant* seal:1").verifier.update()
-    a.verifier.load(2, saved)
-    assert a.seals.grant == (OTHER, 7, NEVER)
-    a.seals.scan(4, 1)
-    assert a.seals.grant == (OTHER, 7, NEVER) and not a.seals.pending
-    a.verifier.update()
-    assert [seal.sums.index for seal in a.seals.pending] == [a.seals.sealed] == [5]
-
-
-def test_a_seal_that_does_not_advance_is_passed_over():
-    a = Replica("grant t t").write("seal:3").write("seal:3* seal:2*", (1, 1)).apply()
-    assert (a.trail.verified, a.seals.sealed, a.verifier.needed) == (3, 3, None)
-
-
-def test_a_snapshot_may_know_of_seals_that_the_log_lacks():
-    a = Replica("grant | t").write("grant", commits=False)
-    a.agreement.loaded(1, Replica("grant | t grant grant*").verifier.plain())
-    assert a.seals.newest_grant() == (OTHER, 4, NEVER) and a.trail.proof == 2
-    assert Replica("grant t t").trail.proof == 1
-
-
-@cases("jobs", [[(5, 4)], [(2, 2), (3, 2), (4, 4), (5, 4)], [(3, 2), (5, 4)]])
-def test_the_claim_ends_at_the_last_change_however_the_jobs_are_cut(core, jobs):
-    trail = core.Trail(True)
-    trail.begin(1)
-    for last, changed in jobs:
-        checksums = array("I", range(trail.last + 1, last + 1))
-        trail.append(checksums, checksums, changed, 0 if changed > trail.last else 9)
-    assert CLAIM.unpack(trail.claim())[:4] == trail.sums_at(4) == (4, summed(2, 3, 4), summed(2, 3, 4), 0)
-
-
-@cases(("sealed", "seed"), [(7, 7), (-1, 0)])
-def test_sums_go_on_from_the_seal_and_earlier_digests_are_dropped(sealed, seed):
-    trail = Replica("grant | t t n").apply(digest=5).apply().apply().trail
-    trail.accept(2, sealed, sealed)
-    assert trail.sums_at(3) == (3, summed(3, seed=seed), summed(4, seed=seed), -1) and not trail.digests
-    trail.accept(4, 0, 0)
-    assert trail.changed == 4
-
-
-@cases(("on_disk", "results"), [(1, summed(2)), (2, -1)])
-def test_sums_are_unknown_for_what_was_on_disk_and_orders_for_a_stable_machine(on_disk, results):
-    a = Replica("grant t", FIXED, on_disk=on_disk)
-    assert a.trail.sums_at(2) == (2, results, -1, -1) and not a.trail.plain()[6]
-
-
-@cases(("saved_by", "code", "orders"), [(OWN, OWN, [3]), (FIXED, OWN, [0]), (OWN, FIXED, [])])
-def test_a_snapshot_has_an_order_for_each_entry_unless_the_machine_is_stable(saved_by, code, orders):
-    trail = Replica(code=code).trail
-    trail.load(2, Replica("grant t", saved_by).trail.plain())
-    assert [*array("I", trail.plain()[6])] == orders
-
-
-@cases(("verified", "changed", "count"), [(0, 1, 2), (1, 3, 1), (1, 2, 2)])
-def test_a_snapshot_with_inconsistent_checksums_is_refused(verified, changed, count):
-    verifier = Replica("grant t").verifier
-    saved = verifier.plain()
-    saved[3] = [verified, changed, 0, 0, 0, bytes(4 * count), b"", []]
-    with pytest.raises(MalformedMessage):
-        verifier.load(2, saved)
 
 
 # -- the state -------------------------------------------------------------------------------------------------------
