@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftplug.errors import Corrupt
@@ -23,7 +23,7 @@ from raftplug.storage.files import Files
 from raftplug.storage.journal import Journal
 from raftplug.storage.opening import FILE_NAME
 from raftplug.storage.owner import refuse_planted
-from raftplug.storage.rows import REPLACE, Put
+from raftplug.storage.rows import REPLACE, Delete, Put
 
 if TYPE_CHECKING:
     from raftplug._compat.format2 import SQLiteRows
@@ -37,6 +37,45 @@ _OTHERS: Final = (_LOCK, DATABASE + "-shm", DATABASE + ".copy", WAL + ".copy", W
 _TABLES: Final = ("configuration", "state", "snapshot", "piece", "log", "node")  # No copy opens without its last row.
 _BATCH_BYTES: Final = 1 << 20
 _SPARE_BYTES: Final = 1 << 20
+
+
+def holds_format_2(names: Iterable[str]) -> bool:
+    """Return whether a directory with these files has, or has lost, a database."""
+    return not {DATABASE, WAL}.isdisjoint(names)
+
+
+class Migration:
+    """All that `DirectoryStorage` knows of format 2: a directory of that format is read in place until `run`."""
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self._rows: SQLiteRows | None = None
+
+    def open(self) -> SQLiteRows | None:
+        """See `open_format_2`."""
+        self._rows = open_format_2(self._directory)
+        return self._rows
+
+    def run(self, changes: Sequence[Put | Delete]) -> Journal | None:
+        """Return a journal of the rows and then `changes`; None unless `open` found rows.  Raises as `migrate` does."""
+        if self._rows is None:
+            return None
+        with contextlib.ExitStack() as undo:
+            journal = migrate(self._directory, self._rows)
+            undo.callback(journal.close)
+            self.close()
+            self.finish()
+            journal.apply(changes)
+            undo.pop_all()
+        return journal
+
+    def finish(self) -> None:
+        """See `clean_up`."""
+        clean_up(self._directory)
+
+    def close(self) -> None:
+        if self._rows is not None:
+            self._rows.close()
 
 
 def open_format_2(directory: Directory) -> SQLiteRows | None:

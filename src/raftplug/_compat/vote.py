@@ -18,9 +18,13 @@ from raftplug._base.ids import Id
 from raftplug._base.statuses import Status
 from raftplug.core.error_texts import DIVERGED_REMEDY
 from raftplug.errors import Diverged, MalformedMessage
+from raftplug.problems import Problem
 from raftplug.replica.agreement.divergences import Divergence, Divergences
+from raftplug.replica.agreement.verifier import Verifier
+from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
 from raftplug.replica.leader.stuck import heard
+from raftplug.replica.snapshots.compaction import Compaction
 
 KEPT: Final = 8
 """Of so many indexes, the newest, digests are remembered; and so many are sent at once, since one may be lost."""
@@ -98,10 +102,14 @@ class Digests:
 class Vote:
     """A follower sends its digests to the leader; the leader compares those of all replicas, and sends its verdict.
 
-    The loop's thread calls all of it.
+    Once the group has seals, it takes no more digests and has no deadline.  The loop's thread calls all of it.
     """
 
-    def __init__(self, context: Context, divergences: Divergences) -> None:
+    def __init__(
+        self, context: Context, divergences: Divergences, verifier: Verifier, replay: Replay, compaction: Compaction
+    ) -> None:
+        self._verifier, self._replay, self._compaction = verifier, replay, compaction
+        verifier.on_first_seal = self._end
         self._divergences, self._known = divergences, divergences.known
         self._standing = context.standing
         self._raft = context.raft
@@ -109,6 +117,16 @@ class Vote:
         self._digests = Digests(context.raft.id, _COMPARE_TIMEOUTS * self._election_us)
         self._send = context.send
         self._transfers = 0
+
+    def _end(self) -> None:
+        """An outvoted replica differs from the first seal, so it heals like any other."""
+        verifier = self._verifier
+        if self._standing.has(Status.OUTVOTED):
+            verifier.differ(verifier.seals.first, verifier.seals.first, verifier.code)
+
+    def problems(self) -> list[Problem]:
+        """The remedy for `status`, if this replica is outvoted."""
+        return [Problem("diverged", DIVERGED_REMEDY)] if self._standing.has(Status.OUTVOTED) else []
 
     def _set_status(self) -> None:
         own = self._divergences.own
@@ -138,6 +156,8 @@ class Vote:
             MalformedMessage: it is neither.
         """
         raft = self._raft
+        if self._verifier.trail.verified:
+            return
         digests, is_verdict = decode_digests(body)
         if is_verdict:
             for index, right in digests if source == raft.leader else ():
@@ -154,14 +174,17 @@ class Vote:
 
     def turn(self, now: int) -> None:
         """Let a diverged leader hand over, and judge if the time to wait for digests is over; `now` is in µs."""
-        if self._standing.has(Status.OUTVOTED):
+        if self._standing.has(Status.OUTVOTED) and not self._verifier.trail.verified:
             self._hand_over()
-        if now >= self._digests.deadline():
+        if now >= self.deadline():
             self._judge()
+        if self._standing.has(Status.OUTVOTED):  # Nothing of such a state may outlast the process.
+            self._replay.forget_outcomes()
+            self._compaction.abandon_after(0)
 
     def deadline(self) -> int:
         """When `turn` is due: microseconds."""
-        return self._digests.deadline()
+        return NEVER if self._verifier.trail.verified else self._digests.deadline()
 
     def forget_own(self) -> None:
         """Forget this replica's digests: a snapshot replaced its state."""

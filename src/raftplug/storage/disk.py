@@ -6,9 +6,9 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from raftplug._compat.migration import DATABASE, WAL, clean_up, migrate, open_format_2
+from raftplug._compat.migration import Migration, holds_format_2
 from raftplug._util.forks import follow
 from raftplug.errors import Corrupt, DiskFull, StorageError, StorageFailed, WrongDirectory
 from raftplug.storage.directory import PID_NAME, Directory, exists, os_errors, parts, path_of, room
@@ -18,9 +18,6 @@ from raftplug.storage.opening import FILE_NAME, Progress, is_unfinished
 from raftplug.storage.outcome_file import DirectoryOutcomeFile, OutcomeFile
 from raftplug.storage.records import RecordStorage, new_directory
 from raftplug.storage.rows import REPLACE, Delete, MemoryRows, Planned, Put, Transactional
-
-if TYPE_CHECKING:
-    from raftplug._compat.format2 import SQLiteRows
 
 _LOOK_S: Final = 0.05
 """Seconds for which commits rely on the last check of the files; a check costs as much as ten system calls."""
@@ -36,7 +33,7 @@ def is_new(data_dir: str) -> bool:
         if not exists(data_dir):
             return True
         names = os.listdir(data_dir)
-        return {DATABASE, WAL}.isdisjoint(names) and (not parts(names, FILE_NAME) or _is_unfinished(data_dir, names))
+        return not holds_format_2(names) and (not parts(names, FILE_NAME) or _is_unfinished(data_dir, names))
 
 
 def _is_unfinished(path: str, names: Sequence[str]) -> bool:
@@ -57,7 +54,7 @@ def _is_unfinished(path: str, names: Sequence[str]) -> bool:
 class DirectoryStorage(RecordStorage):
     """`RecordStorage` over a journal, in a data directory that one process at a time may open.
 
-    A directory of format 2 is read in place, and migrated by `begin`.
+    A directory of an earlier format is read in place, and migrated by `begin`.
 
     Args:
         data_dir: the directory; created if `bootstrap` is True.
@@ -94,7 +91,7 @@ class DirectoryStorage(RecordStorage):
         self._directory = Directory(path_of(data_dir), FILE_NAME)
         self._outcomes = DirectoryOutcomeFile(self._directory)
         self._journal: Journal | None = None
-        self._format_2: SQLiteRows | None = None
+        self._migration = Migration(self._directory)
         self._look_at = 0.0  # When a commit looks at the files again.
         self._noted: tuple[str, ...] = ()  # The files whose state `_directory` knows.
         try:
@@ -105,8 +102,7 @@ class DirectoryStorage(RecordStorage):
             if begin:
                 self.begin()
         except BaseException:
-            if self._format_2 is not None:
-                self._format_2.close()
+            self._migration.close()
             if self._journal is not None:
                 self._journal.close()
             self._directory.release()
@@ -117,9 +113,8 @@ class DirectoryStorage(RecordStorage):
         directory, path = self._directory, self._directory.file
         if directory.lock():
             names = os.listdir(directory.path)
-            self._format_2 = open_format_2(directory)
-            if self._format_2 is not None:
-                return self._format_2
+            if (earlier := self._migration.open()) is not None:
+                return earlier
             found = directory.parts()
             if FILE_NAME in found:
                 directory.hold()
@@ -146,15 +141,10 @@ class DirectoryStorage(RecordStorage):
                 raise StorageFailed(self._failed)
             self._failed = "its start failed"
             with os_errors(self._directory.path, "written"):
-                if self._format_2 is not None:
-                    self._journal = migrate(self._directory, self._format_2)
-                    self._format_2.close()
-                    clean_up(self._directory)
-                    self._journal.apply(planned.changes)
-                elif self._journal is None:
-                    self._journal = self._make(planned.changes)
+                if self._journal is None:
+                    self._journal = self._migration.run(planned.changes) or self._make(planned.changes)
                 else:
-                    clean_up(self._directory)
+                    self._migration.finish()
                     with room(self._directory.path, self._journal.held_bytes, "a copy of the newest files"):
                         self._journal.begin()
                     self._journal.apply(planned.changes)

@@ -52,7 +52,8 @@ class Agreement:
         compaction: Compaction,
         stop: Callable[[BaseException], None],
     ) -> None:
-        self.verifier, self.reports, self.sealer, self.vote = verifier, reports, sealer, Vote(context, divergences)
+        self.verifier, self.reports, self.sealer = verifier, reports, sealer
+        self.vote = Vote(context, divergences, verifier, replay, compaction)
         self.problem: Problem | None = None
         self._context, self._raft, self._standing = context, context.raft, context.standing
         self._healing, self._divergences, self._replay = healing, divergences, replay
@@ -75,7 +76,7 @@ class Agreement:
         if kind == REPORT and self._is_active():
             self.verifier.update()
             self.reports.receive(source, nonce, directory_id, body)
-        elif kind != REPORT and not self.verifier.trail.verified:
+        elif kind != REPORT:
             self.vote.receive(source, body)
 
     def _is_active(self) -> bool:
@@ -92,8 +93,7 @@ class Agreement:
             return NEVER
         if self._seen != self._present():
             return 0
-        vote = NEVER if self.verifier.trail.verified else self.vote.deadline()
-        parts = min(vote, self.sealer.due, self._healing.due, self._compaction.deadline())
+        parts = min(self.vote.deadline(), self.sealer.due, self._healing.due, self._compaction.deadline())
         return min(parts, self._tell_at, self.verifier.wary_until or NEVER)
 
     def turn(self, now: int) -> None:
@@ -104,11 +104,7 @@ class Agreement:
         if now >= verifier.wary_until:
             verifier.wary_until = 0
         verifier.update()
-        if not verifier.trail.verified:
-            self.vote.turn(now)
-        if self._standing.has(Status.OUTVOTED):
-            self._replay.forget_outcomes()
-            self._compaction.abandon_after(0)
+        self.vote.turn(now)
         self._healing.turn(now)
         self.sealer.turn(now)
         if not verifier.trail.is_granted:

@@ -43,6 +43,7 @@ class Verifier:
 
     Attributes:
         on_proven: called when the state may be shown again.
+        on_first_seal: called when the state has reached the group's first SEAL entry.
         needed: the code whose outcomes this replica has failed to reproduce; None unless it differs.
         executes_in: the term in which this replica, as the leader, may execute entries that have no seal.
         continues_at: the applied index at which it may do so before the last ones are sealed; else 0.
@@ -66,6 +67,7 @@ class Verifier:
         self.seals = Seals(log)
         self.trail: Trail = context.core.Trail(code.id != STABLE)
         self.on_proven: Callable[[], None] = lambda: None
+        self.on_first_seal: Callable[[], None] = lambda: None
         self.is_proven = True
         self.needed: Code | None = None
         self.executes_in = self.continues_at = self.wary_until = 0
@@ -199,8 +201,7 @@ class Verifier:
         self._context.touch()
         if self._applier.changed and self.code.id != STABLE and self._context.settings.snapshot_entries:
             self._compaction.pin(self.seals.first)  # No seal would tell other code the outcomes of earlier entries.
-        if self._standing.has(Status.OUTVOTED):
-            self.differ(self.seals.first, self.seals.first, self.code)
+        self.on_first_seal()
 
     def _verify(self) -> None:
         trail, seals = self.trail, self.seals
