@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from raftplug._base.ids import group_number
 from raftplug.client.backup import verified
 from raftplug.node.registry import group_list
 from support.deployment import Deployment, Ledger
@@ -138,7 +139,7 @@ def test_late_frames_of_a_moved_group_are_no_problem_unless_they_go_on(three):
     loop = three.nodes["n3"]._loop
     assert loop.refused and "frames_refused" not in three.codes("n3")
     three.sleep(5)
-    loop._refusals.add(next(iter(loop.refused)))
+    loop.refusals.add_stray(group_number("b"), "n1")
     assert "frames_refused" in three.codes("n3")
 
 
@@ -159,7 +160,7 @@ def test_a_command_waits_its_whole_timeout_for_the_default_group(three):
 def test_a_moved_group_hides_no_other_refusal(three):
     three.client("b").change_members("remove", "n3")
     three.sleep(1)
-    three.nodes["n3"]._loop._refusals.add("a frame whose sequence is far ahead")
+    three.nodes["n3"]._loop.refusals.add("a frame whose sequence is far ahead")
     assert "frames_refused" in three.codes("n3")
 
 

@@ -56,6 +56,7 @@ _DISSOLVED: Final = {
     "raftplug.cluster": "raftplug.Cluster and memory:// URLs",
     "raftplug.embedded": "raftplug.transport.embedded_server",
     "raftplug.events": "raftplug.Event and raftplug.Node.subscribe",
+    "raftplug.node.housekeeping": "raftplug.Node",
     "raftplug.redis_streams": "a redis:// URL",
 }
 
@@ -72,6 +73,7 @@ MOVED: Final = {
     "embedded": {"transport.embedded_server": "EmbeddedServer server_version"},
     "events": {"node.monitoring.events": "KINDS LOST Event Events Subscription call_for_each"},
     "node": {"node.loop": "NodeLoop", "node.node": "Node"},
+    "node.housekeeping": {"node.loop": "Housekeeping=NodeLoop Owner=NodeLoop"},
     "redis_streams": {"transport.redis.streams": "RedisStreams", "transport.redis.stream_ids": "START Cursor"},
     "replica": {"replica.little_raft": "Replica"},
     "storage": {

@@ -1,7 +1,7 @@
 """Runs the replicas of many groups in one process: one loop, one transport, one store.
 
 node.py          `Node`, which opens these and runs the loop in the thread of loop_thread.py
-loop.py          `NodeLoop`, which does what housekeeping.py lists; assembly.py makes its parts
+loop.py          `NodeLoop`, the work that few turns need; assembly.py makes its parts
 turn.py          one turn: receive, visit, commit, apply
 deadlines.py     which group is due
 gathering.py     requests that share a round of replication

@@ -6,7 +6,7 @@ import functools
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import codec
 from raftplug._base.ids import Id, group_number
@@ -19,7 +19,6 @@ from raftplug.errors import (
 from raftplug.identity import facts
 from raftplug.node.deadlines import Agenda
 from raftplug.node.group_commit import GroupCommit
-from raftplug.node.housekeeping import Owner
 from raftplug.node.monitoring.measurements import Measurements
 from raftplug.node.peers.campaigns import Campaigns
 from raftplug.node.peers.lateness import Lateness
@@ -55,6 +54,9 @@ from raftplug.wire.lanes import Lanes
 from raftplug.wire.leader_news import Subscribers
 from raftplug.wire.releases import Releases
 from raftplug.wire.renewal import FRAMES_AHEAD
+
+if TYPE_CHECKING:
+    from raftplug.node.loop import NodeLoop
 
 _FRAME_BYTES: Final = 512 << 10
 _FEW_GROUPS: Final = 100  # More must quiesce despite long round trips, which their own heartbeats may cause.
@@ -96,7 +98,7 @@ class Parts:
 
     def __init__(
         self,
-        loop: Owner,
+        loop: NodeLoop,
         storage: Storage,
         settings: Settings,
         executors: Executors,
@@ -112,7 +114,7 @@ class Parts:
         self._room = room_in_messages(cluster, settings)  # For one item.
         timeout_us = self._timeout_us = 1000 * settings.election_timeout_ms
 
-        self.refusals = Refusals(loop.id, lambda: loop.now, leaders)
+        self.refusals = Refusals(loop.id, lambda: loop.now)
         self.cluster_identity = ClusterIdentity(
             identity.names_digest, identity.cluster_id, first_group(storage), identity.nonce
         )

@@ -140,7 +140,7 @@ class NodeLoop:
         self.introduced: set[Id] = set()  # The nodes that were sent the incarnations of this directory.
 
         parts = Parts(self, storage, settings, executors, clock, wall_ms, generator, keys, self._leaders)
-        self._refusals, self._cluster_identity = parts.refusals, parts.cluster_identity
+        self.refusals, self._cluster_identity = parts.refusals, parts.cluster_identity
         self._sender, self._outbox, self._nonces = parts.sender, parts.outbox, parts.nonces
         self._admission, self._incarnations, self._claims = parts.admission, parts.incarnations, parts.claims
         self._peers, self._probes, self._succession = parts.peers, parts.probes, parts.succession
@@ -366,6 +366,7 @@ class NodeLoop:
         _logger.warning("%s: it continues with its other groups", text)
         driver.close()
         self._turn.remove(driver)
+        self.refusals.expect_strays(driver.group)
         del self._leaders[driver.group]
         self._campaigns.leaderless = sum(leader is None for leader in self._leaders.values())
         self._announcements.has_news = True
@@ -552,7 +553,7 @@ class NodeLoop:
     def more_status(self, group: str) -> dict[str, Any]:
         """The fields of a group's `status` that describe the node."""
         now, lost = self._clock(), self._peers.lost
-        problems = self._refusals.problems(now) + (
+        problems = self.refusals.problems(now) + (
             [Problem("disk_full", _DISK_FULL)] if _DISK_FULL in self.refused else []
         )
         peers = [[id, max(0, now - heard) // 1000, id in lost] for id, heard in self._peers.heard.items()]

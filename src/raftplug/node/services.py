@@ -15,10 +15,10 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import urls
-from raftplug._base.ids import Id, listed
+from raftplug._base.ids import listed
 from raftplug._util import forks, threads
 from raftplug._util.foreign import described, trace_of
 from raftplug._util.reporters import Reporter, collecting
@@ -27,16 +27,13 @@ from raftplug.node.machines import Machines
 from raftplug.plugins import Plugins, without_secrets
 from raftplug.problems import Problem
 
+if TYPE_CHECKING:
+    from raftplug.node.node import Node
+
 _logger = logging.getLogger("raftplug")
 _BACKOFF_S: Final = (0.1, 30.0)  # Before the first restart, and the longest; a service that ran for longer is sound.
 _BEAT_S: Final = 1.0
 _BLOCKED_S: Final = 3.0  # Without a beat for so long the event loop is blocked.
-
-
-class _Node(Protocol):
-    """The node, as far as this module uses it; it is passed on to the services."""
-
-    id: Id
 
 
 class _Service:
@@ -103,7 +100,7 @@ class Services:
     """
 
     def __init__(
-        self, node: _Node, urls: Iterable[str], groups: Machines, plugins: Plugins, reporters: set[Reporter]
+        self, node: Node, urls: Iterable[str], groups: Machines, plugins: Plugins, reporters: set[Reporter]
     ) -> None:
         if isinstance(urls, str):
             raise InvalidArgument("serve= must be a list of URLs")

@@ -107,9 +107,8 @@ class Shutdown:
             return "the state machine failed to make one"
         if driver.standing.has(Status.STOPPING) and driver.job.since is None and driver.applied < driver.replay.until:
             return "its replay is not complete"
-        download, patience_us = driver.installer.download, 4000 * driver.settings.election_timeout_ms
-        is_stalled = download is not None and download.is_silent(self._loop.now, patience_us)
-        if is_stalled or (driver.installer.coming is not None and driver.raft.leader is None):
+        installer = driver.installer
+        if installer.is_stalled(self._loop.now) or (installer.coming is not None and driver.raft.leader is None):
             return "a newer one was on its way from a leader"
         since = driver.job.since
         if since is not None and since <= self._loop.now - STUCK_US and not driver.compaction.is_capturing:

@@ -7,7 +7,7 @@ turn may move to another thread.
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug._base.constants import FRAGMENT, LEADER, NEXT_CALL_S, PIECE, RECEIPT, REPLY, REQUEST
 from raftplug._base.ids import Id, Name, group_number, is_client
@@ -20,12 +20,14 @@ if not cython.compiled:
     from raftplug.node.deadlines import Agenda
     from raftplug.node.gathering import Gathering
     from raftplug.node.group_commit import COLLECTING, IDLE, GroupCommit
-    from raftplug.node.housekeeping import Housekeeping
     from raftplug.node.monitoring.measurements import Measurements
     from raftplug.node.trust.admission import Admission, Process
     from raftplug.replica.driver import Driver
     from raftplug.replica.environment import Send
     from raftplug.transport.cluster import Cluster
+
+    if TYPE_CHECKING:
+        from raftplug.node.loop import NodeLoop
 
 _REPLY_BYTES: Final = 64  # The most that a reply has besides the result in it.
 _NAP_S: Final = 20e-6
@@ -59,7 +61,7 @@ class Turn:
     drivers: dict[Name, Driver] = cython.declare(dict, visibility="readonly")
     ready: dict[Name, Driver] = cython.declare(dict, visibility="readonly")
     to_self: list[Any] = cython.declare(list, visibility="readonly")
-    _node: Housekeeping
+    _node: "NodeLoop"
     _cluster: Cluster
     _clock: Callable[[], int]
     _sender: Sender
@@ -74,7 +76,7 @@ class Turn:
     _committed: Done
     _by_number: dict[Any, Driver]
     _arrived: cython.longlong  # The calls that were queued before `now` was read: only these may be judged by it.
-    _timer_at: cython.longlong  # When `Housekeeping.run_timers` is due, or earlier.
+    _timer_at: cython.longlong  # When `NodeLoop.run_timers` is due, or earlier.
     _answered: cython.longlong  # How many callers in this process the last turn has answered ...
     _answered_all: cython.bint  # ... and whether no other one waits.
     _knows_cluster: cython.bint
@@ -82,7 +84,7 @@ class Turn:
 
     def __init__(
         self,
-        node: Housekeeping,
+        node: "NodeLoop",
         *,
         cluster: Cluster,
         clock: Callable[[], int],
@@ -208,7 +210,7 @@ class Turn:
             kind, body = whole
         driver: Driver | None = self._by_number.get(number)
         if driver is None:
-            self._admission.refuse(f"a message for a group that this node does not host, from {source!r}")
+            self._node.refusals.add_stray(number, source)
             return
         if kind == REQUEST and self._gathering.takes(driver, source, nonce, body, directory_id, self.now):
             return

@@ -118,8 +118,8 @@ def make_driver(
     directory_ids = driver.directory_ids = DirectoryIds(context, joined)
     leadership = driver.leadership = core.Leadership(context, applier, directory_ids)
     membership = driver.membership = Membership(context, divergences.known)
-    versions = driver.versions = core.Versions(context, applier)
     upgrades = driver.upgrades = Upgrades(context, applier)
+    versions = driver.versions = core.Versions(context, applier, upgrades)
     ticks = driver.ticks = (
         core.Ticks(context, applier, leadership, versions, upgrades) if applier.abilities.has_time else None
     )

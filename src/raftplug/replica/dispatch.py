@@ -208,8 +208,7 @@ class Requests:
             if len(transition) > limit:
                 caller.reply(REFUSED_TOO_LARGE, f"a transition may have {limit} bytes")
                 return
-            if not leadership.takes_proposals():
-                raise NotLeader
+            leadership.require_proposals()
             payload = encode_transition(leadership.logged_us(), session, sequence, below, transition)
             self._proposals.append(SESSION_TRANSITION, payload, caller)
         elif type(operation) is Ask:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from raftplug._base.constants import LEADER, NEVER
 from raftplug._base.statuses import Status
@@ -30,7 +30,7 @@ from raftplug.problems import Problem
 from raftplug.replica.environment import Context
 
 if TYPE_CHECKING:
-    from raftplug.core import Requester
+    from raftplug.core import Execution, Requester
     from raftplug.replica.apply.job import MachineJob
     from raftplug.replica.apply.replay import Replay
     from raftplug.replica.leader.quiescence import Quiescence
@@ -45,12 +45,6 @@ _logger = logging.getLogger("raftplug")
 _RETRY_US: Final = 1_000_000
 _DOUBLINGS: Final = 6  # Of the first pause, while a rebuilt state gets no further than the one before.
 _FREE_SPACE: Final = "Free space on the disk of the node's data directory; the replica resumes automatically."
-
-
-class _Execution(Protocol):
-    applied: int
-
-    def rewind(self) -> None: ...
 
 
 class Failure:
@@ -70,7 +64,7 @@ class Failure:
         context: Context,
         *,
         job: MachineJob,
-        execution: _Execution,
+        execution: Execution,
         compaction: Compaction,
         installer: Installer,
         snapshots: Snapshots,

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftplug._base.constants import FOLLOWER, LEADER, LIMIT, ROLE_NAMES
 from raftplug._base.ids import Id
-from raftplug._base.statuses import Status
-from raftplug.core.error_texts import DIVERGED_REMEDY
 from raftplug.problems import Problem, coded, columns, fitted
 from raftplug.replica.agreement.divergences import Divergence
 from raftplug.replica.apply.replay import entries_named
@@ -18,72 +16,9 @@ from raftplug.replica.leader.stuck import TIMEOUTS
 from raftplug.storage.interface import StoredSnapshot
 
 if TYPE_CHECKING:
-    from raftplug._base.settings import Settings
-    from raftplug.core import Raft, Requester, Standing
-    from raftplug.replica.agreement.agreement import Agreement
-    from raftplug.replica.agreement.divergences import Divergences
-    from raftplug.replica.apply.applier import Applier
-    from raftplug.replica.apply.job import MachineJob
-    from raftplug.replica.apply.transition_states import TransitionStates
-    from raftplug.replica.dispatch import Requests
-    from raftplug.replica.failure import Failure
-    from raftplug.replica.leader.leadership import Leadership
-    from raftplug.replica.leader.quiescence import Quiescence
-    from raftplug.replica.leader.ticks import Ticks
-    from raftplug.replica.leader.versions import Versions
-    from raftplug.replica.members.directory_ids import DirectoryIds
-    from raftplug.replica.members.membership import Membership
-    from raftplug.replica.requests.proposals import Proposals
-    from raftplug.replica.requests.reads import Reads
-    from raftplug.replica.requests.waits import Waits
-    from raftplug.replica.skips import Skips
-    from raftplug.replica.snapshots.compaction import Compaction
-    from raftplug.replica.snapshots.install import Installer
-    from raftplug.replica.snapshots.snapshots import Snapshots
+    from raftplug.replica.driver import Driver
 
 _MOST_OF_MACHINE: Final = 10
-
-
-class _Driver(Protocol):
-    """The parts of a driver that this module reads."""
-
-    id: Id
-    group: str
-    nonce: int
-    settings: Settings
-    clock: Callable[[], int]
-    more_status: Callable[[str], dict[str, Any]]
-    raft: Raft
-    notices: Any
-    standing: Standing
-    agreement: Agreement
-    applier: Applier
-    compaction: Compaction
-    directory_ids: DirectoryIds
-    divergences: Divergences
-    failure: Failure
-    installer: Installer
-    job: MachineJob
-    leadership: Leadership
-    membership: Membership
-    proposals: Proposals
-    quiescence: Quiescence
-    reads: Reads
-    requester: Requester
-    requests: Requests
-    skips: Skips
-    snapshots: Snapshots
-    states: TransitionStates
-    ticks: Ticks | None
-    versions: Versions
-    waits: Waits
-
-    @property
-    def applied(self) -> int: ...
-    @property
-    def on_thread(self) -> bool: ...
-    @property
-    def is_witness(self) -> bool | None: ...
 
 
 class DriverView(NamedTuple):
@@ -114,7 +49,7 @@ class DriverView(NamedTuple):
     held: dict[str, int]
 
 
-def inspect(driver: _Driver) -> DriverView:
+def inspect(driver: Driver) -> DriverView:
     """The state that no other call shows, for the simulator and the tests."""
     return DriverView(
         nonce=driver.nonce,
@@ -143,7 +78,7 @@ def inspect(driver: _Driver) -> DriverView:
     )
 
 
-def _sizes(driver: _Driver) -> dict[str, int]:
+def _sizes(driver: Driver) -> dict[str, int]:
     log, sessions, snapshot = driver.raft.log, driver.applier.sessions, driver.snapshots.current
     own = {}
     with suppress(Exception):  # The method is optional, and status must work whatever it does.
@@ -158,7 +93,7 @@ def _sizes(driver: _Driver) -> dict[str, int]:
     }
 
 
-def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
+def _problems(driver: Driver, sizes: dict[str, int]) -> Iterator[Problem]:
     raft = driver.raft
     if driver.failure.problem is not None:
         yield driver.failure.problem
@@ -198,8 +133,7 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
             yield Problem("diverged", str(divergence))
         elif id == driver.id and driver.agreement.problem is None:
             yield Problem("code_differs", str(divergence))
-    if driver.standing.has(Status.OUTVOTED):
-        yield Problem("diverged", DIVERGED_REMEDY)
+    yield from driver.agreement.vote.problems()
     if driver.agreement.problem is not None:
         yield driver.agreement.problem
     if driver.applier.failed_migration is not None:
@@ -216,12 +150,12 @@ def _problems(driver: _Driver, sizes: dict[str, int]) -> Iterator[Problem]:
         yield Problem("snapshot_install", f"loads the snapshot at {loading.snapshot.index}")
 
 
-def own_problems(driver: _Driver) -> list[Problem]:
+def own_problems(driver: Driver) -> list[Problem]:
     """The problems of a replica, without those of its node and its connections."""
     return list(_problems(driver, _sizes(driver)))
 
 
-def _connectivity(driver: _Driver, peers: list[dict[str, Any]]) -> Iterator[Problem]:
+def _connectivity(driver: Driver, peers: list[dict[str, Any]]) -> Iterator[Problem]:
     raft, timeout_ms = driver.raft, driver.settings.election_timeout_ms
     if raft.leader is None:
         yield Problem("no_leader", "knows no leader")
@@ -241,7 +175,7 @@ def _connectivity(driver: _Driver, peers: list[dict[str, Any]]) -> Iterator[Prob
             yield Problem("slow_round_trip", text)
 
 
-def status(driver: _Driver) -> dict[str, Any]:
+def status(driver: Driver) -> dict[str, Any]:
     """This replica's row for `raftplug status`, and what a client needs to merge rows; unknown values are None."""
     raft = driver.raft
     notes = driver.versions.notes() + driver.agreement.notes()

@@ -45,7 +45,7 @@ MUTANTS = (
         "each new offer begins a fetch again",
         "replica/snapshots/install.py",
         "Installer._consider",
-        "if download is not None and not download.is_silent(now, 4 * self._patience_us):",
+        "if download is not None and not self.is_stalled(now):",
         "if False:",
         tests=(
             "tests/replica/snapshots/test_snapshots.py::test_a_fetch_ends_though_newer_snapshots_are_offered_all_the_time",

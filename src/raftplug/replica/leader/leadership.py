@@ -64,6 +64,7 @@ class Leadership:
         if self._raft.role != LEADER or not self.may_acknowledge():
             raise NotLeader
 
+    @cython.ccall
     def require_proposals(self) -> None:
         """Raises NotLeader unless it takes proposals: to answer one, a leader must execute all entries before it."""
         if not self.takes_proposals():

@@ -5,7 +5,6 @@ its next TICK entry says so, and every replica applies what follows at that vers
 an older state machine stops there, and says which version it needs.
 """
 
-from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
@@ -19,6 +18,7 @@ if not cython.compiled:
     from raftplug.core import Raft
     from raftplug.replica.apply.applier import Applier
     from raftplug.replica.environment import Context, Send
+    from raftplug.replica.leader.upgrades import Upgrades
 
 _VERSION: Final = Struct("<I")
 _EVERY_US: Final = 1_000_000
@@ -33,6 +33,7 @@ class Versions:
     Args:
         context: see `Context`.
         applier: the state machine.
+        upgrades: knows the members' protocol versions.
 
     Attributes:
         is_held: whether the version must stay, because this node's machine may be the wrong one for the log.
@@ -41,17 +42,17 @@ class Versions:
     is_held: bool = cython.declare(cython.bint, visibility="public")
     _raft: Raft
     _send: Send
-    _protocol_of: Callable[[Id], int]
+    _upgrades: Upgrades
     _applier: Applier
     _own: cython.longlong
     _known: dict[Id, int]
     _term: cython.longlong
     _ask_at: cython.longlong
 
-    def __init__(self, context: Context, applier: Applier) -> None:
+    def __init__(self, context: Context, applier: Applier, upgrades: Upgrades) -> None:
         self._raft = context.raft
         self._send = context.send
-        self._protocol_of = context.node.protocol_of
+        self._upgrades = upgrades
         self._applier = applier
         self._own = applier.abilities.version
         self.is_held = False
@@ -66,15 +67,10 @@ class Versions:
             return 0
         if self._own <= self._applier.sessions.tick.version:
             return self._own
-        if self._applier.abilities.tracks and not self._applier.is_sealed and self._awaits_seals():
-            return 0
+        if self._applier.abilities.tracks and not self._applier.is_sealed and not self._upgrades.is_missing(HAS_SEALS):
+            return 0  # The group is about to get seals.  A migration before that would follow the earlier rules.
         known = self._known if self._term == self._raft.term else {}
         return min([self._own] + [known.get(member, 0) for member in self._others()])
-
-    def _awaits_seals(self) -> bool:
-        """Whether the group is about to get seals.  A migration before that would follow the rules of release 0.3.0."""
-        protocols = map(self._protocol_of, self._raft.configuration.members())
-        return self._protocol_of(self._raft.id) > 0 and not any(0 < each < HAS_SEALS for each in protocols)
 
     def notes(self) -> list[str]:
         """The members that keep the group at an older version, for the leader's `status`."""

@@ -181,7 +181,7 @@ class Installer:
             if download.source != source and download.is_silent(now, 2 * self._patience_us):
                 download.turn_to(source)
             return
-        if download is not None and not download.is_silent(now, 4 * self._patience_us):
+        if download is not None and not self.is_stalled(now):
             return
         self._unwritten = Incoming(self._fetch(offer, source).snapshot, source)
 
@@ -233,9 +233,13 @@ class Installer:
         """False if the entries came; for a copy, if its source has failed, or it is of no use any more."""
         if install.copied_from is None:
             return self._lacks(install.snapshot)
-        if install.download is not None and install.download.is_silent(self._raft.now, 4 * self._patience_us):
+        if self.is_stalled(self._raft.now):
             return False
         return self._standing.has(Status.HEALING) and install.snapshot.index >= self._raft.snapshot_index
+
+    def is_stalled(self, now: int) -> bool:
+        """Whether the source of the download has been silent for too long to wait for it; `now` is in µs."""
+        return self.download is not None and self.download.is_silent(now, 4 * self._patience_us)
 
     def _may_ask(self) -> bool:
         return self._offer is not None or (self.coming is not None and self.coming.copied_from is not None)

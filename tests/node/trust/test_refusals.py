@@ -1,0 +1,19 @@
+"""Which refused frames are a problem of the node."""
+
+import pytest
+
+from raftplug._base.ids import group_number
+from raftplug.node.trust.refusals import Refusals
+
+
+@pytest.mark.parametrize(
+    ("group", "seconds", "is_problem"), [("left", 4, False), ("left", 5, True), ("other", 0, True)]
+)
+def test_a_group_that_has_left_excuses_only_its_own_late_messages(group, seconds, is_problem):
+    now = 0
+    refusals = Refusals("n1", lambda: now)
+    refusals.expect_strays("left")
+    refusals.expect_strays("left as well")
+    now = 1_000_000 * seconds
+    refusals.add_stray(group_number(group), "n2")
+    assert (sum(refusals.counts.values()), bool(refusals.problems(now))) == (1, is_problem)
