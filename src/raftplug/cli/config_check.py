@@ -283,7 +283,7 @@ class _Check:
                 if machines is None:
                     getattr(self._plugins.service(_scheme(url)), "check", str)(url)
                 else:
-                    Services(SimpleNamespace(id=self._id), [url], machines, self._plugins, set())
+                    Services(SimpleNamespace(id=self._id), [url], machines, self._plugins, set())  # type: ignore[arg-type]
 
 
 def _scheme(url: str) -> str:
