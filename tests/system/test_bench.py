@@ -270,6 +270,18 @@ def test_the_floor_writes_the_bytes_on_both_sides(
         assert [data.count(b"x" * 41) >= 3 for data in written] == [True, True]
 
 
+def test_the_floor_cleans_up_when_its_owner_is_killed_and_the_server_stays(server, tmp_path):
+    code = """
+import os, pathlib, sys
+from raftplug.bench.floor import Floor
+floor = Floor(sys.argv[1], pathlib.Path(sys.argv[2]), "fdatasync", 41)
+floor.exchange()
+os.kill(os.getpid(), 9)
+"""
+    assert subprocess.run([sys.executable, "-c", code, server.url, tmp_path / "floor"], check=False).returncode == -9
+    wait_until(lambda: not (tmp_path / "floor").exists(), "the partner has removed its directory")
+
+
 @pytest.mark.parametrize("size", [3, 16, 256, 258, 65536, 100_000])
 def test_a_transition_of_the_wanted_size_is_made(size: int) -> None:
     assert size - 2 <= len(codec.encode(transition_of(size))) <= size

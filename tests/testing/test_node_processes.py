@@ -49,6 +49,27 @@ def test_running_and_paused_processes_end_with_their_killed_owner(tmp_path):
     os.close(reader)
 
 
+FORKING_OWNER = """
+import os, pathlib, signal, sys
+from raftplug.testing import NodeProcesses
+with NodeProcesses("kv", (), url="memory://unused", directory=pathlib.Path(sys.argv[1])) as cluster:
+    cluster.launch("n1", "600", program=["sleep"], stdin=int(sys.argv[2]))
+    os.close(int(sys.argv[2]))
+    if not os.fork():
+        sys.stdin.read()
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_a_forked_child_does_not_keep_the_processes_of_its_killed_parent(tmp_path):
+    reader, writer = os.pipe()
+    command = [sys.executable, "-c", FORKING_OWNER, tmp_path, str(writer)]
+    with subprocess.Popen(command, pass_fds=[writer], stdin=subprocess.PIPE):
+        os.close(writer)
+        assert select.select([reader], [], [], 60)[0], "the pipe ends with the last process that has it"
+    os.close(reader)
+
+
 def test_misuse_is_refused_with_a_remedy(tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "_DYING_S", 0)
     with pytest.raises(InvalidArgument, match="name of an installed"):

@@ -1,4 +1,7 @@
-"""Starts node processes that never outlive their owner: for `demo`, `dev`, `bench` and `NodeProcesses`."""
+"""Starts processes that never outlive their owner: for `demo`, `dev`, `bench`, `NodeProcesses` and `EmbeddedServer`.
+
+A parent-death signal is no alternative to the guard: it fires when the thread that started a process ends.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,13 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Final
 
+from raftplug._util.forks import follow
+
 # A shell in the processes' group.  If its pipe ends without "done", the owner was killed.
+# It removes the directory again if a process that still runs has added a file meanwhile.
 _GUARD: Final = (
     'trap "" HUP INT TERM; read -r word; [ "$word" = done ] || [ "$1" = KILL ] || { kill -TERM 0; sleep 2; }; '
-    '[ -z "$2" ] || rm -rf -- "$2"; kill -KILL 0'
+    '[ -z "$2" ] || rm -rf -- "$2" || rm -rf -- "$2"; kill -KILL 0'
 )
 
 
@@ -49,7 +55,13 @@ class Launcher:
                 stderr=subprocess.DEVNULL,
                 process_group=0,
             )
+            follow(self)
         return self._guard.pid
+
+    def forked(self) -> None:
+        """In a child: close its copy of the guard's pipe, so that the guard notices the end of the parent."""
+        if self._guard is not None and self._guard.stdin is not None:
+            self._guard.stdin.close()
 
     def spawn(self, command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
         """Start a process, with options of `subprocess.Popen`."""
@@ -81,5 +93,5 @@ class Launcher:
                 process.stdout.close()
         guard, self._guard = self._guard, None
         if guard is not None:
-            with suppress(OSError):
-                guard.communicate(b"done\n")  # A word, since a forked child may keep the pipe open.
+            with suppress(OSError, ValueError):  # A forked child has closed the pipe.
+                guard.communicate(b"done\n")

@@ -18,11 +18,13 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from time import perf_counter
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
+from raftplug._util.launcher import Launcher, Stop
 from raftplug._util.syncs import sync_data
 
 DISKS: Final = ("sqlite", "fdatasync")
@@ -45,12 +47,9 @@ class Floor:
         options = {"url": url, "prefix": names[0], "directory": str(directory), "disk": disk, "size": size}
         self._hop = _Hop(url, f"{names[0]}there", f"{names[0]}back", size)
         self._disk = _disk(disk, directory / "a")
-        self._partner = subprocess.Popen(
-            [sys.executable, "-m", "raftplug.bench.floor", json.dumps(options)],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            start_new_session=True,
-        )
+        self._launcher = Launcher(Stop.END_OF_INPUT)
+        command = [sys.executable, "-m", "raftplug.bench.floor", json.dumps(options)]
+        self._partner = self._launcher.spawn(command, stdout=subprocess.DEVNULL)
 
     def exchange(self) -> float:
         """Measure one exchange.  Returns: seconds."""
@@ -66,8 +65,8 @@ class Floor:
     def close(self) -> None:
         """End the partner."""
         self._hop.close()
-        self._partner.kill()
-        self._partner.wait()
+        self._partner.kill()  # At the end of its input it would remove the directory.
+        self._launcher.close()
         self._disk.close()
 
     def __enter__(self) -> Floor:
@@ -103,6 +102,11 @@ class _Hop:
     def settle(self) -> None:
         """Read the answer to `send`."""
         _read(self._writer, b"-0\r\n")
+
+    def end_with_input(self) -> None:
+        """Wait for the end of stdin, which comes when the owner is killed, and make `receive` fail."""
+        os.read(0, 1)
+        self._reader.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         self._writer.close()
@@ -190,6 +194,7 @@ def _answer(options: dict[str, Any]) -> None:
     try:
         hop = _Hop(options["url"], f"{options['prefix']}back", f"{options['prefix']}there", options["size"])
         disk = _disk(options["disk"], directory / "b")
+        threading.Thread(target=hop.end_with_input, daemon=True).start()
         with contextlib.suppress(ConnectionError):
             while True:
                 hop.listen()
