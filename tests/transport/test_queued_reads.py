@@ -8,6 +8,7 @@ import pytest
 import redis
 
 from raftplug.transport.redis import reads
+from raftplug.transport.redis.link import Reply
 from raftplug.transport.redis.streams import RedisStreams
 from support import servers
 from support.waiting import wait_until
@@ -141,3 +142,15 @@ def test_a_connection_that_is_lost_before_its_first_queued_read_does_not_end_que
     site.control.client_kill_filter(_type="normal", skipme=True)
     site.until(lambda: set(site.groups()) - set(before))
     site.arrive([site.send()])
+
+
+def test_the_reported_round_trip_is_the_last_one_and_not_the_shortest(site):
+    end = site.open()
+    site.until(end.round_trips)
+    link = end._connections.writer(end._directory.key)
+    site.until(lambda: not link.controls)
+    link.command(Reply.TIMED, b"", 0.0, b"PING")
+    link.count_control(60.0)
+    assert end.round_trips() == {link.address: 60.0} and link.round_trip_s < 60.0
+    link.forget()
+    assert end.round_trips() == {}

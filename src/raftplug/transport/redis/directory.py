@@ -41,7 +41,6 @@ class Directory:
         record: of this process; None until it announces itself.
         announce_due: whether the record is to be written.
         has_news: whether records were read, or reading became possible, since the owner last cleared this.
-        round_trip_s: how long the last announcement took.
         is_believed: returns whether the owner believes a record.
     """
 
@@ -50,8 +49,6 @@ class Directory:
         self.record: dict[str, Any] | None = None
         self.announce_due = False
         self.has_news = False
-        self.round_trip_s = 0.0
-        self._added_at = 0.0
         self.is_believed: Callable[[dict[str, Any]], bool] = lambda record: True
         self._far = far
         self._problems = problems
@@ -124,7 +121,6 @@ class Directory:
         """Handle the reply to a command about the stream."""
         if kind == Reply.ANNOUNCED:
             self._was_written = True
-            self.round_trip_s = now - self._added_at
             self._expire(link, now, TTL_S)
             if self._far.holds(reply):
                 self.recreate(link, now)
@@ -183,7 +179,6 @@ class Directory:
     # ------------------------------------------------------------------------
 
     def _add(self, record: dict[str, Any], link: Link, now: float) -> None:
-        self._added_at = now
         data: bytes = msgpack.packb(record)
         words = (b"XADD", self.key, b"MAXLEN", b"~", b"%d" % ENTRIES, b"*", b"r", data)
         link.command(Reply.ANNOUNCED, self.key, now, *words)

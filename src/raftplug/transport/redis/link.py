@@ -131,6 +131,7 @@ class Link:
         controls: how many of `expected` end a `wait`.
         since: when the oldest of them was queued, or the last reply came.
         round_trip_s, samples: the shortest time that such a reply took on this connection, and how many were timed.
+        last_trip_s: the time that the last of them took.
         mask: the events for which the poll object watches.
         watched: `controls` when the mask was made; -1 makes it again.
     """
@@ -153,6 +154,7 @@ class Link:
         self.controls = 0
         self.since = 0.0
         self.round_trip_s, self.samples = math.inf, 0
+        self.last_trip_s = 0.0
         self._timed_at: float | None = None
         self.mask = 0
         self.watched = -1
@@ -205,7 +207,8 @@ class Link:
         """Count the reply to a command that ends a `wait`."""
         self.controls -= 1
         if self._timed_at is not None:
-            self.round_trip_s, self._timed_at = min(self.round_trip_s, now - self._timed_at), None
+            self.last_trip_s, self._timed_at = now - self._timed_at, None
+            self.round_trip_s = min(self.round_trip_s, self.last_trip_s)
             self.samples += 1
 
     def introduce(self, key: bytes, now: float) -> None:

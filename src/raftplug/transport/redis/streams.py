@@ -287,9 +287,9 @@ class RedisStreams(RedisFastPath, Cluster):
         return self._descriptors
 
     def round_trips(self) -> dict[str, float]:
-        """Return how long the last announcement took, while there is a connection."""
-        link, seconds = self._connections.writer(self._directory.key), self._directory.round_trip_s
-        return {link.address: seconds} if seconds and link.wire is not None else {}
+        """Return the last round trip to the directory's server, while there is a connection."""
+        link = self._connections.writer(self._directory.key)
+        return {link.address: link.last_trip_s} if link.samples else {}
 
     def wake(self) -> None:
         """Make the current or the next `wait` return at once.  Any thread."""
@@ -625,13 +625,13 @@ class RedisStreams(RedisFastPath, Cluster):
             for key, last in self._answers.take_due(now).items():
                 self._connections.writer(key).trim(key, after(last), now)
         inbox, directory = self._inbox, self._directory
-        inbox.keep(self._connections.writer(inbox.key), now)
-        self._reads.keep(self._connections.reader, self._connections.writer(inbox.key), now)
+        reader, writer = self._connections.reader, self._connections.writer(inbox.key)
+        inbox.keep(writer, now)
+        self._reads.keep(reader, writer, now)
         link = self._connections.writer(directory.key)
         self._presence.follow(link, self._problems.text("connection", link.address))
         if directory.announce_due:
             directory.announce(link, now)
-        reader, writer = self._connections.reader, self._connections.writer(inbox.key)
         check_at = inbox.check_silence(reader, writer, self._silence_s, now)
         owed = [link.since + self._owed_s for link in self._connections.writers.values() if link.expected]
         self._look_at = min(self._connections.due(), check_at, inbox.refresh_at, *owed)
