@@ -220,6 +220,8 @@ class SessionExpired(CallerError):
 class ClusterError(RaftplugError):
     """Base class of errors that the state of the cluster or the transport causes."""
 
+    _reason = ""  # Why there was no answer: see `core.error_texts.unanswered`.
+
 
 class NotLeader(ClusterError):
     """This replica is not the leader, and nothing was executed.  `leader` is the leader's id, if known."""

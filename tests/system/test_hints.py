@@ -1,5 +1,6 @@
 """After a common mistake, the commands name the next step."""
 
+import copy
 from types import SimpleNamespace
 
 import pytest
@@ -8,7 +9,7 @@ from click.testing import CliRunner
 import raftplug
 from raftplug.cli import dev, main
 from raftplug.cli.hints import hint
-from raftplug.errors import Unavailable
+from raftplug.errors import InvalidArgument, Unavailable
 from support.waiting import wait_until
 
 
@@ -59,12 +60,13 @@ def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
         says('propose ["deposit",5]', 1, "group default runs kv; for another group, give --group bank or db or locks")
         says('read --group bank ["deposit",5]', 1, "use `raftplug propose`")
         says('propose --group bank ["balance"]', 1, "use `raftplug read`")
-    with node({"default": "kv", "bank": type("Bank", (Misspelt,), {})(), "db": "sqlite"}):
+    groups = {"default": "kv", "bank": type("Bank", (Misspelt,), {})(), "db": "sqlite"}
+    with node(groups), raftplug.Client(url) as client:
         cluster = dev._Cluster(SimpleNamespace(url=url), SimpleNamespace(started={}), {"default": "kv"}, {})
         warnings = []
 
         def counts():
-            warnings.extend(cluster.new_problems())
+            warnings.extend(cluster.new_problems(client))
             return [sum(text in each for each in warnings) for text in ("totl", "group locks: not started")]
 
         wait_until(lambda: all(counts()), "both warnings")
@@ -73,10 +75,28 @@ def test_mistakes_and_failed_upgrades_are_explained(tmp_path):
         says("status", 0, "not started: locks. The data is kept")
 
 
-@pytest.mark.parametrize(("text", "advice"), [("no leader answered", "majority"), ("no node of group", "not started")])
-def test_a_timeout_points_to_status(text, advice):
-    found = hint(Unavailable(f"no answer in time: {text}"), "bank", pytest.fail)
+@pytest.mark.parametrize(("group", "advice"), [("default", "majority"), ("bank", "not started")])
+def test_a_timeout_points_to_status(group, advice, tmp_path):
+    url = f"memory://hints-{group}"
+    with (
+        raftplug.Node("n1", peers=["n1", "n2"], url=url, data_dir=tmp_path, groups={"default": "kv"}, bootstrap=True),
+        raftplug.Client(url, group) as client,
+        pytest.raises(Unavailable) as raised,
+    ):
+        client.members(timeout=0.3)
+    assert type(raised.value) is Unavailable
+    found = hint(copy.deepcopy(raised.value), group, pytest.fail)
     assert advice in found and "raftplug status" in found
+
+
+@pytest.mark.parametrize("error", [Unavailable("no leader answered"), InvalidArgument("'kv': choose another group")])
+def test_a_text_alone_gives_no_hint(error):
+    assert hint(error, "bank", pytest.fail) is None
+
+
+def test_status_does_not_point_to_itself():
+    code, printed = run("status", "--redis", "memory://hints-empty", "--group", "bank", "--timeout", "0.2")
+    assert code == 1 and "no node" in printed and "without --group" not in printed
 
 
 def test_long_lists_of_plugins_stay_in_their_column():

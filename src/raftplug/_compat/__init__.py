@@ -4,6 +4,7 @@ aliases.py          module paths
 deprecations.py     arguments, fields and keys
 deprecated_loop.py  the `ClientLoop` of the first release
 format2.py          reads directory format 2, and migration.py converts it
+refusals.py         refusals by state machines that have only a text
 vote.py             the vote on digests, in a group that has a member of release 0.3.0
 """
 

@@ -108,14 +108,15 @@ def command(
         except RaftplugError:
             _warn(skipped)
             raise
-        warnings = [*skipped, *cluster.new_problems()]
+        client = stack.enter_context(Client(server.url, next(iter(groups))))
+        warnings = [*skipped, *cluster.new_problems(client)]
         if as_json:
             _warn(warnings)
             output.emit_json(summary)
         else:
             _print(summary, warnings, is_kept=directory is not None)
         sys.stdout.flush()
-        cluster.supervise(restart_after)
+        cluster.supervise(client, restart_after)
 
 
 class _Cluster:
@@ -164,11 +165,10 @@ class _Cluster:
             "services": list(self._services),
         }
 
-    def new_problems(self) -> list[str]:
+    def new_problems(self, client: Client) -> list[str]:
         """The problems of groups that have appeared since the last call, each once for all nodes."""
         try:
-            with Client(self._server.url, next(iter(self._groups))) as client:
-                groups = client.status(timeout=1.0)["groups"]
+            groups = client.status(timeout=1.0)["groups"]
         except RaftplugError:
             return []
         if not groups or self._exited():  # An exit has its own message.
@@ -182,7 +182,7 @@ class _Cluster:
         known, self._reported = self._reported, set(found)
         return [f"group {key[0]}: {output.with_options(text)}" for key, text in found.items() if key not in known]
 
-    def supervise(self, delay_s: float) -> None:
+    def supervise(self, client: Client, delay_s: float) -> None:
         """Restart each node `delay_s` seconds after it has exited, and print new problems, until a signal arrives."""
         due: dict[str, float] = {}
         check_at = time.monotonic() + _CHECK_S
@@ -191,7 +191,7 @@ class _Cluster:
             if due:
                 check_at = time.monotonic() + _CHECK_S
             elif time.monotonic() >= check_at:
-                _warn(self.new_problems())
+                _warn(self.new_problems(client))
                 check_at = time.monotonic() + _CHECK_S
             for node, reason in self._exited().items():
                 if node not in due:

@@ -323,25 +323,33 @@ class Target:
         return Client(self.url, self.group, prefix=self.prefix, settings=Settings.load(), key=self.key, session=session)
 
 
-def target(function: Callable[..., None]) -> Callable[..., None]:
-    """Add --config, --redis, --group, --prefix, --cluster and --key-file to a command, which gets a `target`."""
+def target_without_hints(function: Callable[..., None]) -> Callable[..., None]:
+    """As `target`, for the command to which the hints point."""
 
     @functools.wraps(function)
     def command(*, url: str | list[str], group: str, prefix: str, key: KeyOption, **others: Any) -> None:
-        chosen = Target(url, group, prefix, key)
-        try:
-            function(target=chosen, **others)
-        except RaftplugError as error:
-            from raftplug.cli.hints import hint
-
-            is_status = function.__module__ == "raftplug.cli.status"  # To which the hints point.
-            if not is_status and (text := hint(error, group, chosen.connect)):
-                error.add_note(text)
-            raise
+        function(target=Target(url, group, prefix, key), **others)
 
     for option in (key, prefix, group, redis):
         command = option(command)
     return command
+
+
+def target(function: Callable[..., None]) -> Callable[..., None]:
+    """Add --config, --redis, --group, --prefix, --cluster and --key-file to a command, which gets a `target`."""
+
+    @functools.wraps(function)
+    def command(*, target: Target, **others: Any) -> None:
+        try:
+            function(target=target, **others)
+        except RaftplugError as error:
+            from raftplug.cli.hints import hint
+
+            if text := hint(error, target.group, target.connect):
+                error.add_note(text)
+            raise
+
+    return target_without_hints(command)
 
 
 def request_options(timeout_s: float = 10.0) -> Callable[[Callable[..., None]], Callable[..., None]]:

@@ -30,7 +30,9 @@ _NOT_STARTED: Final = (
 
 
 @click.command("status")
-@options.request_options(3.0)  # The whole command takes less than 5 s.
+@options.target_without_hints
+@options.timeout(3.0)  # The whole command takes less than 5 s.
+@options.as_json
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @click.option("--all-groups", is_flag=True, help="Exit with 1 unless every group has a leader and a quorum.")
 def command(target: options.Target, timeout: float, as_json: bool, watch: bool, all_groups: bool) -> None:

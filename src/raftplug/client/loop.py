@@ -28,6 +28,7 @@ from raftplug._base.operations import Ask, Operation, ShowStatus
 from raftplug._base.settings import Settings
 from raftplug._util.foreign import described
 from raftplug.core import _cy as cython
+from raftplug.core import error_texts as refusals
 from raftplug.errors import InvalidArgument, MalformedMessage, RaftplugError, Unavailable
 
 if not cython.compiled:
@@ -475,7 +476,7 @@ class ClientLoop:
         future.set_exception(InvalidArgument(self._discovery.conflict))
         return True
 
-    def explain(self) -> str:
+    def explain(self) -> Any:  # A text; Cython's `str` excludes subclasses.
         """Why no node may have answered; empty if nothing is known."""
         problems = self.cluster.problems()
         if problems:
@@ -485,7 +486,8 @@ class ClientLoop:
         if self._refused is not None:
             return f"received frames were refused: {self._refused}"
         if not self._nodes:
-            return f"no node of group {self._group!r} was found: is one running, with this group= and prefix=?"
+            text = f"no node of group {self._group!r} was found: is one running, with this group= and prefix=?"
+            return refusals.NoNodes(text)
         return ""
 
     # -- frames ----------------------------------------------------------------------------------------------------

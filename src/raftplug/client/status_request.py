@@ -10,6 +10,7 @@ from raftplug._base.operations import ShowStatus
 from raftplug.client.status import is_heard, members_in, merge_status
 from raftplug.client.status_groups import is_pending
 from raftplug.core import Future, Requester
+from raftplug.core.error_texts import unanswered
 from raftplug.errors import RaftplugError, Unavailable
 
 
@@ -89,7 +90,8 @@ class StatusRequest:
                 merged = merge_status(self._group, self._rows, self._silent, ages_ms(), problems(), self._empty())
                 self.future.set_result(merged)
             else:
-                self.future.set_exception(Unavailable(explain()))
+                reason = explain()
+                self.future.set_exception(unanswered(Unavailable(reason), reason))
 
     def abandon(self, error: RaftplugError) -> None:
         """End with an error."""

@@ -10,26 +10,20 @@ If there is no answer when the time is over, the query is asked once more, for a
 
 from __future__ import annotations
 
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug._base.operations import Await
-from raftplug.core import Future, Requester, decode
+from raftplug.core import Future, decode
 from raftplug.errors import MalformedMessage, RaftplugError, Unavailable
+
+if TYPE_CHECKING:
+    from raftplug.client.loop import ClientLoop
 
 _HOLD_US: Final = 4_000_000
 _EACH_US: Final = 10_000
 """With many waiting queries a client asks for each of them less often: a hundred times a second in all."""
 LAST: Final = 4
 """Election timeouts that the last request has: a leader may fail just then, and another one has to be elected."""
-
-
-class _Loop(Protocol):
-    """The attributes of `ClientLoop` that a waiting query uses."""
-
-    now: int
-    patience_us: int
-    waiting: int
-    requester: Requester
 
 
 class Waiting:
@@ -44,7 +38,7 @@ class Waiting:
 
     __slots__ = ("_answer", "_deadline", "_future", "_is_last", "_loop", "_query", "_seen")
 
-    def __init__(self, loop: _Loop, query: bytes, future: Future, deadline: int) -> None:
+    def __init__(self, loop: ClientLoop, query: bytes, future: Future, deadline: int) -> None:
         self._loop = loop
         self._query = query
         self._future = future

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from raftplug._base.constants import ENTRY_HEADER_BYTES, LAST_MESSAGE_KIND, LIMIT
 from raftplug._base.ids import Id
-from raftplug.errors import InvalidArgument, InvariantViolated, MalformedBlock, MalformedMessage, TooLarge
+from raftplug.errors import ClusterError, InvalidArgument, InvariantViolated, MalformedBlock, MalformedMessage, TooLarge
 
 LARGEST_INDEX: Final = LIMIT - 2
 """The next index, as an exclusive end, is then below LIMIT too."""
@@ -231,6 +231,20 @@ def no_state(witness: Id) -> InvalidArgument:
     """The answer of a witness to a request for its state."""
     text = "is a witness: it votes, and keeps no state machine that could be read or saved; ask another node"
     return InvalidArgument(f"{witness} {text}")
+
+
+class NoLeader(str):
+    """A reason for `unanswered`: nodes of the group are known, but no leader."""
+
+
+class NoNodes(str):
+    """A reason for `unanswered`: the transport works, and shows no node of the group."""
+
+
+def unanswered(error: ClusterError, reason: str) -> ClusterError:
+    """Return `error` with the reason that its text names.  Commands choose their hint by the reason's class."""
+    error._reason = reason
+    return error
 
 
 DIVERGED_REMEDY = "upgrade raftplug on every member and start them all: this replica then copies the leader's state"

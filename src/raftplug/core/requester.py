@@ -685,7 +685,8 @@ class Requester:
         if call.kind == _PROPOSE and call.unsettled():
             explained = self._explain()  # The cluster may be gone for good.
             text = f"{why}: the transition may have been executed, or may be executed later; check the state"
-            self._finish(call, None, OutcomeUnknown(f"{text} ({explained})" if explained else text), executed=False)
+            unknown = OutcomeUnknown(f"{text} ({explained})" if explained else text)
+            self._finish(call, None, refusals.unanswered(unknown, explained), executed=False)
             return
         error = call.refusal
         if error is None and call.kind == _PROPOSE and call.state == _QUEUED:
@@ -693,7 +694,8 @@ class Requester:
         if call.kind in (_READ, _ASK) and isinstance(error, NotLeader):
             error = None
         if error is None:
-            error = Unavailable(f"{why}: {self._why()}")
+            reason = self._why()
+            error = refusals.unanswered(Unavailable(f"{why}: {reason}"), reason)
         self._finish(call, None, error, executed=False)
 
     def _refuse_for_good(self, call: _Call, error: RaftplugError) -> None:
@@ -706,13 +708,13 @@ class Requester:
         call.refusal = error
         self._give_up(call, str(error))
 
-    def _why(self) -> str:
-        explained: str = self._explain()
+    def _why(self) -> Any:  # Cython's `str` excludes subclasses.
+        explained = self._explain()
         if explained:
             return explained
         if not self.nodes and self.leader is None:
             return "no node of the group is known"
-        return "no leader answered"
+        return refusals.NoLeader("no leader answered")
 
     # -- inside: answers -------------------------------------------------------------------------------------------
 

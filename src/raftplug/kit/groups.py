@@ -9,9 +9,17 @@ from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import Steps
 from raftplug.kit.ops import short
 
-__all__ = ["require_machine"]
+__all__ = ["WrongMachine", "require_machine"]
 
 _INFO_S: Final = 2.0
+
+
+class WrongMachine(InvalidArgument):
+    """The group runs another state machine than `wanted`.  A command that raises it names the groups that run that."""
+
+    def __init__(self, message: str, wanted: str = "") -> None:
+        super().__init__(message)
+        self.wanted = wanted
 
 
 def require_machine(client: Client, name: str, *aliases: str) -> Steps[None]:
@@ -24,11 +32,11 @@ def require_machine(client: Client, name: str, *aliases: str) -> Steps[None]:
         aliases: other names that match, exactly.
 
     Raises:
-        InvalidArgument: the group runs another state machine.
+        WrongMachine: the group runs another state machine.
     """
     try:
         found = (yield client.info_async(_INFO_S))["machine"]
     except RaftplugError:
         return
     if found and name.lower() not in found.lower() and found not in aliases:
-        raise InvalidArgument(f"the group runs the state machine {short(found)}, not {name!r}: choose another group")
+        raise WrongMachine(f"the group runs the state machine {short(found)}, not {name!r}: choose another group", name)
