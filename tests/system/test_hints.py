@@ -9,7 +9,7 @@ from click.testing import CliRunner
 import raftplug
 from raftplug.cli import dev, main
 from raftplug.cli.hints import hint
-from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.errors import Unavailable
 from support.waiting import wait_until
 
 
@@ -89,7 +89,7 @@ def test_a_timeout_points_to_status(group, advice, tmp_path):
     assert advice in found and "raftplug status" in found
 
 
-@pytest.mark.parametrize("error", [Unavailable("no leader answered"), InvalidArgument("'kv': choose another group")])
+@pytest.mark.parametrize("error", [Unavailable("no leader answered"), Unavailable("no node of group")])
 def test_a_text_alone_gives_no_hint(error):
     assert hint(error, "bank", pytest.fail) is None
 

@@ -9,7 +9,7 @@ from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import Steps
 from raftplug.kit.ops import short
 
-__all__ = ["WrongMachine", "require_machine"]
+__all__ = ["require_machine"]
 
 _INFO_S: Final = 2.0
 
@@ -32,7 +32,7 @@ def require_machine(client: Client, name: str, *aliases: str) -> Steps[None]:
         aliases: other names that match, exactly.
 
     Raises:
-        WrongMachine: the group runs another state machine.
+        InvalidArgument: the group runs another state machine.
     """
     try:
         found = (yield client.info_async(_INFO_S))["machine"]

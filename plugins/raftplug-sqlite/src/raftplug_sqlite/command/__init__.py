@@ -8,7 +8,7 @@ import click
 
 from raftplug import Consistency
 from raftplug.cli import Target, emit, request_options
-from raftplug.errors import QueryFailed, TransitionFailed
+from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
 
 
 @click.command("sql")
@@ -91,10 +91,7 @@ def sql(
     except (QueryFailed, TransitionFailed) as error:
         if not error.message.startswith(("op must be", 'a dict like {"op"')):
             raise
-        from raftplug.kit.groups import WrongMachine
-
-        text = f"group {target.group} does not run the machine 'sqlite': choose another group"
-        raise WrongMachine(text, "sqlite") from None
+        raise InvalidArgument(f"group {target.group} does not run the machine 'sqlite': choose another group") from None
     except BrokenPipeError:
         raise
     except (sqlite3.Error, OSError, UnicodeError) as error:
