@@ -5,48 +5,15 @@ import re
 
 import pytest
 import queue_histories
+from queue_machines import Driven, S
 from raftplug_queue import Draining, WorkQueue
 from raftplug_queue.errors import LeaseExpired
 from raftplug_queue.machine.routes import matches
 
-from raftplug import ApplyContext, Wait
+from raftplug import Wait
 from raftplug.errors import QuotaExceeded
 from raftplug.gauges import read_gauges
 from raftplug.testing.kits import machine
-
-S = 1_000_000
-
-
-class Driven:
-    def __init__(self):
-        self.machine, self.at = WorkQueue(), ApplyContext()
-        self("grant", lease=1, ttl=10 * S)
-        self("grant", lease=2, ttl=1000 * S)
-
-    def __call__(self, op, **fields):
-        return self.machine.apply_at({"op": op, **fields}, self.at)
-
-    def ask(self, op, **fields):
-        return self.machine.query({"op": op, **fields})
-
-    def put(self, **fields):
-        return self("put", **{"tube": "a", "body": b"x", **fields})
-
-    def reserve(self, ticket, **fields):
-        jobs = self("reserve", **{"lease": 1, "ticket": ticket, "tubes": ["a"], **fields})
-        return jobs and [job[0] for job in jobs]
-
-    def elapse(self, seconds):
-        self.at.time_us += int(seconds * S)
-        ticks = 0
-        while self.machine.due() is not None and self.machine.due() <= self.at.time_us:
-            self.machine.tick(self.at)
-            ticks += 1
-        return ticks
-
-    def state_after(self, seconds):
-        self.elapse(seconds)
-        return self.ask("job", id=1)["state"]
 
 
 @pytest.fixture

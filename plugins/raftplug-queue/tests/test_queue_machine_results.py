@@ -1,10 +1,10 @@
 """Version 2 of the state machine: results, chords, room for workers, logged starts, and names that are freed."""
 
 import pytest
+from queue_machines import Driven, S
 from raftplug_queue import Draining, WorkQueue
 from raftplug_queue.machine import queue as rules
 from raftplug_queue.machine import room, routes
-from test_queue_machine import Driven, S
 
 from raftplug import Wait
 from raftplug.errors import QuotaExceeded

@@ -16,7 +16,7 @@ from raftplug_sqlite.client import Database
 from raftplug_sqlite.django import times
 from raftplug_sqlite.machine import Machine
 from sql_oracle import execute
-from test_sql_machine_guards import Replica
+from sql_replica import Replica
 
 from raftplug.errors import LocalFailure
 from raftplug.testing import ThreeNodes

@@ -8,12 +8,12 @@ from contextlib import closing
 
 import apsw
 import pytest
-import test_sql_machine_readers as readers
+import sql_replica
 from raftplug_sqlite import likes, values
 from raftplug_sqlite.machine import Machine
-from test_sql_machine_guards import Replica
+from sql_replica import NUMBERS, Replica
 
-db, NUMBERS = readers.db, readers.NUMBERS
+db = sql_replica.newest
 LONG = "x" * 1200
 
 

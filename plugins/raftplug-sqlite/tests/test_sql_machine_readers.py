@@ -3,29 +3,23 @@
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
+import sql_replica
 from raftplug_sqlite import libraries, session, wal
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.engine import Engine
 from raftplug_sqlite.machine import Machine
 from sql_oracle import execute
-from test_sql_machine_guards import Replica
+from sql_replica import NUMBERS
 
 from raftplug.errors import Unavailable
 from raftplug.facade import sync
 from support.waiting import wait_until
 
 ALL, SLOW = "select a from t", "update t set a = 2 -- slow"
-NUMBERS = "with r(n) as (select 1 union all select n + 1 from r limit 3000)"
-
-
-@pytest.fixture
-def db(tmp_path):
-    replica = Replica(tmp_path, Machine.version)
-    with closing(replica.machine):
-        yield replica
+db = sql_replica.newest
 
 
 def test_overlapping_readers_keep_their_snapshots_with_a_bounded_log(db, monkeypatch):

@@ -17,8 +17,8 @@ from raftplug_sqlite.machine import Machine
 from raftplug_sqlite.turns import LEASE_US
 from raftplug_sqlite.writer import Writer
 from sql_oracle import execute
+from sql_replica import Replica
 from sql_statements import COUNT
-from test_sql_machine_guards import Replica
 
 from raftplug.errors import LocalFailure
 

@@ -13,11 +13,11 @@ from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import ChordError, TimeoutError
 from kombu.exceptions import EncodeError
+from queue_machines import Driven, S
 from raftplug_queue import calls
 from raftplug_queue.celery import backend as results
 from raftplug_queue.celery import broker
 from raftplug_queue.machine.requests import MAX_U32, PAGE_BYTES
-from test_queue_machine import Driven, S
 
 from raftplug import Future, Settings, Wait
 from raftplug.errors import InvalidArgument, Unavailable

@@ -1,0 +1,119 @@
+"""Transactions take turns, and their queries change nothing."""
+
+import pytest
+import sql_replica
+from raftplug_sqlite.engine import Engine
+from raftplug_sqlite.turns import LEASE_US
+from sql_replica import insert
+
+from raftplug import Wait
+
+make, db, limit = sql_replica.make, sql_replica.db, sql_replica.limit
+
+
+# -- turns -------------------------------------------------------------------------------------------------------------
+
+
+def test_a_transaction_excludes_all_other_writers_until_it_ends(db):
+    first, second, third = (db.apply("begin") for _ in range(3))
+    assert (first["ready"], second["ready"]) == (True, False)
+    first, second, third = (each["ticket"] for each in (first, second, third))
+    db(insert(2), ticket=first)
+    assert (db(insert(3))["error"], db(insert(3), ticket=second)["error"]) == ("Busy", "Ended")
+    assert db.query("select 1", ticket=second)["error"] == "Ended"
+    assert db.apply("rollback", ticket=third) == db.apply("rollback", ticket=third) == {}
+    assert isinstance(db.ask("turn", ticket=second), Wait)
+    assert db.ask("turn", ticket=first) is db.ask("turn", ticket=third) is True
+    assert db.apply("commit", ticket=first) == {} and db.ask("turn", ticket=second) is True
+    assert db.values(ticket=second) == [1, 2]
+
+
+def test_a_ticket_that_has_ended_writes_nothing_into_a_free_database(db):
+    ticket = db.begin()
+    db(insert(2), ticket=ticket)
+    db.apply("rollback", ticket=ticket)
+    assert db(insert(3), ticket=ticket)["error"] == "Ended" and db.values() == [1]
+
+
+def test_a_ticket_for_one_call_blocks_no_other_call_and_ends_with_its_own(db):
+    ticket = db.begin(single=True)
+    assert db.errors(insert(2)) == db.errors(insert(3), ticket=ticket) == [None]
+    assert db.values() == [1, 2, 3] and db.machine.due() is None
+
+
+def test_a_transaction_without_statements_commits(db):
+    assert db.apply("commit", ticket=db.begin()) == {}
+
+
+def test_the_line_of_transactions_is_limited(db, limit):
+    limit("machine.MAX_TICKETS", 2)
+    assert [db.apply("begin").get("error") for _ in range(3)] == [None, None, "Busy"]
+
+
+def test_a_renewal_extends_a_lease_and_names_the_tickets_that_have_ended(db):
+    db.tick(5)
+    ticket = db.begin()
+    db.tick(LEASE_US + 4)
+    assert db.apply("renew", tickets=[ticket, 999]) == [999]
+    assert db.machine.due() == 2 * LEASE_US + 4
+
+
+@pytest.mark.parametrize(("patience", "turn"), [(0, LEASE_US), (7, 7), (2 * LEASE_US, LEASE_US)])
+def test_a_holder_gives_way_after_its_patience_only_if_another_waits(db, patience, turn):
+    db.begin(patience=patience)
+    assert db.machine.due() == LEASE_US
+    db.at.time_us = 3
+    db.begin()
+    db.apply("rollback", ticket=db.begin())
+    assert db.machine.due() == turn
+
+
+# -- queries within a transaction --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("sql", [insert(3), "create table x(a)", "pragma user_version=1", "savepoint s"])
+def test_a_query_changes_nothing_in_a_transaction(db, sql):
+    ticket = db.begin()
+    db(insert(2), ticket=ticket)
+    assert db.query(sql, ticket=ticket)["error"] == "NotReadOnly"
+    assert db.values(ticket=ticket) == [1, 2]
+
+
+def test_explaining_a_write_changes_nothing_in_a_transaction(db):
+    ticket = db.begin()
+    db(insert("2), (3"), ticket=ticket)
+    assert db.query(f"explain {insert(4)}", ticket=ticket)["rows"]
+    assert db("select changes()", ticket=ticket)[0]["rows"] == [[2]]
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_a_transaction_that_a_query_rolled_back_on_one_replica_is_rebuilt(db, monkeypatch, snapshot):
+    ticket = db.begin()
+    db(insert(2), ticket=ticket)
+    with monkeypatch.context() as patch:
+        patch.setattr(Engine, "run", lambda engine, *_: engine.rollback() or {})  # As SQLite may, when memory runs out.
+        db.query("select 1", ticket=ticket)
+    if snapshot:
+        db.reload()
+    db(insert(3), ticket=ticket)
+    assert db.apply("commit", ticket=ticket) == {} and db.values() == [1, 2, 3]
+
+
+def test_a_snapshot_has_the_whole_transaction_although_rebuilding_it_failed(db, monkeypatch):
+    ticket = db.begin()
+    db(insert(2), ticket=ticket)
+    db(insert(3), ticket=ticket)
+    with monkeypatch.context() as patch:
+        patch.setattr(Engine, "run", lambda *_, **__: 1 / 0)
+        for _ in ("the query", "the rebuilding"):
+            with pytest.raises(ZeroDivisionError):
+                db.query("select 1", ticket=ticket)
+    db.reload()
+    assert db.values(ticket=ticket) == [1, 2, 3]
+
+
+def test_an_export_is_fetched_until_it_is_discarded(db):
+    _, cursor, offset = db.ask("export")["cursor"]
+    assert db.ask("fetch", cursor=cursor, offset=offset)["data"].startswith(b"SQLite format 3")
+    assert db.ask("discard", cursor=cursor) == {}
+    assert db.ask("fetch", cursor=cursor, offset=offset)["error"] == "CursorLost"
