@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from raftplug.kit.batching import batches
 from raftplug_kv.client import KV, KeyValue
 from raftplug_kv.encoding import decoded, encoded, from_text, is_ambiguous, to_text
 from raftplug_kv.errors import InvalidValue, Unsupported
 from raftplug_kv.requests import Request
-from raftplug_kv.together import batches
 
 _MOST_KEYS: Final = 1_000  # In one query.
 _MOST_BYTES: Final = 64 << 10

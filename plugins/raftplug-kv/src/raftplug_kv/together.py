@@ -9,7 +9,6 @@ from typing import Any
 from raftplug import Client, Future
 from raftplug.errors import QuotaExceeded, RaftplugError
 from raftplug.kit.batching import RETRY, Batcher
-from raftplug.kit.batching import batches as batches
 from raftplug_kv.requests import Request
 
 Failed = Callable[[str, str], RaftplugError]

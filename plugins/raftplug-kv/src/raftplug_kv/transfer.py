@@ -20,6 +20,7 @@ from raftplug.cli import Target, emit, parse_json, request_options
 from raftplug.codec import encode
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import sync
+from raftplug.kit.batching import batches
 from raftplug_kv import dumps, imports
 from raftplug_kv.catalog import Catalog
 from raftplug_kv.client import KV
@@ -29,7 +30,6 @@ from raftplug_kv.errors import Unsupported
 from raftplug_kv.replies import checked
 from raftplug_kv.requests import Request
 from raftplug_kv.store import ALL, prefix_end
-from raftplug_kv.together import batches
 from raftplug_kv.values import is_appendable
 
 _DOCUMENT_BYTES: Final = 512 << 20  # Of an export, which is parsed in memory.

@@ -15,6 +15,7 @@ from typing import IO, Final
 import apsw
 
 from raftplug.errors import InvalidArgument, TooLarge
+from raftplug.kit.batching import batches
 from raftplug_sqlite import scripts
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.errors import checked
@@ -22,7 +23,7 @@ from raftplug_sqlite.errors import checked
 MAGIC: Final = b"SQLite format 3\0"
 _GZIP: Final = b"\x1f\x8b"
 _BATCH_BYTES: Final = 64 << 10
-_BATCH_STATEMENTS: Final = 500
+_BATCH: Final = 500
 _SKIPPED: Final = re.compile(  # What dumps say about the local file and the planner's statistics, and not about data.
     r"""(?:PRAGMA\s+(?:main\.)?(?:encoding|writable_schema)
     |ANALYZE|VACUUM(?=\s*;?\s*\Z)|INSERT\s+INTO\s+"?sqlite_stat\d
@@ -104,7 +105,7 @@ def _run(database: Database, file: IO[bytes], report: Callable[[], None]) -> int
     count = 0
     database.begin(foreign_keys=False)
     try:
-        for batch in _batches(_effective(scripts.read(file))):
+        for batch in batches(_effective(scripts.read(file)), lambda each: len(each.sql), _BATCH, _BATCH_BYTES):
             try:
                 results = database.execute([scripts.with_bound_blobs(each.sql) for each in batch])
             except TooLarge as large:
@@ -152,16 +153,3 @@ def _effective(statements: Iterable[scripts.Statement]) -> Iterator[scripts.Stat
         raise InvalidArgument("the file has no statements")
     if begun_at:
         raise InvalidArgument(f"line {begun_at}: BEGIN without COMMIT; the file may be truncated; nothing was loaded")
-
-
-def _batches(statements: Iterable[scripts.Statement]) -> Iterator[list[scripts.Statement]]:
-    batch: list[scripts.Statement] = []
-    size = 0
-    for each in statements:
-        if batch and (size + len(each.sql) > _BATCH_BYTES or len(batch) == _BATCH_STATEMENTS):
-            yield batch
-            batch, size = [], 0
-        batch.append(each)
-        size += len(each.sql)
-    if batch:
-        yield batch
