@@ -6,12 +6,15 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import hpack
 
 from raftplug_grpc import frames
 from raftplug_grpc.frames import END_HEADERS, END_STREAM, FRAME_BYTES, HEAD, MOST, PROTOCOL_ERROR, WINDOW, Fault, frame
+
+if TYPE_CHECKING:
+    from raftplug_grpc.server import Service
 
 Headers = dict[bytes, bytes]
 HEADER_BYTES: Final = 64 << 10
@@ -99,30 +102,15 @@ class Stream:
         return data
 
 
-class Application(Protocol):
-    """What serves the connections."""
-
-    most_streams: int
-
-    def open(self, connection: Connection, id: int, headers: Headers) -> Stream:
-        """Begin a request.  The headers may be shared, and must not be changed."""
-
-    def other_protocol(self) -> asyncio.Protocol:
-        """What serves a client that does not begin with HTTP/2's preface."""
-
-    def turned_away(self, reason: str) -> None:
-        """A bound has ended a stream or a connection."""
-
-
 class Connection(asyncio.Protocol):
     """Frames are written once in each turn of the event loop.  While the client takes none, its own are not read."""
 
     transport: asyncio.Transport
 
-    def __init__(self, application: Application) -> None:
+    def __init__(self, service: Service) -> None:
         self.initial_window = self._window = WINDOW
         self.streams: dict[int, Stream] = {}
-        self._application, self._loop = application, asyncio.get_running_loop()
+        self._service, self._loop = service, asyncio.get_running_loop()
         self._decoder = hpack.Decoder(HEADER_BYTES)
         self._known: dict[bytes, Headers] = {}  # Blocks that only refer to the decoder's present table.
         self._rest = b""
@@ -219,7 +207,7 @@ class Connection(asyncio.Protocol):
                 at = end
         except Fault as fault:
             if fault.args[0] == frames.ENHANCE_YOUR_CALM:
-                self._application.turned_away(f"a client has sent {fault.args[1]}")
+                self._service.turned_away(f"a client has sent {fault.args[1]}")
             self.close(*fault.args)
         self._rest = data[at:]
 
@@ -227,12 +215,12 @@ class Connection(asyncio.Protocol):
         """Whether the preface is complete."""
         if not frames.PREFACE.startswith(data[: len(frames.PREFACE)]):
             self._timer.cancel()
-            self.transport.set_protocol(other := self._application.other_protocol())
+            self.transport.set_protocol(other := self._service.other_protocol())
             other.connection_made(self.transport)
             other.data_received(data)
             return False
         if len(self._rest) < 3 <= len(data):  # No other protocol begins like this.
-            settings = {frames.MAX_STREAMS: self._application.most_streams, frames.MAX_HEADER_LIST_SIZE: HEADER_BYTES}
+            settings = {frames.MAX_STREAMS: self._service.most_streams, frames.MAX_HEADER_LIST_SIZE: HEADER_BYTES}
             self.write(frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*each) for each in settings.items())))
             self.write(frame(frames.WINDOW_UPDATE, 0, 0, (_CONNECTION_WINDOW - WINDOW).to_bytes(4)))
         self._rest, self._has_preface = data, len(data) >= len(frames.PREFACE)
@@ -333,11 +321,11 @@ class Connection(asyncio.Protocol):
             if b":path" not in headers or b":method" not in headers:
                 self._fail(id, PROTOCOL_ERROR)
                 return
-            if len(self.streams) >= self._application.most_streams:
-                self._application.turned_away("a connection has more streams than requests= and streams= allow")
+            if len(self.streams) >= self._service.most_streams:
+                self._service.turned_away("a connection has more streams than requests= and streams= allow")
                 self._fail(id, frames.REFUSED_STREAM)
                 return
-            stream = self.streams[id] = self._application.open(self, id, headers)
+            stream = self.streams[id] = self._service.open(self, id, headers)
         if flags & END_STREAM:
             stream.has_request = True
             stream.on_end()

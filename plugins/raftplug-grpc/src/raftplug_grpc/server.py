@@ -34,17 +34,15 @@ _INSTEAD: Final = {
 
 
 class _Client(Connection):
-    def __init__(self, service: _Service) -> None:
-        super().__init__(service)
-        self._service = service
-
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
         self.socket = self._service.listener.connection(*map(transport.get_extra_info, ("sockname", "peername")))
         self._service.clients.add(self)
 
 
-class _Service:
+class Service:
+    """What serves the connections."""
+
     def __init__(self, node: Node, group: str, listener: Listener) -> None:
         self.listener, self.turned_away = listener, listener.turned_away
         self.clients: WeakSet[_Client] = WeakSet()
@@ -65,9 +63,11 @@ class _Service:
                     await asyncio.sleep(0.01)
 
     def other_protocol(self) -> asyncio.Protocol:
+        """What serves a client that does not begin with HTTP/2's preface."""
         return Http1(self._probes, self.listener.refused)
 
     def open(self, connection: Any, id: int, headers: Headers) -> Stream:
+        """Begin a request.  The headers may be shared, and must not be changed."""
         if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
             return Probe(connection, id, self._probes, headers[b":method"], headers[b":path"])
         method = self._calls.methods.get(headers[b":path"])
@@ -99,7 +99,7 @@ class _Service:
 
 async def serve(node: Node, group: str, listener: Listener) -> None:
     """Serve until cancelled."""
-    service, loop = _Service(node, group, listener), asyncio.get_running_loop()
+    service, loop = Service(node, group, listener), asyncio.get_running_loop()
     with listener.listen(service.most_streams) as listening:
         server = await loop.create_server(lambda: _Client(service), sock=listening, ssl=listener.tls, backlog=_BACKLOG)
         _logger.info("serves etcd://%s:%d", listener.host, listener.port)

@@ -5,42 +5,17 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
 from raftplug import Client, Future
 from raftplug_kv.demo.history import History
-from raftplug_kv.demo.load import Keys, Load
-
-_READS_AT_ONE_NODE: Final = 0.25
-_PATIENCE_S: Final = 1.0  # For one node, which may have been killed just now.
-
-
-class _Store:
-    """A client for the load.  It sends one read in four to a single node, leader or follower; both are linearizable.
-
-    Args:
-        client: sends the requests.
-        alive: returns the nodes that run.
-    """
-
-    def __init__(self, client: Client, alive: Callable[[], list[str]]) -> None:
-        self._client = client
-        self._alive = alive
-        self.propose_async = client.propose_async
-        self.sleep_async = client.sleep_async
-
-    def read_async(self, query: Any, timeout: float) -> Future[Any]:
-        """As `Client.read_async`."""
-        if random.random() >= _READS_AT_ONE_NODE:
-            return self._client.read_async(query, timeout)
-        return self._client.read_async(query, _PATIENCE_S, at=random.choice(self._alive()))
+from raftplug_kv.demo.load import Keys, Load, Store
 
 
 def make_load(client: Client, alive: Callable[[], list[str]]) -> Load:
     """Return a load that has not begun.  `alive` returns the nodes that run."""
-    return Load(_Store(client, alive), History(), Keys())
+    return Load(Store(client, alive), History(), Keys())
 
 
 def note(number: int, text: str) -> dict[str, Any]:

@@ -15,9 +15,9 @@ import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from raftplug import Future
+from raftplug import Client, Future
 from raftplug.errors import CallerError, NotLeader, Overloaded, RaftplugError, Unavailable
 from raftplug_kv.demo.history import History, Read, Write
 
@@ -28,19 +28,29 @@ _APPENDS: Final = 0.1  # Of the updates.
 _TOKENS_A_KEY: Final = 100  # Of one worker, to bound the values that tokens are appended to.
 _TIMEOUT_S: Final = 30.0
 _PAUSE_S: Final = 0.05  # After a refusal.
+_READS_AT_ONE_NODE: Final = 0.25
+_PATIENCE_S: Final = 1.0  # For one node, which may have been killed just now.
 
 
-class Store(Protocol):
-    """The methods of a client that the load calls; their futures are those of `Client`."""
+class Store:
+    """A client for the load.  It sends one read in four to a single node, leader or follower; both are linearizable.
 
-    def propose_async(self, transition: Any, timeout: float) -> Future[Any]:
-        """Propose a transition."""
+    Args:
+        client: sends the requests.
+        alive: returns the nodes that run.
+    """
+
+    def __init__(self, client: Client, alive: Callable[[], list[str]]) -> None:
+        self._client = client
+        self._alive = alive
+        self.propose_async = client.propose_async
+        self.sleep_async = client.sleep_async
 
     def read_async(self, query: Any, timeout: float) -> Future[Any]:
-        """Read linearizably."""
-
-    def sleep_async(self, delay: float) -> Future[Any]:
-        """End after `delay` seconds."""
+        """As `Client.read_async`."""
+        if random.random() >= _READS_AT_ONE_NODE:
+            return self._client.read_async(query, timeout)
+        return self._client.read_async(query, _PATIENCE_S, at=random.choice(self._alive()))
 
 
 class Keys:

@@ -10,14 +10,15 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftplug.errors import QueryFailed, RaftplugError, Unavailable
-from raftplug.kit.batching import Waits
 from raftplug_kv.etcd.requests import Json
-from raftplug_kv.etcd.responses import Responses
 from raftplug_kv.store import ALL, covers, prefix_end
 from raftplug_kv.traces import common_prefix
+
+if TYPE_CHECKING:
+    from raftplug_kv.etcd.backend import Backend
 
 _PAUSE_S: Final = 0.005  # After events that nobody wanted, so that a stream of those costs little.
 _RETRY_S: Final = 0.1
@@ -61,20 +62,12 @@ class Member:
     is_idle: bool = True
 
 
-class _Backend(Protocol):
-    form: Responses
-    waits: Waits
-
-    async def ask(self, request: Json, *, is_stale: bool = False) -> Any: ...
-    async def response(self, revision: int, **fields: Any) -> Json: ...
-
-
 class Fanout:
     """Attributes:
     cursor: the members have had all revisions below it.
     """
 
-    def __init__(self, backend: _Backend) -> None:
+    def __init__(self, backend: Backend) -> None:
         self.cursor = 0
         self._backend = backend
         self._position: list[int] = []  # Within that revision, if it is too large for one answer.
