@@ -9,6 +9,7 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import ExitStack
+from enum import Enum, auto
 from functools import lru_cache
 from struct import Struct
 from typing import Any, Final, NamedTuple
@@ -111,6 +112,12 @@ class Traffic:
             call.reserved(size)
 
 
+class _Intake(Enum):
+    OPEN = auto()
+    POSTPONED = auto()  # A compressed message has arrived, and there is no room yet for what it holds.
+    TAKEN = auto()  # The handler has the only message.
+
+
 class Call(Stream):
     """A call that was admitted.  It counts against its limit until its handler has ended."""
 
@@ -125,8 +132,8 @@ class Call(Stream):
     _unsent: ExitStack | None = None
     _held = _reserved = 0  # The bytes of the messages in the inbox, and those of the budget.
     _reserved_at = 0.0
-    _has_started = _has_head = _has_ended = _is_reserving = False
-    _is_postponed = False  # A compressed message has arrived, and there is no room yet for what it holds.
+    _has_head = _has_ended = _is_reserving = False
+    _intake = _Intake.OPEN
 
     def __init__(
         self, connection: Connection, id: int, headers: Headers, method: Method, traffic: Traffic, socket: Socket | None
@@ -140,13 +147,17 @@ class Call(Stream):
         if (timeout := headers.get(b"grpc-timeout")) and timeout[:-1].isdigit() and len(timeout) < 10:
             self._deadline = now + int(timeout[:-1]) * _UNITS.get(timeout[-1:], math.inf)
         if method.takes_many:
-            self._inbox, self._has_started = [], True
+            self._inbox = []
             method.start(self)
         else:
             self._request_until = now + _REQUEST_S
         self.due = min(self._deadline, self._request_until)
         if self.due < math.inf:
             traffic.watch(self)
+
+    @property
+    def _has_started(self) -> bool:
+        return self._inbox is not None or self._intake is _Intake.TAKEN
 
     def check(self, now: float, is_crowded: bool) -> None:
         """End the call if it is late."""
@@ -166,14 +177,14 @@ class Call(Stream):
     # -- the request -----------------------------------------------------------------------------------------------
 
     def on_data(self, data: bytes) -> None:
-        if self.trailers is not None or (self._has_started and self._inbox is None):
+        if self.trailers is not None or self._intake is _Intake.TAKEN:
             return
         buffer: bytes | bytearray = data
         if self._partial is not None:
             self._partial += data
             buffer = self._partial
         at = size = 0
-        while at + 5 <= len(buffer) and not self._is_postponed:
+        while at + 5 <= len(buffer) and self._intake is not _Intake.POSTPONED:
             is_compressed, size = _PREFIX.unpack_from(buffer, at)
             if size > self._traffic.message_bytes:
                 self._too_large(size)
@@ -183,7 +194,7 @@ class Call(Stream):
             if (message := (self._inflated if is_compressed else bytes)(buffer[at + 5 : end])) is None:
                 if self.trailers is not None:
                     return
-                self._is_postponed = True
+                self._intake = _Intake.POSTPONED
                 break
             at, size = end, 0
             if not self._receive(message):
@@ -196,7 +207,7 @@ class Call(Stream):
 
     def _invite(self) -> None:
         """Keep the window open, as far as the messages before are taken."""
-        if self.trailers is not None or self.is_closed or self._is_postponed:
+        if self.trailers is not None or self.is_closed or self._intake is _Intake.POSTPONED:
             return
         received = len(self._partial or b"")
         size = 5 + _PREFIX.unpack_from(self._partial)[1] if self._partial and received >= 5 else 0
@@ -217,8 +228,8 @@ class Call(Stream):
             asyncio.get_running_loop().call_soon(self._resume)
 
     def _resume(self) -> None:
-        if self._is_postponed and not self.is_closed:
-            self._is_postponed = False
+        if self._intake is _Intake.POSTPONED and not self.is_closed:
+            self._intake = _Intake.OPEN
             self.on_data(b"")
             if self.has_request:
                 self.on_end()
@@ -272,7 +283,7 @@ class Call(Stream):
             self._held += 5 + len(data)
             _wake(self._changed)
             return True
-        self._has_started = True
+        self._intake = _Intake.TAKEN
         if (spare := self._reserved - 5 - len(data)) > 0:  # A compressed message has reserved the largest size.
             self._reserved -= spare
             self._traffic.release(self, spare)
@@ -283,7 +294,7 @@ class Call(Stream):
         return False
 
     def on_end(self) -> None:
-        if (self._partial is not None or not self._has_started) and not self._is_postponed:
+        if (self._partial is not None or not self._has_started) and self._intake is not _Intake.POSTPONED:
             self.fail_with(INTERNAL, "the request ends before its message does")
         _wake(self._changed)
 

@@ -26,7 +26,7 @@ from raftplug_kv.etcd.renewals import Renewals
 from raftplug_kv.etcd.requests import Json
 from raftplug_kv.etcd.responses import AuthenticationOff, Responses, Unimplemented
 from raftplug_kv.machine import QUERIES
-from raftplug_kv.requests import MOST_OPERATIONS, complete
+from raftplug_kv.requests import complete
 from raftplug_kv.together import outcome, several
 
 VERSION: Final = "3.6.8"
@@ -66,12 +66,10 @@ class Backend:
         """Call `ended` with the answer of the state machine, or with an error."""
         if op in _CHECKED and not (op == "put" and request.get("key") and _PLAIN_PUT.issuperset(request)):
             try:
-                complete(request, self.limits.txn_ops)
+                self._check(request)
             except InvalidRequest as error:  # The machine would refuse it in any state.
                 asyncio.get_running_loop().call_soon(ended, error)
                 return
-        if op == "txn" and self.limits.txn_ops > MOST_OPERATIONS and _operations(request) > MOST_OPERATIONS:
-            request["most_operations"] = self.limits.txn_ops
         if op == "lease_keepalive":
             id = request.get("id", 0)
             self.renewals.renew([id]).add_done_callback(lambda done: done.cancelled() or ended(_renewal(id, done)))
@@ -85,6 +83,13 @@ class Backend:
             self._changes.submit(request, ended, size)
         else:
             self._changes.follow(self._node.propose(request, group=self._group), ended)
+
+    def _check(self, request: Json) -> None:
+        try:
+            complete(request)
+        except InvalidRequest:  # Only a txn that needs a raised limit carries it: earlier releases refuse the field.
+            complete(request, self.limits.txn_ops)
+            request["most_operations"] = self.limits.txn_ops
 
     def outcome(self, op: str, request: Any, size: int = 0, is_stale: bool = False) -> asyncio.Future[Any]:
         """Like `submit`, but return a future whose result is the answer or the error."""
@@ -253,13 +258,6 @@ def _renewal(id: int, done: asyncio.Future[Any]) -> Any:
         return error
     revision, ttls = done.result()
     return {"revision": revision, "id": id, "ttl": ttls[id]}
-
-
-def _operations(txn: Json) -> int:
-    """At least what counts towards the limit of a txn."""
-    requests = [*txn.get("success", ()), *txn.get("failure", ())]
-    own = max(len(txn.get(name, ())) for name in ("compare", "success", "failure"))
-    return own + max((_operations(each) for each in requests if each["op"] == "txn"), default=0)
 
 
 def _has_small_answer(transition: Json) -> bool:
