@@ -1,4 +1,4 @@
-"""The names of earlier releases.  They still work, with a DeprecationWarning."""
+"""The refusals of earlier releases' nodes; and their names, which still work with a DeprecationWarning."""
 
 from __future__ import annotations
 
@@ -10,6 +10,16 @@ from typing import Any
 
 from raftplug import ApplyContext, StateMachine
 from raftplug_kv.machine import Machine
+
+
+def lacks_request(message: str) -> bool:
+    """Whether this is how release 0.1 refuses a request that it does not know."""
+    return message.startswith(("op must be one of append, cas, compact,", "op must be one of get, lease, leases,"))
+
+
+def lacks_fragments(error: Exception) -> bool:
+    """Whether a watch was refused because the node sends only whole revisions."""
+    return "unknown field 'fragment'" in str(error)
 
 
 def _delegated(method: Callable[..., Any]) -> Any:

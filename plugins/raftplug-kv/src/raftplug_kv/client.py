@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple
@@ -14,7 +15,7 @@ from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
 from raftplug.outcomes import may_take_effect
 from raftplug_kv._compat import FormerMachine
-from raftplug_kv.errors import compacted
+from raftplug_kv.errors import NotInRange
 from raftplug_kv.lease import Lease as Lease
 from raftplug_kv.lease import stop_renewing
 from raftplug_kv.machine import IN_SEVERAL
@@ -153,11 +154,8 @@ class _Calls:
     def _range(self, key: bytes, range_end: bytes, limit: int = 0, revision: int = 0) -> Steps[list[KeyValue]]:
         """Return the keys in [key, range_end), sorted; see `get`."""
         for _ in range(0 if revision else _SCANS - 1):
-            try:
+            with suppress(NotInRange):  # The revision of the first page was compacted meanwhile.
                 return (yield from self._pages(key, range_end, limit, revision))
-            except InvalidArgument as error:
-                if str(error) != str(compacted()):
-                    raise
         return (yield from self._pages(key, range_end, limit, revision))
 
     def _pages(self, key: bytes, range_end: bytes, limit: int, revision: int) -> Steps[list[KeyValue]]:

@@ -26,6 +26,10 @@ class Unsupported(InvalidArgument):
     """A member of the group runs a release that lacks this request; nothing was changed."""
 
 
+class NotInRange(InvalidArgument):
+    """What a client raises for the machine's `OutOfRange`."""
+
+
 class KVError(ValueError):
     """A request was refused; nothing was changed.
 

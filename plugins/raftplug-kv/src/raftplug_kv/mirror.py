@@ -13,7 +13,7 @@ from raftplug.errors import InvalidArgument, QueryFailed, TooLarge, Unavailable
 from raftplug.facade import sync
 from raftplug.kit.mirror import Mirror
 from raftplug.kit.ops import short
-from raftplug_kv.errors import InvalidValue, compacted
+from raftplug_kv.errors import InvalidValue, NotInRange
 from raftplug_kv.quota import KEY_BYTES
 from raftplug_kv.reads import PAGE_BYTES
 from raftplug_kv.replies import checked
@@ -132,9 +132,7 @@ class _Prefix:
         while True:
             try:
                 page = _checked(client, client.read_async({**query, "revision": loaded.revision}, timeout))
-            except InvalidArgument as error:
-                if str(error) != str(compacted()):
-                    raise
+            except NotInRange:
                 raise Unavailable("the store was compacted while the keys were loaded") from None
             loaded._revision = loaded.revision or page["revision"]
             self._store(client, loaded, page["kvs"], timeout)

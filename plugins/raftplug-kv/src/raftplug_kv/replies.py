@@ -9,7 +9,8 @@ from raftplug.errors import InvalidArgument, QueryFailed, QuotaExceeded, TooLarg
 from raftplug.facade import Steps
 from raftplug.kit.groups import require_machine
 from raftplug.kit.ops import short
-from raftplug_kv.errors import KVError, Unsupported
+from raftplug_kv._compat import lacks_request
+from raftplug_kv.errors import KVError, NotInRange, Unsupported
 
 OWN_ERRORS: Final = frozenset(each.__name__ for each in KVError.__subclasses__())
 
@@ -29,9 +30,8 @@ def checked(client: Client, future: Future, is_list: bool = False) -> Steps[Any]
         if error.kind == "ResponseTooLarge":
             raise TooLarge(error.message) from None
         if error.kind in OWN_ERRORS:
-            raise InvalidArgument(error.message) from None
-        problem = error.message
-        if problem.startswith(("op must be one of append, cas, compact,", "op must be one of get, lease, leases,")):
+            raise (NotInRange if error.kind == "OutOfRange" else InvalidArgument)(error.message) from None
+        if lacks_request(problem := error.message):
             raise Unsupported("this needs raftplug-kv 0.2.0 or later on every member of the group") from None
     else:
         if type(answer) is list if is_list else type(answer) is dict and "revision" in answer:

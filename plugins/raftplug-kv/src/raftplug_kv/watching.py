@@ -14,6 +14,7 @@ from raftplug.arguments import seconds
 from raftplug.errors import QueryFailed, TooLarge
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
+from raftplug_kv._compat import lacks_fragments
 from raftplug_kv.replies import OWN_ERRORS, checked
 from raftplug_kv.requests import Request
 
@@ -68,7 +69,7 @@ class Watching:
                 is_large = isinstance(error, TooLarge) or error.kind == "ResponseTooLarge"
                 if is_large and "fragment" not in self._query and not self._is_large:
                     self._query["fragment"] = self._is_large = True
-                elif "unknown field 'fragment'" in str(error) and not self._events:  # A node of an earlier release.
+                elif lacks_fragments(error) and not self._events:
                     del self._query["fragment"]
                 else:
                     raise

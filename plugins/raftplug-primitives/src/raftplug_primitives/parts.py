@@ -20,6 +20,7 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.facade import Steps
+from raftplug_primitives._compat import lacks_staging
 from raftplug_primitives.requests import end_of, left_until, proposed
 from raftplug_primitives.staging import IDLE_S, ROWS, room_for
 
@@ -108,8 +109,8 @@ def _staged(client: Client, fields: dict[str, Any], timeout: float | None) -> St
     except OutcomeUnknown as error:
         raise Unavailable("a part of the write got no answer; nothing changed") from error
     except TransitionFailed as error:
-        if error.message.startswith(f"{fields['write']['op']}: "):
-            raise InvalidArgument(error.message) from None
-        raise _Unsupported from None
+        if lacks_staging(error.message, fields["write"]["op"]):
+            raise _Unsupported from None
+        raise InvalidArgument(error.message) from None
     except (TooLarge, InvalidTransition):
         raise _Unsupported from None

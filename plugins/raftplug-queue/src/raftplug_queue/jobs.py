@@ -12,6 +12,7 @@ from raftplug.errors import ClusterError, InvalidArgument, QueryFailed
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.keepalive import clock
 from raftplug.outcomes import unconfirmed
+from raftplug_queue._compat import lacks_lazy
 from raftplug_queue.calls import PAUSE_S, WAIT_S, Request, Seconds, answered, cancel, insist, microseconds, proposed
 from raftplug_queue.errors import LeaseExpired, NoJob
 from raftplug_queue.job import AsyncJob, Grant, Job
@@ -118,7 +119,7 @@ class _Jobs:
                 request = {"op": "reserve", **holder, "tubes": tubes, "wait": waits, **lazy}
                 jobs = yield from proposed(client, request, limit)
             except InvalidArgument as error:
-                if not (lazy and "unknown field 'lazy'" in str(error)):
+                if not (lazy and lacks_lazy(error)):
                     raise
                 lease.is_old_until = since + WAIT_S
                 return None

@@ -16,11 +16,12 @@ from raftplug.errors import OutcomeUnknown, RaftplugError, TooLarge, TransitionF
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.kit.state import size_of
 from raftplug_sqlite import scripts
+from raftplug_sqlite._compat import is_too_new
 from raftplug_sqlite.errors import TransactionEnded, exception_of
 from raftplug_sqlite.errors import checked as checked
 from raftplug_sqlite.foreign_keys import plan
 from raftplug_sqlite.leases import LEASE_S, Lease
-from raftplug_sqlite.pages import Pages, Progress, is_too_new
+from raftplug_sqlite.pages import Pages, Progress
 from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, failure, last_after, nothing
 from raftplug_sqlite.values import inlined
 

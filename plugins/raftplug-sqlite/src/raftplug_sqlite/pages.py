@@ -10,9 +10,10 @@ from contextlib import suppress
 from typing import IO, Any, Final
 
 from raftplug import Client, Consistency, Node
-from raftplug.errors import QueryFailed, RaftplugError, TransitionFailed, Unavailable
+from raftplug.errors import QueryFailed, RaftplugError, Unavailable
 from raftplug.facade import Steps
 from raftplug.kit.state import unpacked
+from raftplug_sqlite._compat import is_too_new
 from raftplug_sqlite.errors import checked
 from raftplug_sqlite.results import Result, failure
 
@@ -35,11 +36,6 @@ class _Cursor(list[Any]):
 
 def _is_inherited(result: Result) -> bool:
     return isinstance(result["cursor"], _Cursor) and result["cursor"].pid != os.getpid()
-
-
-def is_too_new(error: TransitionFailed | QueryFailed) -> bool:
-    """Whether a request was refused for a part that release 0.2.0, or a group with such a member, does not know."""
-    return ": unknown field " in error.message or "is wanted, with one of query, turn" in error.message
 
 
 class Pages:

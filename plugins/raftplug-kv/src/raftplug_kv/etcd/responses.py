@@ -98,7 +98,7 @@ def status_of(error: Exception) -> tuple[str, int]:
             return str(error), error.code
         case TransitionFailed() | QueryFailed():
             return error.message, code_of(error)
-        case TooLarge() if not error.executed and "transition" in str(error):
+        case TooLarge() if not error.executed:  # The machine itself refuses large answers.
             return "etcdserver: request is too large", InvalidRequest.code
         case OutcomeUnknown():
             return "etcdserver: request timed out", 14

@@ -8,7 +8,9 @@ import click
 
 from raftplug import Consistency
 from raftplug.cli import Target, emit, request_options
-from raftplug.errors import InvalidArgument, QueryFailed, TransitionFailed
+from raftplug.errors import QueryFailed, TransitionFailed
+from raftplug.facade import sync
+from raftplug.kit.groups import require_machine
 
 
 @click.command("sql")
@@ -88,10 +90,10 @@ def sql(
                     database.foreign_keys = True
                 with Session(database, consistency, as_json) as session:
                     shell.run(session, arguments, file)
-    except (QueryFailed, TransitionFailed) as error:
-        if not error.message.startswith(("op must be", 'a dict like {"op"')):
-            raise
-        raise InvalidArgument(f"group {target.group} does not run the machine 'sqlite': choose another group") from None
+    except (QueryFailed, TransitionFailed):
+        with target.connect() as client:
+            sync(require_machine)(client, "sqlite", "Machine")
+        raise
     except BrokenPipeError:
         raise
     except (sqlite3.Error, OSError, UnicodeError) as error:

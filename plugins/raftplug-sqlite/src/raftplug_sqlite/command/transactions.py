@@ -6,7 +6,7 @@ from typing import Any
 
 from raftplug import Client
 from raftplug.errors import InvalidArgument, QueryFailed
-from raftplug_sqlite.pages import is_too_new
+from raftplug_sqlite._compat import is_too_new
 
 
 def listed(client: Client, timeout: float) -> list[dict[str, Any]]:
