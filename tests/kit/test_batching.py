@@ -60,6 +60,20 @@ def test_a_request_that_never_ends_does_not_hold_up_the_next():
     asyncio.run(main())
 
 
+def test_serial_batches_have_one_sender_and_keep_their_order_and_bounds():
+    starts = []
+    batcher = batching.SerialBatcher(lambda: starts.append(len(batcher)), len, 2, 4)
+    for request in ("a", "b", "c", "large", "d", "unwanted", "eee", "f"):
+        batcher.put(request)
+    assert batcher.take() == ["a", "b"]
+    assert batcher.withdraw(lambda each: each in ("a", "unwanted")) == 1
+    batcher.put_back(["a", "b"])
+    assert list(iter(batcher.take, [])) == [["a", "b"], ["c"], ["large"], ["d", "eee"], ["f"]]
+    assert starts == [1]
+    batcher.put("g")
+    assert starts == [1, 1]
+
+
 class Numbers(StateMachine):
     def apply_transition(self, transition):
         return batching.apply_each(int, transition) if type(transition) is list else int(transition)

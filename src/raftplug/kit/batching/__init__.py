@@ -1,7 +1,7 @@
 """Batches of concurrent requests, over a `Node` or a `Client`, and waiting queries that many watchers share."""
 
-from raftplug.kit.batching.batcher import RETRY, Batcher, Ended, batches
+from raftplug.kit.batching.batcher import RETRY, Batcher, Ended, SerialBatcher, batches
 from raftplug.kit.batching.machines import apply_each, reads, writes
 from raftplug.kit.batching.waits import Waits, nothing
 
-__all__ = ["RETRY", "Batcher", "Ended", "Waits", "apply_each", "batches", "nothing", "reads", "writes"]
+__all__ = ["RETRY", "Batcher", "Ended", "SerialBatcher", "Waits", "apply_each", "batches", "nothing", "reads", "writes"]

@@ -1,4 +1,4 @@
-"""`Batcher`: concurrent requests become one.
+"""`Batcher` and `SerialBatcher`: concurrent requests become one.
 
 A request costs the leader and every replica many times what the state machine needs for it.  So the requests that
 arrive while a batch is in flight form the next batch.
@@ -10,10 +10,11 @@ import logging
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from raftplug._util import forks
 from raftplug.codec import encode
@@ -196,6 +197,50 @@ class Batcher:
             return answer if self._outcome is None else list(map(self._outcome, answer))
         except Exception as error:
             return [error] * count
+
+
+class SerialBatcher(Generic[T]):
+    """Holds requests for a sender that has one batch in flight, so they keep their order.  Any thread may use it.
+
+    Args:
+        start: starts the sender, which calls `take` for each batch until it gets an empty one.
+        size, most, most_bytes: as for `batches`.
+    """
+
+    def __init__(self, start: Callable[[], object], size: Callable[[T], int], most: int, most_bytes: int) -> None:
+        self._start, self._limits = start, (size, most, most_bytes)
+        self._lock = threading.RLock()
+        self._queue: deque[T] = deque()
+        self._is_sending = False
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def put(self, request: T) -> None:
+        """Add a request, and start the sender unless it runs."""
+        with self._lock:
+            self._queue.append(request)
+            is_due, self._is_sending = not self._is_sending, True
+        if is_due:
+            self._start()
+
+    def take(self) -> list[T]:
+        """Remove and return the next batch."""
+        with self._lock:
+            batch = [self._queue.popleft() for _ in next(batches(self._queue, *self._limits), ())]
+            self._is_sending = bool(batch)
+            return batch
+
+    def put_back(self, requests: list[T]) -> None:
+        """Make requests of the last batch the first of the next."""
+        with self._lock:
+            self._queue.extendleft(reversed(requests))
+
+    def withdraw(self, is_unwanted: Callable[[T], bool]) -> int:
+        """Drop requests that are not in flight, and return their number."""
+        with self._lock:
+            before, self._queue = self._queue, deque(each for each in self._queue if not is_unwanted(each))
+            return len(before) - len(self._queue)
 
 
 def _call(ended: Ended | Future, outcome: Any) -> None:

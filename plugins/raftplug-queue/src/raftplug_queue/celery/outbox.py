@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import threading
-from collections import deque
 from functools import partial
 from typing import Final, NamedTuple
 
 from raftplug import Client, Future
 from raftplug.errors import ClusterError, SessionExpired
-from raftplug.kit.batching import RETRY
+from raftplug.kit.batching import RETRY, SerialBatcher
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
 from raftplug_queue.machine.requests import MAX_BATCH
@@ -34,38 +32,22 @@ class Outbox:
 
     def __init__(self, client: Client, timeout: float) -> None:
         self._client, self._timeout = client, timeout
-        self._batch_bytes = client.settings.max_transition_bytes // 4
-        self._mutex = threading.RLock()
-        self._queue: deque[_Write] = deque()
-        self._is_sending = False
+        most_bytes = client.settings.max_transition_bytes // 4
+        self._writes = SerialBatcher[_Write](self._send, lambda write: write.size, MAX_BATCH, most_bytes)
 
     def submit(self, request: Request, insists: bool) -> Future:
         """The future gets the result, or the refusal."""
         size = _REQUEST_BYTES + len(request.get("body") or request.get("data") or b"")
-        write = _Write(request, size, insists, Future())
-        with self._mutex:
-            self._queue.append(write)
-            is_due, self._is_sending = not self._is_sending, True
-        if is_due:
-            self._send()
+        self._writes.put(write := _Write(request, size, insists, Future()))
         return write.future
 
     def withdraw(self, futures: list[Future]) -> bool:
         """Drop the writes that were not sent yet.  Returns whether that holds for all."""
         unwanted = set(map(id, futures))
-        with self._mutex:
-            before, self._queue = self._queue, deque(each for each in self._queue if id(each.future) not in unwanted)
-            return len(before) - len(self._queue) == len(unwanted)
+        return self._writes.withdraw(lambda write: id(write.future) in unwanted) == len(unwanted)
 
     def _send(self) -> None:
-        writes: list[_Write] = []
-        with self._mutex:
-            left = self._batch_bytes
-            while self._queue and len(writes) < MAX_BATCH and (not writes or self._queue[0].size <= left):
-                writes.append(self._queue.popleft())
-                left -= writes[-1].size
-            self._is_sending = bool(writes)
-        if writes:
+        if writes := self._writes.take():
             timeout = None if any(each.insists for each in writes) else self._timeout
             try:
                 sent = self._client.propose_async(calls.batch([each.request for each in writes]), timeout)
@@ -87,8 +69,7 @@ class Outbox:
                 write.future.set_exception(outcome)
             else:
                 write.future.set_result(outcome)
-        with self._mutex:
-            self._queue.extendleft(reversed(again))
+        self._writes.put_back(again)
         if error is None:
             self._send()
         else:
@@ -98,7 +79,6 @@ class Outbox:
         if (closed := pause.exception()) is None:
             self._send()
             return
-        with self._mutex:
-            left, self._queue, self._is_sending = self._queue, deque(), False
-        for write in left:
-            write.future.set_exception(closed)
+        while writes := self._writes.take():
+            for write in writes:
+                write.future.set_exception(closed)

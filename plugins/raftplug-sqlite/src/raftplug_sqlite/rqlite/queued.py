@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftplug.errors import NotLeader, Overloaded, RaftplugError, Unavailable
+from raftplug.errors import NotLeader, Overloaded, Unavailable
+from raftplug.kit.batching import SerialBatcher
 from raftplug.kit.state import size_of
 from raftplug_sqlite import scripts
 from raftplug_sqlite.client import AsyncDatabase
@@ -29,8 +28,8 @@ _logger = logging.getLogger("raftplug.rqlite")
 class _Write(NamedTuple):
     statements: list[Statement]
     atomic: bool
-    is_alone: bool  # Not merged with other requests: it is atomic, or has a pragma that must not concern them.
     size: int
+    share: int  # Of `_BATCH_BYTES`.  A statement counts for at least one part in `_BATCH`.
     errors: asyncio.Future[list[str]]
 
 
@@ -39,10 +38,9 @@ class Queue:
 
     def __init__(self, database: Callable[[], AsyncDatabase]) -> None:
         self._database = database
-        self._writes: deque[_Write] = deque()
+        self._writes = SerialBatcher[_Write](self._start, lambda write: write.share, _BATCH, _BATCH_BYTES)
         self._bytes = 0
         self._sequence = time.time_ns()
-        self._task: asyncio.Task[None] | None = None
 
     def put(self, statements: list[Statement], atomic: bool) -> tuple[int, asyncio.Future[list[str]]]:
         """Add a request; return its sequence number and a future of its errors."""
@@ -50,13 +48,16 @@ class Queue:
         if len(self._writes) >= _CAPACITY or self._bytes + size > _CAPACITY_BYTES:
             raise Overloaded("the queue is full")
         atomic = atomic and len(statements) > 1
-        is_alone = atomic or any(scripts.pragma(sql) for sql, _ in statements)
-        self._writes.append(_Write(statements, atomic, is_alone, size, asyncio.Future()))
+        share = max(size, len(statements) * _BATCH_BYTES // _BATCH)
+        if atomic or any(scripts.pragma(sql) for sql, _ in statements):  # Neither must concern other requests.
+            share = _BATCH_BYTES + 1
+        self._writes.put(write := _Write(statements, atomic, size, share, asyncio.Future()))
         self._bytes += size
         self._sequence += 1
-        if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._run())
-        return self._sequence, self._writes[-1].errors
+        return self._sequence, write.errors
+
+    def _start(self) -> None:
+        self._task = asyncio.create_task(self._run())
 
     async def _run(self) -> None:
         try:
@@ -70,8 +71,8 @@ class Queue:
             raise
 
     async def _drain(self) -> None:
-        while self._writes:
-            batch = self._take()
+        while batch := self._writes.take():
+            self._bytes -= sum(write.size for write in batch)
             messages = await self._write([each for write in batch for each in write.statements], batch[0].atomic)
             if failed := list(filter(None, messages)):
                 _logger.warning("%d queued statements failed, the first with %r", len(failed), failed[0])
@@ -79,22 +80,11 @@ class Queue:
                 write.errors.set_result(list(filter(None, messages[: len(write.statements)])))
                 del messages[: len(write.statements)]
 
-    def _take(self) -> list[_Write]:
-        batch = [self._writes.popleft()]
-        size, count = batch[0].size, len(batch[0].statements)
-        while self._writes and not (batch[0].is_alone or self._writes[0].is_alone):
-            size, count = size + self._writes[0].size, count + len(self._writes[0].statements)
-            if size > _BATCH_BYTES or count > _BATCH:
-                break
-            batch.append(self._writes.popleft())
-        self._bytes -= sum(write.size for write in batch)
-        return batch
-
     async def _write(self, statements: list[Statement], atomic: bool) -> list[str]:
         while True:
             try:
                 return [each.get("message", "") for each in await self._database().execute(statements, atomic=atomic)]
             except (NotLeader, Overloaded, Unavailable):  # Certainly not executed.
                 await asyncio.sleep(_RETRY_S)
-            except (RaftplugError, sqlite3.Error) as error:
+            except Exception as error:  # The requests after these still need the sender.
                 return [str(error)] * len(statements)
