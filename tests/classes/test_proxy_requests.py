@@ -10,9 +10,9 @@ import pytest
 
 import raftplug
 from raftplug import codec, errors
+from raftplug._compat.earlier_types import NEEDS_SEALS
 from raftplug._util import threads
 from raftplug.classes import calls
-from raftplug.typed.types import NEEDS_SEALS
 from support.carts import Cart
 
 PENDING = errors.TransitionFailed("UpgradePending", "later")

@@ -23,6 +23,7 @@ import pytest
 
 import raftplug
 from raftplug import StoredAs, Types, codec, errors
+from raftplug._compat.earlier_types import earlier_types
 from raftplug._machine.adapters import driven
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import FIELDS
@@ -89,7 +90,7 @@ def test_a_refusal_says_what_to_do_with_the_value():
         *((each, "StoredAs") for each in (KeyError(), Future(), Plain(1j))),
         (range(1), "built-in container"),
     ]:
-        for each in (types, types.legacy()):
+        for each in (types, earlier_types(types)):
             with pytest.raises(errors.InvalidTransition, match=advice):
                 each.encode(value)
 
@@ -122,7 +123,7 @@ def test_annotations_and_subclasses_in_the_same_package_are_declared():
     base = dataclass(type("Base", (), {"__annotations__": fields}))
     near, _ = type("Near", (base,), {}), type("Far", (base,), {"__module__": "elsewhere"})
     types, earlier = Types(base), {"Base": base, "Point": Point, "Color": Color, "Near": near}
-    assert (types.classes(), types.legacy().classes()) == (earlier | {"Text": text}, earlier)
+    assert (types.classes(), earlier_types(types).classes()) == (earlier | {"Text": text}, earlier)
 
 
 def test_of_two_exceptions_with_one_name_the_first_is_declared_and_other_classes_conflict():
@@ -183,7 +184,7 @@ def test_subclasses_of_str_and_of_secrets_can_be_declared():
         assert (made := sent(types, value)) == value and (type(made), vars(made)) == (type(value), vars(value))
     for plain, advice in (types.encode(text("a")), "or later"), (UNKNOWN, "is declared"):
         with pytest.raises(Undeclared, match=advice):
-            types.legacy().decode(plain)
+            earlier_types(types).decode(plain)
 
 
 def test_a_stored_class_must_come_back_with_its_class_and_its_form():
@@ -303,11 +304,11 @@ def test_a_class_that_waits_for_seals_is_refused_with_that_reason():
     text = type("Text", (str,), {})
     for value in (text(), Fraction(1)):
         with pytest.raises(errors.InvalidTransition, match="or later"):
-            Types(text).legacy().encode(value)
+            earlier_types(Types(text)).encode(value)
 
 
 def test_without_seals_a_declared_attrs_class_takes_no_fields_by_name():
-    types = Types(kind := attrs.make_class("Own", ["a"], frozen=True)).legacy()
+    types = earlier_types(Types(kind := attrs.make_class("Own", ["a"], frozen=True)))
     plain = {"~object": ["Own", {"a": 1}]}
     assert types.decode(plain) == sent(types, kind(1)) == kind(1)
     with pytest.raises(Undeclared):
@@ -328,7 +329,7 @@ def test_a_caller_gets_built_in_sets_and_no_secret_may_be_mutable():
 def test_an_annotated_attrs_class_waits_for_seals_and_then_has_named_and_required_fields():
     kind = attrs.make_class("Own", ["a"], frozen=True)
     types = Types(make_dataclass("Owner", [("own", kind)]), KeyError, LookupError)
-    assert [*types.legacy().known()] == ["Owner"] and types.name_of(IndexError) is None
+    assert [*earlier_types(types).known()] == ["Owner"] and types.name_of(IndexError) is None
     assert types.encode(kind(1)) == {"~object": ["Own", {"a": 1}]}
     with pytest.raises(errors.InvalidTransition, match="lacks its field a"):
         types.decode({"~object": ["Own", {}]}, types.known())
@@ -366,7 +367,7 @@ def test_nesting_is_followed_only_to_its_limit():
 def test_a_class_is_not_taken_for_one_that_it_resembles():
     checked = pydantic.dataclasses.dataclass(make_dataclass("Checked", [("a", int)]))
     for value in (checked(1), enum.StrEnum("Kind", "A").A):
-        assert sent(Types(type(value)).legacy(), value) == value
+        assert sent(earlier_types(Types(type(value))), value) == value
     assert Types(url := type("Url", (), {})).stored_name(url) is Types().stored_name(pydantic.ByteSize) is None
     with pytest.raises(errors.InvalidTransition, match="built-in container"):
         Types().encode(attrs.make_class("Own", [], bases=(dict,), frozen=True)())
@@ -404,7 +405,7 @@ def test_an_attrs_object_keeps_inherited_slots_and_gets_no_default_that_needs_it
     object.__setattr__(value := Own("a"), "more", 1)
     types = Types().extended([], [Own])
     assert sent(types, value).more == 1
-    for each, text in (types, "lacks its field"), (types.legacy(), "or later"):
+    for each, text in (types, "lacks its field"), (earlier_types(types), "or later"):
         with pytest.raises(errors.InvalidTransition, match=text):
             each.decode({"~object": ["Own", {}]}, types.known())
 

@@ -19,6 +19,7 @@ from pydantic import HttpUrl, SecretBytes, SecretStr
 
 import raftplug
 from raftplug import StoredAs, Types, errors, logged
+from raftplug._compat.earlier_types import earlier_types
 from raftplug._machine.adapters import attached
 from raftplug.testing import ThreeNodes, emitted
 from raftplug.testing.kits.calls import example_call
@@ -389,4 +390,4 @@ def test_a_snapshot_takes_a_parsed_time_as_a_key_also_without_seals():
 
 
 def test_a_declared_class_in_a_wrong_form_is_not_reported_as_undeclared():
-    assert TYPES.legacy().decode({"~object": ["Box", {"value": 1, "~value": 2}]}) == Box(1)
+    assert earlier_types(TYPES).decode({"~object": ["Box", {"value": 1, "~value": 2}]}) == Box(1)

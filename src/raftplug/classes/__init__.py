@@ -10,6 +10,7 @@ base.py              `Replicated`
 bare.py              classes without the base class
 definition.py        what is known of a class: methods, types, version
 state.py             attributes and timers of one object: atomic calls, snapshots, versions
+rules.py             what an entry does, as far as releases differ in it
 timers.py            calls at a later logged time
 snapshots.py         writes the objects of a state as a stream while calls go on, and reads them
 names.py             the names of factories and frozen constants in a snapshot

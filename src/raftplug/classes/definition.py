@@ -10,6 +10,7 @@ from functools import cache
 from typing import Any, Final
 
 from raftplug._base.protocol import NO_MACHINE_VERSION
+from raftplug._compat.earlier_types import earlier_types
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.classes import bare
@@ -80,7 +81,7 @@ class Definition:
             self.reads.update({name: signature_in(kind, name) for name in operators})
             scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
         self.types = given.extended(named, [*scan.later, *filter(is_implied, annotated(kind))])
-        scan = Scan(kind, [*self.writes, MIGRATE], self.types.legacy().classes().values())
+        scan = Scan(kind, [*self.writes, MIGRATE], earlier_types(self.types).classes().values())
         require_safe(kind, scan, self.types.classes().values())
         self.constants = list(scan.containers.values())
         self.defaults = {

@@ -7,7 +7,6 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, MappingView
 from contextlib import nullcontext
-from copy import deepcopy
 from hashlib import blake2b
 from itertools import chain, islice
 from pathlib import Path
@@ -16,6 +15,8 @@ from zlib import crc32
 
 from raftplug import codec
 from raftplug._base.constants import LARGEST_RESULT
+from raftplug._compat.bare_state import BareState
+from raftplug._compat.class_rules import rules_of_log
 from raftplug._machine.adapters import Adapter, MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
@@ -23,15 +24,14 @@ from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, log_raised, type_name
 from raftplug._util.libraries import is_library
 from raftplug.arguments import finite
-from raftplug.classes import bare, calls
+from raftplug.classes import calls
 from raftplug.classes.calls import CALL, TYPED, call_in
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.ledger.ledger import OTHER, Ledger
 from raftplug.classes.ledger.receipts import digest_of
-from raftplug.classes.state import BARE, State
+from raftplug.classes.state import State
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.tracking.current import Entry, here
-from raftplug.classes.tracking.sharing import counterparts, replaced
 from raftplug.classes.tracking.sizes import UNLIMITED
 from raftplug.errors import InvalidArgument, InvalidTransition, QuotaExceeded, TooLarge, UpgradePending
 from raftplug.gauges import Gauge
@@ -58,8 +58,6 @@ class ReplicatedMachine(Adapter):
     Attributes:
         is_attached: whether a replica drives it; else the module `local` does.
         local: the last entry of that module.
-        marks_origins: whether `take_changes` tells new objects from others that entered the state by the same path.
-            All replicas must set it from the same index on, and none may run release 0.3.0 then.
     """
 
     ALL: Final = "state"
@@ -78,7 +76,7 @@ class ReplicatedMachine(Adapter):
 
     def start(self, initialize: Callable[[], None]) -> None:
         """Make the initial state."""
-        self.is_attached = self.marks_origins = False
+        self.is_attached = False
         self.state = State(self.subject, initialize)
         self.state.admit = self._admit
         self._quota = 0  # That of the present call; 0 if no limit applies, as to raftplug's own changes.
@@ -86,14 +84,11 @@ class ReplicatedMachine(Adapter):
         self.store = Store()
         self.ledger = Ledger(self.store, self._count)
         self.local: ApplyContext | None = None
-        self._added: set[str] = set()  # The attributes that a state of version BARE lacks.
+        self._bare: BareState | None = None  # It takes the requests until the base class is in effect.
 
     @property
     def types(self) -> Types:
         return self.state.types
-
-    def _entry_types(self) -> Types:
-        return self.state.types if self.marks_origins or not self.state.is_legacy else self.state.types.legacy()
 
     def attach(self) -> None:
         self.is_attached = True
@@ -104,16 +99,17 @@ class ReplicatedMachine(Adapter):
         self.is_attached, self.local = False, at
 
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
-        if type(transition) is dict and len(transition) == 1 and (self.marks_origins or self.ledger.backlog.limit):
+        rules = self.state.rules
+        if type(transition) is dict and len(transition) == 1 and (rules.has_ledger or self.ledger.backlog.limit):
             result = self.ledger.apply(transition, at)
             if result is not OTHER:
                 return result
         return self._route(transition, at)
 
     def _route(self, transition: Any, at: ApplyContext) -> Any:
-        """Execute a request for one object.  Release 0.3.0 refuses idempotency keys, so they need seals."""
+        """Execute a request for one object."""
         match transition:
-            case {calls.ONCE: [key, ttl, call]} if self.marks_origins and self.state.version != BARE:
+            case {calls.ONCE: [key, ttl, call]} if self.state.rules.has_ledger and not self._bare:
                 return self._once(calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl"), call, at)
         return self._apply(transition, at)
 
@@ -137,7 +133,7 @@ class ReplicatedMachine(Adapter):
         return self.ledger.receipts.size + (size.total if size else 0)
 
     def _measure(self) -> None:
-        if self.state.version != BARE and here.key is None:
+        if not self._bare and here.key is None:
             self.state.measured()
 
     def _is_full(self, quota: int) -> bool:
@@ -157,7 +153,7 @@ class ReplicatedMachine(Adapter):
     def _emitting(self, at: ApplyContext, atomically: Callable[..., Any], work: Callable[[], Any]) -> Any:
         """Make a call, and publish its messages if it succeeds."""
         backlog, self.state.emit = self.ledger.backlog, self._emit
-        self._quota = self.marks_origins and (at.max_state_bytes or UNLIMITED)  # Release 0.3.0 keeps no quota.
+        self._quota = self.state.rules.has_quota and (at.max_state_bytes or UNLIMITED)
         if self.state.size is None:
             self.state.measured()
         try:
@@ -179,21 +175,21 @@ class ReplicatedMachine(Adapter):
     def _apply(self, transition: Any, at: ApplyContext) -> Any:
         state = self.state
         # No leader has logged a time, so none had the base class.
-        if not (at.wall_us or at.has_tick) and state.version != BARE and here.key is None:
-            self._become_bare(None)
-        if state.version == BARE:
-            return self._call_bare(transition, state.definition.writes)
+        if not (at.wall_us or at.has_tick) and not self._bare and here.key is None:
+            self._bare = BareState(state)
+        if self._bare:
+            return self._bare.call(transition, state.definition.writes, self._pending)
         state.at, state.random, before = at, None, state.chain
-        if self.marks_origins:
-            if state.version < state.definition.version:
-                state.keep_early()
+        if state.version < state.definition.version and state.rules.keeps_early:
+            state.keep_early()
+        if state.rules.has_origins:
             state.enter(at.index)
         try:
             name, args, kwargs = self._call_in(transition, "writes")
             atomically = state.before_upgrade if state.version < state.definition.version else state.atomically
             result = self._emitting(at, atomically, lambda: self._execute(name, args, kwargs))
         except Exception as raised:
-            attach_fields(raised, self._entry_types())
+            attach_fields(raised, state.rules.accepted(state.types))
             raise
         if state.chain != before:
             at.touch(self._topic)
@@ -211,7 +207,8 @@ class ReplicatedMachine(Adapter):
                 raise self._pending(name)
         if not kwargs and _SCALARS.issuperset(map(type, args)):
             return name, args, kwargs
-        decode, known = (self._entry_types() if role == "writes" else state.types).decode, state.interface["classes"]
+        types = state.rules.accepted(state.types) if role == "writes" else state.types
+        decode, known = types.decode, state.interface["classes"]
         try:
             return name, decode(args, known), {key: decode(each, known) for key, each in kwargs.items()}
         except Undeclared:
@@ -231,7 +228,7 @@ class ReplicatedMachine(Adapter):
         if result is None or (type(result) is int and abs(result) >> 63 == 0):
             return result
         try:
-            plain = self._entry_types().encode(result)
+            plain = self.state.rules.accepted(self.state.types).encode(result)
             size = 0 if type(plain) in _SMALL else len(codec.encode(plain))
         except InvalidTransition as error:
             raise InvalidTransition(f"the result: {error}") from None
@@ -242,7 +239,7 @@ class ReplicatedMachine(Adapter):
     def query(self, request: Any) -> Any:
         if type(request) is dict and len(request) == 1:
             if calls.SEALED in request:
-                return self.marks_origins or Wait(self.ALL, answer=False)
+                return self.state.rules.has_ledger or Wait(self.ALL, answer=False)
             if (answer := self.ledger.query(request)) is not OTHER:
                 return answer
         return self._read(request)
@@ -259,8 +256,8 @@ class ReplicatedMachine(Adapter):
                     return answer if self.types.decode(answer) else Wait(*self._topics(), answer=answer)
                 digest = blake2b(codec.encode(answer), digest_size=16).digest()
                 return Wait(*self._topics()) if digest == seen else [digest, answer]
-        if state.version == BARE:
-            return self._call_bare(request, state.definition.reads)
+        if self._bare:
+            return self._bare.call(request, state.definition.reads, self._pending)
         try:
             name, args, kwargs = self._call_in(request, "reads")
             if name in state.definition.properties:
@@ -288,9 +285,9 @@ class ReplicatedMachine(Adapter):
         """Call the timers that are due, and return their number.  One that fails is dropped, unless it lacked room."""
         state = self.state
         state.at, state.random = at, random
-        if self.marks_origins and BARE < state.version < state.definition.version:
+        if state.rules.keeps_early and not self._bare and state.version < state.definition.version:
             state.keep_early()
-        state.enter(at.index * self.marks_origins)
+        state.enter(at.index * state.rules.has_origins)
         for count in range(most):
             first = state.timers.first()
             if first is None or first[0] > at.time_us or state.is_deleted:
@@ -305,11 +302,11 @@ class ReplicatedMachine(Adapter):
             except Exception as raised:
                 if stops(raised) or not self.is_attached:
                     raise
-                if type(raised) is QuotaExceeded and (self.marks_origins or self.ledger.backlog.limit):
+                if type(raised) is QuotaExceeded and (state.rules.has_ledger or self.ledger.backlog.limit):
                     state.atomically(state.timers.set, first[1], (at.time_us + _POSTPONED_US, name, args, kwargs))
                     continue
                 log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
-                if self.marks_origins:  # Release 0.3.0 could not load the snapshot.
+                if state.rules.has_ledger:
                     self.ledger.timer_failed(here.key or "", name, raised, at)
             finally:
                 size.release(size.spent)
@@ -327,18 +324,19 @@ class ReplicatedMachine(Adapter):
         state.at, state.random, old = at, None, state.version
         try:
             with state.replacing():
-                if state.version == BARE:
-                    self._leave_bare()
+                if self._bare:
+                    self._bare.leave()
                 with state.upgrading(at.time_us) if state.version < target else nullcontext():
-                    state.enter(at.index * self.marks_origins)
+                    state.enter(at.index * state.rules.has_origins)
                     for old in range(state.version, target):
                         state.version = old + 1
                         if state.definition.migrates:
                             state.atomically(state.migrate, _bound(self.subject, MIGRATE), old)
+            self._bare = None
         except Exception as raised:
             if stops(raised, outside):
                 raise
-            step = "to the base class" if old == BARE else f"from version {old} to {old + 1}"
+            step = f"from version {old} to {old + 1}" if old else "to the base class"
             raise MigrationFailed(
                 f"the migration of {type_name(self)} {step} failed, and changed nothing: {described(raised)} "
                 f"(at {_place(raised, type(self.subject).__module__)})"
@@ -349,7 +347,7 @@ class ReplicatedMachine(Adapter):
 
     def effects_for(self, is_sealed: bool) -> Callable[[], int]:
         """Follow the rules of a group with or without seals, and return its checksum of changes."""
-        self.marks_origins, self.state.is_legacy = is_sealed, not is_sealed
+        self.state.follow(rules_of_log(is_sealed))
         return self.take_changes if is_sealed else self.take_effects
 
     def take_effects(self) -> int:
@@ -357,15 +355,15 @@ class ReplicatedMachine(Adapter):
         return effects
 
     def take_changes(self) -> int:
-        """Like `take_effects`, whose values are those of release 0.3.0, but it tells more changes apart."""
+        """Like `take_effects`, but it tells more changes apart."""
         changes, self.state.changes = self.state.changes, 0
         return changes
 
     def digest(self) -> bytes:
-        return b"" if self.state.version == BARE else b"%d %d" % (self.state.version, self.state.chain)
+        return b"" if self._bare else b"%d %d" % (self.state.version, self.state.chain)
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes] | None:
-        if self.state.version == BARE:
+        if self._bare:
             return None
         if (ledger := self.ledger.plain()) is None:
             return self.state.capture()
@@ -378,6 +376,7 @@ class ReplicatedMachine(Adapter):
             raise InvalidArgument(f"the state has one object per key: run raftplug.keyed({type_name(self)})")
         with self.store.loading(frames):
             self.state.load(frames.rest())
+            self._bare = None
         self.ledger = Ledger(self.store, self._count, head.get("ledger"))
         self._measure()
 
@@ -392,46 +391,12 @@ class ReplicatedMachine(Adapter):
         yield from self.ledger.gauges()
         yield from getattr(self.subject, "state_gauges", tuple)()
 
-    # A state that the class made before it had the base class.
-
     def create_snapshot(self, index: int, term: int) -> Snapshot:
-        attributes = {name: each for name, each in vars(self.subject).items() if name not in self._added}
-        return Snapshot(index, term, bare.stored_form(attributes, []))
+        assert self._bare  # Any other state is streamed.
+        return self._bare.snapshot(index, term)
 
     def set_snapshot(self, snapshot: Snapshot) -> None:
-        if type(snapshot.data) is not dict or not all(type(name) is str for name in snapshot.data):
-            raise ValueError("the snapshot is not that of a plain class")
-        self._become_bare(deepcopy(snapshot.data))
-
-    def _become_bare(self, stored: dict[str, Any] | None) -> None:
-        initial, _ = self.state.initial()
-        if stored is None:
-            self._added = {name for name, each in initial.items() if type(each) not in bare.PLAIN}
-        else:
-            initial = bare.restored(initial, stored)
-            self._added = initial.keys() - stored.keys() - self.state.definition.defaults.keys()
-        self.state.untrack(initial)
-
-    def _leave_bare(self) -> None:
-        initial, timers = self.state.initial()
-        kept = {name: each for name, each in vars(self.subject).items() if name not in self._added}
-        added = {name: each for name, each in initial.items() if name in self._added}
-        attributes = {**kept, **replaced(added, {} if self.state.is_legacy else counterparts(initial, kept))}
-        self.state.begin(dict(sorted(attributes.items())), 1, timers)
-
-    def _call_bare(self, request: Any, methods: Any) -> Any:
-        state, outer = self.state, here.state
-        if methods is state.definition.writes:
-            bare.require_plain(self.subject, self._added)
-        if type(request) is dict and TYPED in request:
-            raise self._pending("a method with such arguments")
-        if methods is state.definition.reads and (name := call_in(request, methods)[0]) in state.definition.properties:
-            raise self._pending(name)
-        state.at, here.state = None, state
-        try:
-            return bare.call(self.subject, request, methods)
-        finally:
-            here.state = outer
+        self._bare = BareState(self.state, snapshot)
 
 
 def _place(raised: Exception, module: str) -> str:

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 
 from raftplug import codec
 from raftplug._base.constants import LINEARIZABLE, Consistency
+from raftplug._compat.class_rules import awaiting_seals
 from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.arguments import check_consistency, finite, seconds
 from raftplug.classes import bare
 from raftplug.classes.base import Replicated
-from raftplug.classes.calls import CALL, ONCE, SEALED, TYPED, UNKNOWN, VERSION, WAIT, checked_key, request_of
+from raftplug.classes.calls import CALL, ONCE, TYPED, VERSION, WAIT, checked_key, request_of
 from raftplug.classes.definition import OPERATORS, definition_of
 from raftplug.errors import (
     InvalidArgument,
@@ -32,7 +33,6 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.client import TypedClient
-from raftplug.typed.types import NEEDS_SEALS
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -167,22 +167,11 @@ class Calls:
                     is_ready = yield from self.client.waiting(
                         self.addressed({VERSION: self.definition.version}), left()
                     )
-            elif self.once is not None and self.key is None and UNKNOWN in str(error) and ONCE in str(error):
-                if not (is_ready := (yield from self._sealing(left))):
-                    raise Unavailable(f"idempotency keys work {NEEDS_SEALS}") from None
-            elif self.key is None and str(getattr(error, "message", "")).endswith(NEEDS_SEALS):
-                is_ready = yield from self._sealing(left)
+            elif self.key is None:
+                is_ready = yield from awaiting_seals(error, self.once is not None, self.client.waiting, left)
             if not is_ready:
                 raise
         return (yield from steps(left()))
-
-    def _sealing(self, left: Callable[[], float | None]) -> Steps[bool]:
-        """Wait until the group has seals.  No entry of the machine tells, so it asks repeatedly."""
-        with suppress(QueryFailed):
-            while left() != 0:
-                if (yield from self.client.waiting({SEALED: None}, 0.5)):
-                    return True
-        return False
 
 
 def _is_plain(request: Any) -> bool:

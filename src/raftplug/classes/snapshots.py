@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from raftplug import codec
+from raftplug._compat.class_rules import restore_fields
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
@@ -35,7 +36,7 @@ from raftplug.classes.tracking.records import Record, new_record
 from raftplug.errors import InvalidTransition, MalformedMessage
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed, is_parsed, reloads_zone
 from raftplug.typed.sets import SortedFrozenSet, in_order
-from raftplug.typed.shapes import is_frozen_attrs, shape_of
+from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import STANDS_FOR, Types, Undeclared, member_name, member_of
 
 FORMAT: Final = 1
@@ -68,13 +69,6 @@ def packed_header(header: dict[str, Any]) -> bytes:
     """The beginning of a snapshot."""
     packed: bytes = msgpack.packb(codec.encode({"format": FORMAT, **header}))
     return packed
-
-
-def legacy_interface(interface: dict[str, Any], types: Types) -> dict[str, Any]:
-    """Return an interface that release 0.3.0 accepts: it knows no fields of attrs classes."""
-    plain = {name for name, kind in types.legacy().classes().items() if is_frozen_attrs(kind)}
-    classes: dict[str, Any] = {name: [] if name in plain else each for name, each in interface["classes"].items()}
-    return {**interface, "classes": classes}
 
 
 class Capture:
@@ -279,10 +273,7 @@ class Loader:
             is_known = False
         if not is_known:
             raise MalformedMessage("the snapshot is not that of a Replicated class of this release")
-        stored = self.header["interface"]["classes"]
-        for name, kind in types.classes().items():  # See `legacy_interface`.
-            if stored.get(name) == [] and is_frozen_attrs(kind):
-                stored[name] = list(shape_of(kind).names)
+        restore_fields(self.header["interface"], types)
         self._may_be_rollback = self.header["version"] == version
         self.has_newer_class = not self._may_be_rollback and not reveals
         self.aside = Aside(early_fields(types, self.header["interface"], lacking=not migrates))

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from typing import Any, Final, TypeVar
 
+from raftplug._compat.class_rules import rules_of_snapshot
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import type_name
 from raftplug.classes.definition import definition_of
@@ -17,7 +18,8 @@ from raftplug.classes.evolution import edits
 from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories, frozen_constants
-from raftplug.classes.snapshots import Capture, Loader, legacy_interface, packed_header
+from raftplug.classes.rules import Rules
+from raftplug.classes.snapshots import Capture, Loader, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
 from raftplug.classes.tracking import collector
 from raftplug.classes.tracking.carried import reached
@@ -33,9 +35,6 @@ from raftplug.errors import InvalidArgument, InvalidTransition
 T = TypeVar("T")
 _NewTimers = tuple[dict[int, Any], dict[str, Any]]
 """Timers by id, and the initial attributes, whose objects their arguments may share."""
-
-BARE: Final = 0
-"""The version of a state that the class made before it had the base class: it is not tracked."""
 
 _logger = logging.getLogger("raftplug")
 _ATTRIBUTES_TAG, _TIMERS_TAG = 2, 3
@@ -56,6 +55,7 @@ class State:
         initialize: calls its `__init__`.
 
     Attributes:
+        rules: those of the present entry; `follow` sets them.
         version: see above.
         interface: that of the class at this version; see `Definition`.
         chain: the checksum of all changes so far.
@@ -90,7 +90,7 @@ class State:
         self._frozen = frozen_constants(type(subject), self.types)
         self._factories = Factories(self.types, {})
         self._commit = Commit(subject, self.types, lambda factory: self._factories.accepts(factory))
-        self.enter = self._commit.enter
+        self.enter, self.rules = self._commit.enter, self._commit.rules
         self._noted = 0
         self._migrated: set[Any] = set()  # What it changed: names of attributes, and keys of `Aside.places`.
         self._constants = Constants(self.definition.constants)
@@ -100,19 +100,9 @@ class State:
         self.begin(attributes, self.definition.version, timers)
         self.effects = self.changes = 0
 
-    @property
-    def is_legacy(self) -> bool:
-        """Whether entries have the outcomes of release 0.3.0, which may have executed them.
-
-        Then an upgrade adds no timers, sharing or private attributes, and leaves default factories that are not
-        constant to `migrate`.  A call copies frozen values, cannot write to a record's `__dict__`, and may store
-        another `Replicated` object, but no class that `Types.legacy` lacks.
-        """
-        return self._commit.is_legacy
-
-    @is_legacy.setter
-    def is_legacy(self, value: bool) -> None:
-        self._commit.is_legacy = value
+    def follow(self, rules: Rules) -> None:
+        """Apply these rules from now on."""
+        self.rules = self._commit.rules = rules
 
     def initial(self, late: Container[str] = (), version: int = 0) -> tuple[dict[str, Any], dict[Any, Any]]:
         """The attributes and timers that `__init__` makes, untracked; `late` is for `InitialTimers`."""
@@ -171,11 +161,6 @@ class State:
         self._assign(attributes, {})
         self._store_initial(self.timers.table, timers)
         self.timers = Timers(self.timers.table)
-
-    def untrack(self, attributes: dict[str, Any]) -> None:
-        """Replace the state by these attributes, as they are, at version BARE."""
-        object.__setattr__(self.subject, "__dict__", attributes)
-        self.version, self.timers, self.size = BARE, Timers({}), None
 
     def _install(self, attributes: TrackedDict, timers: TrackedDict) -> None:
         object.__setattr__(self.subject, "__dict__", attributes)
@@ -320,7 +305,7 @@ class State:
         """As `atomically`, while the class has a later version: raise UpgradePending rather than store a new type."""
         # An early attribute or field may hold any type, and a change does not tell to which one it belongs.
         has_early = self.interface.get("early") or "early_fields" in self.interface
-        self._commit.known = None if self.is_legacy or has_early else self.interface["classes"]
+        self._commit.known = self.interface["classes"] if self.rules.checks_classes and not has_early else None
         try:
             return self.atomically(work, *arguments)
         finally:
@@ -342,7 +327,7 @@ class State:
         )
 
     def _header(self) -> bytes:
-        interface = legacy_interface(self.interface, self.types) if self.is_legacy else self.interface
+        interface = self.rules.stored(self.interface, self.types)
         return packed_header({"version": self.version, "chain": self.chain, "interface": interface})
 
     def dump(self) -> bytes:
@@ -381,9 +366,9 @@ class State:
         return iter(list(parts)) if self._has_untracked else parts
 
     def load(self, pieces: Iterator[bytes]) -> None:
-        """Replace the state by that of a snapshot, unless this raises.  One of release 0.3.0 loads by its rules."""
+        """Replace the state by that of a snapshot, unless this raises.  It loads by the rules of its format."""
         with self.replacing(), ExitStack() as stack:
-            stack.callback(setattr, self, "is_legacy", self.is_legacy)
+            stack.callback(self.follow, self.rules)
             initial, _ = self.initial()
             self._read(pieces, reveals=False)
             is_behind = self.version < self.definition.version
@@ -397,13 +382,13 @@ class State:
         """Give what is hidden its initial value, and count it from now on.  The block migrates a copy of the state."""
         lacks_private = self.definition.interface["private"] and "private" not in self.interface
         pieces = self.capture() if self.types.hidden or self.definition.migrates or lacks_private else None
-        initial, _ = self.initial(version=self.version if self.is_legacy else 0)
+        initial, _ = self.initial(version=0 if self.rules.completes else self.version)
         additions = None if pieces is None else self._read(pieces, reveals=True, migrates=self.definition.migrates)
         early = [name for name in self.interface.get("early", ()) if name in initial and self.definition.migrates]
         timers = self._extend(initial, hides=False)
         with self._setting_aside(early):
             yield
-        if additions is not None and not self.is_legacy:
+        if additions is not None and self.rules.completes:
             self.atomically(additions.migrated)
         self._start(timers, time_us)
         if any(self._aside.names.values()):  # Only a load can give frozen objects their fields back.
@@ -420,10 +405,8 @@ class State:
             )
         if not reveals:
             edits.check_interface(kind, definition, self._initial_names, stored, loader.has_newer_class)
-            self.is_legacy = "timers" not in stored and "early_fields" not in stored
-        if self.is_legacy:
-            loader.additions.adds_private = False
-            loader.additions.calls_factories = version == definition.version or not definition.migrates
+            self.follow(rules_of_snapshot(stored))
+        self.rules.limit(loader.additions, definition.migrates and version < definition.version)
         roots = [TrackedDict.empty(_ATTRIBUTES_TAG), TrackedDict.empty(_TIMERS_TAG)]
         self._commit.count = self._noted = loader.load(
             self.subject, roots, lambda count: collector.note(self, count, False)
@@ -447,7 +430,7 @@ class State:
         stored, hidden = self.interface, self._commit.hidden_attributes
         is_newer = self.version < self.definition.version
         late = edits.new_timers(type(self.subject), self._initial_timers, stored.get("timers"), self.timers, is_newer)
-        initial, timers = self.initial(late) if late and not self.is_legacy else (initial, {})
+        initial, timers = self.initial(late) if late and self.rules.completes else (initial, {})
         old = {name: each for name, each in vars(self.subject).items() if name not in hidden}
         had = {*stored["attributes"], *stored.get("early", ()), *old}
         new = {name: each for name, each in initial.items() if name not in had}
@@ -456,7 +439,7 @@ class State:
             self._hide(stored, new)
         if new:
             with self._uncounted():
-                self._assign(new, {} if self.is_legacy else counterparts(initial, old))
+                self._assign(new, counterparts(initial, old) if self.rules.completes else {})
         return {id: timer for id, timer in timers.items() if id < 0}, initial
 
     def _start(self, new: _NewTimers, time_us: int) -> None:

@@ -4,29 +4,38 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import codec
 from raftplug._machine.failures import FIELDS
+from raftplug._util.foreign import short
 from raftplug.errors import InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
 from raftplug.typed.shapes import Unannounced
+
+if TYPE_CHECKING:
+    from raftplug.typed.types import Known, Types
 
 _MOST_BYTES: Final = 64 << 10
 _DEPTH: Final = codec.DEPTH - 5  # The result nests them.
 _NOT_RAISED: Final = (StopIteration, StopAsyncIteration, BaseExceptionGroup, RaftplugError)
 
 
-class Codec(Protocol):
-    """The conversions of `Types`."""
-
-    def classes(self) -> dict[str, Any]: ...
-    def known(self) -> dict[str, list[str]]: ...
-    def name_of(self, kind: type) -> str | None: ...
-    def encode(self, value: Any, depth: int = ...) -> Any: ...
-    def decode(self, plain: Any, known: Any = None) -> Any: ...
+class Undeclared(InvalidTransition):
+    """A message names a class, a field or a member that the receiver does not have."""
 
 
-def attach_fields(raised: BaseException, types: Codec) -> None:
+def require_known(name: str, parts: list[str], known: Known | None) -> None:
+    """Raise Undeclared unless the class and these fields or members are known; None knows all."""
+    if known is None:
+        return
+    if name not in known:
+        raise Undeclared(f"the state machine has no class {short(name)}")
+    for each in parts:
+        if each not in known[name]:
+            raise Undeclared(f"the state machine's class {name} has no {short(each)}")
+
+
+def attach_fields(raised: BaseException, types: Types) -> None:
     """Leave the arguments and attributes of a declared exception where the replica finds them.
 
     One that has no plain form, or exceeds the size limit, is left out: the class and the message still arrive.
@@ -51,7 +60,7 @@ def attach_fields(raised: BaseException, types: Codec) -> None:
         attributes[FIELDS] = encoded
 
 
-def as_declared(error: BaseException, types: Codec) -> BaseException:
+def as_declared(error: BaseException, types: Types) -> BaseException:
     """Return a failure as an instance of its declared class and of its own; any other error as it is."""
     if type(error) is not TransitionFailed and type(error) is not QueryFailed:
         return error

@@ -7,19 +7,23 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction, isgeneratorfunction
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import codec
+from raftplug._compat.earlier_types import of_state_machine
 from raftplug._machine.adapters import HOOK, Adapter
 from raftplug._machine.state_machine import Snapshot, StateMachine, Wait
 from raftplug.errors import InvalidTransition
-from raftplug.typed.exceptions import Codec, attach_fields
+from raftplug.typed.exceptions import attach_fields
+
+if TYPE_CHECKING:
+    from raftplug.typed.types import Types
 
 DECLARED: Final = "_raftplug_types"
 """The class attribute that holds a class's `Types`."""
 
 
-def declare(owner: type, types: Codec) -> None:
+def declare(owner: type, types: Types) -> None:
     """Record the `Types` in a class's body."""
     setattr(owner, DECLARED, types)
     if not hasattr(owner, HOOK):
@@ -31,7 +35,7 @@ class TypedMachine(Adapter):
 
     def __init__(self, subject: Any) -> None:
         super().__init__(subject)
-        self.types: Codec = getattr(subject, DECLARED)._of_state_machine()
+        self.types: Types = of_state_machine(getattr(subject, DECLARED))
         self._known = self.types.known()
         for name, convert in _CONVERSIONS.items():
             method = getattr(subject, name, None)

@@ -14,14 +14,17 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from decimal import Decimal
+from functools import cache
 from typing import Any, Final
 
 from raftplug import codec
 from raftplug._util.foreign import SECRET, described, short, short_name, type_name
 from raftplug._util.libraries import is_library
 from raftplug.errors import InvalidArgument, InvalidTransition
+from raftplug.typed.exceptions import Undeclared as Undeclared
+from raftplug.typed.exceptions import require_known
 from raftplug.typed.machine import declare
-from raftplug.typed.scalars import READERS, SCALARS
+from raftplug.typed.scalars import READERS, SCALARS, is_parsed, keeps_zone
 from raftplug.typed.sets import SortedFrozenSet, SortedSet, in_order
 from raftplug.typed.shapes import (
     EXTRA,
@@ -50,9 +53,6 @@ FACTORIES: Final[dict[str, type]] = {
 Known = Mapping[str, Iterable[str]]
 """By the name of a declared class, the names of its fields or members."""
 
-NEEDS_SEALS: Final = "once every member has been running raftplug 0.4 or later"
-"""The end of an error for a value that `Types.legacy` lacks."""
-
 _SEQUENCES: Final[dict[type, str]] = {tuple: "~tuple", set: "~set", frozenset: "~frozenset"}
 _MAPPINGS: Final[dict[type, str]] = {dict: "~dict", Counter: "~counter", OrderedDict: "~ordereddict"}
 _TAGS: Final = frozenset(
@@ -60,10 +60,6 @@ _TAGS: Final = frozenset(
 )
 _KEYS: Final = frozenset({str})
 _LEAST, _END = -(1 << 63), 1 << 64
-
-
-class Undeclared(InvalidTransition):
-    """A message names a class, a field or a member that the receiver does not have."""
 
 
 class Types:
@@ -95,8 +91,6 @@ class Types:
         self._stored_names: dict[type, str] = {}
         self._candidates: list[type] = []
         self._later: frozenset[type] = frozenset()
-        self._legacy: Types | None = None
-        self._whole: Types | None = None  # The types whose `legacy` this is.
         self._is_complete = self._names_later = False
         self.hidden: Mapping[type, frozenset[str]] = {}
         kind: Any
@@ -117,10 +111,6 @@ class Types:
     def __set_name__(self, owner: type, name: str) -> None:
         declare(owner, self)
 
-    def _of_state_machine(self) -> Types:
-        """A `StateMachine` cannot tell who else executes an entry, unless release 0.3.0 refuses its declaration."""
-        return self if self._names_later else self.legacy()
-
     def given(self) -> list[type]:
         """The classes that were given."""
         return [each for each in (*self._given[0], *self._given[1].values()) if isinstance(each, type)]
@@ -137,18 +127,8 @@ class Types:
     def hiding(self, fields: Mapping[type, frozenset[str]]) -> Types:
         """Return a copy that leaves these fields of each class out of what it encodes."""
         types = copy(self)
-        types.hidden, types._legacy = fields, None
+        types.hidden = fields
         return types
-
-    def legacy(self) -> Types:
-        """Return a copy that refuses the classes which release 0.3.0 refuses."""
-        if self._legacy is None:
-            classes = {name: kind for name, kind in self.classes().items() if kind not in self._later}
-            types = copy(self)
-            types._classes, types._names = classes, {kind: self._names[kind] for kind in classes.values()}
-            types._stored, types._stored_names, types._whole, types._legacy = {}, {}, self, types
-            self._legacy = types
-        return self._legacy
 
     def visible(self, fields: dict[str, Any], kind: type) -> dict[str, Any]:
         """The fields of an instance without the hidden ones."""
@@ -217,12 +197,12 @@ class Types:
         """The name of a class that has a `StoredAs`; None for any other."""
         if not self._is_complete:
             self.classes()
-        return None if self._whole else self._stored_names.get(kind) or standard_name(kind)
+        return self._stored_names.get(kind) or standard_name(kind)
 
     def _stored_as(self, name: str) -> StoredAs[Any] | None:
         self.classes()
-        if self._whole or name in self._stored:
-            return self._stored.get(name)
+        if name in self._stored:
+            return self._stored[name]
         return standard(kind) if (kind := standard_class(name)) else None
 
     def known(self) -> dict[str, list[str]]:
@@ -236,9 +216,7 @@ class Types:
     def unsupported(self, value: object) -> InvalidTransition:
         """The error for a value that has no plain form."""
         kind: type = type(value)
-        if self._whole and (self._whole.name_of(kind) or self._whole.stored_name(kind)) and not self.name_of(kind):
-            advice = f"a Replicated class takes it {NEEDS_SEALS}"
-        elif (
+        if (
             has_fields(kind)
             or standard(kind)
             or (is_plain_class(kind) and not is_library(kind.__module__.partition(".")[0]))
@@ -318,6 +296,15 @@ class Types:
             if not is_equal or codec.encode(self.encode_stored(made)) != codec.encode(plain):
                 raise InvalidTransition(f"this {kind.__name__} cannot be stored: load(dump(value)) is another value")
 
+    def _is_record(self, kind: type) -> bool:
+        """Whether a state tracks the fields of this class's instances."""
+        return bool(self.name_of(kind)) and _is_mutable(kind) and not self.stored_name(kind)
+
+    def _check_time(self, value: Any) -> None:
+        """Raise InvalidTransition unless a snapshot would give back the zone of this datetime or time."""
+        if not (keeps_zone(value) or is_parsed(value)):
+            raise InvalidTransition(f"a time in {type_name(value.tzinfo)} cannot be stored: use zoneinfo.ZoneInfo")
+
     def _pairs(self, mapping: Mapping[Any, Any], depth: int) -> list[Any]:
         return [[self.encode(key, depth), self.encode(each, depth)] for key, each in mapping.items()]
 
@@ -374,7 +361,7 @@ class Types:
             raise TypeError("expected a list")
         if tag == "~enum":
             name, member = body
-            _check(name, [member] if type(member) is str else [], known)
+            require_known(name, [member] if type(member) is str else [], known)
             return member_of(self.declared(name), member)
         if tag == "~object":
             return self._decode_object(body[0], body[1], known)
@@ -386,22 +373,12 @@ class Types:
         return (_LOCAL if known is None else _REPLICATED)[tag](items)
 
     def _decode_object(self, name: str, plain: dict[str, Any], known: Known | None) -> Any:
-        if name not in self.classes() or VALUE in plain or SECRET in plain:
-            if stored := self._stored_as(name):
-                _check(name, [], known if name in self._stored else None)
-                (form,) = plain.values()
-                return stored._loaded(self.decode(form, known))
-            if (
-                self._whole
-                and name not in self._classes
-                and (name in self._whole._classes or self._whole._stored_as(name))
-            ):
-                raise Undeclared(f"the state machine has no class {short(name)}: a Replicated one has {NEEDS_SEALS}")
-        _check(name, [key for key in plain if key[0] != "~"], known)
+        if (name not in self.classes() or VALUE in plain or SECRET in plain) and (stored := self._stored_as(name)):
+            require_known(name, [], known if name in self._stored else None)
+            (form,) = plain.values()
+            return stored._loaded(self.decode(form, known))
+        require_known(name, [key for key in plain if key[0] != "~"], known)
         shape = shape_of(self.declared(name))
-        if self._whole and known is not None and self._was_plain(shape.kind):
-            _check(name, [key for key in plain if key[0] != "~"], {name: ()})
-            return shape.build(shape.from_message({key: self.decode(each, known) for key, each in plain.items()}))
         fields = shape.from_message({key: self.decode(each, known) for key, each in plain.items()})
         fields.update(shape.defaults(fields))
         if known is not None and (missing := [key for key in known[name] if key in shape.names and key not in fields]):
@@ -422,20 +399,15 @@ def is_implied(kind: type) -> bool:
     return not is_base and (has_fields(kind) or standard(kind) is not None)
 
 
+@cache
+def _is_mutable(kind: type) -> bool:
+    return not issubclass(kind, enum.Enum | Exception) and not shape_of(kind).is_frozen
+
+
 def _is_plain_dict(value: dict[Any, Any]) -> bool:
     if _KEYS.issuperset(map(type, value)):
         return len(value) != 1 or next(iter(value)) not in _TAGS
     return all(type(key) is str or (type(key) is int and _LEAST <= key < _END) for key in value)
-
-
-def _check(name: str, parts: list[str], known: Known | None) -> None:
-    if known is None:
-        return
-    if name not in known:
-        raise Undeclared(f"the state machine has no class {short(name)}")
-    for each in parts:
-        if each not in known[name]:
-            raise Undeclared(f"the state machine's class {name} has no {short(each)}")
 
 
 def member_name(member: enum.Enum) -> str | int:

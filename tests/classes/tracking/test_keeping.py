@@ -244,13 +244,13 @@ def test_a_descriptor_that_writes_to_the_dict_of_a_stored_object_is_tracked():
 )
 def test_changes_differ_where_the_effects_of_an_earlier_release_are_equal(one, other, effects):
     first = Tracked()
-    driven(first).marks_origins = True
+    driven(first).effects_for(True)
     first.run("s.heap.insert(0, []); s.sorted.insert(0, {}); s.sorted.insert(0, {})")
     first.run("s.heap.insert(0, [])")
     driven(first).take_effects(), driven(first).take_changes()
     subjects = first, reloaded(first), reloaded(first)
     for subject, code in zip(subjects, (one, one, other), strict=True):
-        driven(subject).marks_origins = True
+        driven(subject).effects_for(True)
         if subject is not first:
             subject.run(""), subject.run("")  # To the same index.
         subject.run(code)

@@ -28,6 +28,7 @@ from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
+from raftplug.classes.rules import PRESENT
 from raftplug.classes.store import FILE, Frames, Row, Store, Table, opening
 from raftplug.classes.tracking.containers import TRACKED
 from raftplug.classes.tracking.current import Entry, here
@@ -86,7 +87,8 @@ class KeyedMachine(ReplicatedMachine):
 
     def open(self, directory: Path, options: Mapping[str, int]) -> None:
         """Begin without objects, after `start`."""
-        self.is_attached = self.marks_origins = True
+        self.is_attached = True
+        self.state.follow(PRESENT)
         self._directory, self._code = directory, code_of(self).id
         self._fresh = self.state.parts(), self.state.chain
         self._cache = Cache(options["cache_objects"], options["cache_bytes"], self._write)

@@ -12,7 +12,7 @@ from importlib import import_module
 from importlib.util import resolve_name
 from itertools import pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from raftplug._util.signatures import closure_of, defaults_of
 from raftplug._util.sources import MUTATORS
@@ -20,24 +20,15 @@ from raftplug.classes.scan import hazards
 from raftplug.classes.scan.set_order import SET, SETTLED, SetOrder, is_unordered
 from raftplug.classes.scan.steps import ATTRIBUTES, COMPREHENSIONS, UNKNOWN, Step, compiled, linked
 
+if TYPE_CHECKING:
+    from raftplug.classes.scan.scan import Scan
+
 CONTAINERS: Final = (list, dict, set, deque, bytearray)
 CONSTRUCTORS: Final = ("__new__", "__init__", "__post_init__", "model_post_init", "__setattr__")
 
 _STORES: Final = frozenset({"STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "DELETE_ATTR"})
 _PASSED: Final = (*CONTAINERS, frozenset)  # The arguments that are followed into a function.
 _LOCAL_TIME: Final = {("fromtimestamp", 1), ("astimezone", 0)}  # With so many arguments.
-
-
-class _Scan(Protocol):
-    machine: type
-    is_thorough: bool
-    containers: dict[int, tuple[str, Any]]
-
-    def result(self, function: Any, arguments: list[Any], keywords: dict[str, Any]) -> Any: ...
-    def name(self, name: str, is_assigned: bool = False) -> None: ...
-    def class_container(self, name: str) -> Any: ...
-    def add(self, place: tuple[str, int], what: str, advice: str) -> None: ...
-    def use(self, value: Any, place: tuple[str, int], what: str, within: Code | None = None) -> None: ...
 
 
 class Code:
@@ -52,7 +43,7 @@ class Code:
     """
 
     def __init__(
-        self, scan: _Scan, code: CodeType, names: dict[str, Any], variables: dict[str, Any], caller: Any
+        self, scan: Scan, code: CodeType, names: dict[str, Any], variables: dict[str, Any], caller: Any
     ) -> None:
         self.caller = caller
         self.is_constructor = code.co_name in CONSTRUCTORS
@@ -67,7 +58,7 @@ class Code:
         self._line = code.co_firstlineno
 
     @classmethod
-    def of(cls, scan: _Scan, function: FunctionType, caller: Any = None, given: Any = ()) -> Code:
+    def of(cls, scan: Scan, function: FunctionType, caller: Any = None, given: Any = ()) -> Code:
         code, variables = function.__code__, defaults_of(function) | closure_of(function)
         variables.pop("__class__", None)
         if (

@@ -21,17 +21,19 @@ from zlib import crc32
 import msgpack
 
 from raftplug import codec
+from raftplug._compat.earlier_types import earlier_types
 from raftplug._util.foreign import short, type_name
+from raftplug.classes.rules import LOCAL
 from raftplug.classes.tracking.carried import CarriedValue
 from raftplug.classes.tracking.containers import TRACKED, Keyed, Spliced, TrackedDefaultDict, TrackedDeque, option_of
 from raftplug.classes.tracking.current import GONE, Entry, Tracked
 from raftplug.classes.tracking.records import Record, new_record, retire
 from raftplug.errors import InvalidTransition, UpgradePending
-from raftplug.typed.scalars import SCALARS, is_parsed, keeps_zone
+from raftplug.typed.scalars import SCALARS
 from raftplug.typed.sets import in_order, sorted_key
 from raftplug.typed.shapes import is_frozen_attrs, shape_of
 from raftplug.typed.stored import standard_name
-from raftplug.typed.types import ATOMS, NEEDS_SEALS, STANDS_FOR, Types, member_name
+from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
 
 MASK: Final = (1 << 32) - 1
 MACHINE_TAG: Final = 1
@@ -71,13 +73,6 @@ def immutable_form(value: Any, types: Types) -> dict[str, Any]:
 
 
 @cache
-def _is_mutable(kind: Any, is_legacy: bool) -> bool:
-    if is_legacy and is_frozen_attrs(kind):
-        return True
-    return not issubclass(kind, enum.Enum | Exception) and not shape_of(kind).is_frozen
-
-
-@cache
 def _has_finalizer(kind: Any) -> bool:
     return hasattr(kind, "__del__")
 
@@ -97,7 +92,7 @@ class Commit:
         count: of the objects that it has tracked.
         known: the classes that the present call may store outside hidden places, see `Types.known`; None allows all.
         detail: that of the last call.
-        is_legacy: see `State`.
+        rules: those of the present entry.
         is_initial: whether the present values are those of `__init__`, which no entry could refuse.
     """
 
@@ -105,7 +100,7 @@ class Commit:
         self.attributes: Any = None
         self.hidden_attributes: frozenset[str] = frozenset()
         self.count = self.detail = 0
-        self.types, self.is_legacy = types, False
+        self.types, self.rules = types, LOCAL
         self.is_initial = False
         self._subject, self._accepts = subject, accepts
         self._origin = 0
@@ -277,7 +272,9 @@ class Commit:
                 )
             made = TRACKED[kind].empty(self._with_origin(tag), option)
             self._unfilled.append((made, value))
-        elif self._is_record(kind):
+        elif self.rules.accepted(self.types, self.is_initial)._is_record(kind) or (
+            self.is_initial and earlier_types(self.types)._is_record(kind)  # All releases make one initial state.
+        ):
             made = new_record(kind, self._with_origin(tag))
             self._unfilled.append((made, shape_of(kind).read(value)))
         else:
@@ -287,33 +284,21 @@ class Commit:
         self._copies[id(value)] = value, made
         return made
 
-    def _accepted(self) -> Types:
-        return self.types.legacy() if self.is_legacy and not self.is_initial else self.types
-
-    def _is_record(self, kind: type) -> bool:
-        if (self.is_legacy or self.is_initial) and self.types.legacy().name_of(kind):
-            return _is_mutable(kind, True)
-        types = self._accepted()
-        return bool(types.name_of(kind)) and _is_mutable(kind, False) and not types.stored_name(kind)
-
     def _immutable(self, value: Any, kind: type, tag: int | None, depth: int) -> Any:
         if depth <= 0:
             raise InvalidTransition("tuples or frozen objects are nested too deep to be stored")
         if kind is tuple:
-            if _AS_THEY_ARE.issuperset(map(type, value)) and not self.is_legacy:
+            if _AS_THEY_ARE.issuperset(map(type, value)) and self.rules.keeps_frozen:
                 return value
             items = [self._track(each, self._tag(tag, number), depth) for number, each in enumerate(value)]
-            return value if all(map(is_, items, value)) and not self.is_legacy else tuple(items)
+            return value if all(map(is_, items, value)) and self.rules.keeps_frozen else tuple(items)
         if kind is frozenset:
             for each in value:
                 self.check_key(each, depth)
             return sorted_key(value)
-        types = self._accepted()
+        types = self.rules.accepted(self.types, self.is_initial)
         if kind is datetime or kind is time:
-            if is_parsed(value) and types is not self.types:
-                raise InvalidTransition(f"a time in TzInfo cannot be stored: a Replicated class takes it {NEEDS_SEALS}")
-            if not (keeps_zone(value) or is_parsed(value)):
-                raise InvalidTransition(f"a time in {type_name(value.tzinfo)} cannot be stored: use zoneinfo.ZoneInfo")
+            types._check_time(value)
             return value
         if types.stored_name(kind):
             types.check_stored(value)
@@ -326,7 +311,7 @@ class Commit:
         fields = shape.read(value)
         tracked = self._track_fields(fields, tag, kind, depth)
         has_more = not shape.is_whole or (kind.__dictoffset__ and issubclass(kind, tuple) and vars(value))
-        is_kept = not (has_more or self.is_legacy) and all(map(is_, tracked.values(), fields.values()))
+        is_kept = self.rules.keeps_frozen and not has_more and all(map(is_, tracked.values(), fields.values()))
         return value if is_kept else shape.build(tracked)
 
     def check_key(self, key: Any, depth: int = codec.DEPTH, types: Types | None = None) -> None:
@@ -334,7 +319,7 @@ class Commit:
         kind: Any = type(key)
         if kind in _AS_THEY_ARE or kind is CarriedValue:
             return
-        types = types or self._accepted()
+        types = types or self.rules.accepted(self.types, self.is_initial)
         if types.stored_name(kind):
             if kind.__eq__ is object.__eq__:
                 raise InvalidTransition(f"{type_name(key)} has no __eq__, and cannot be a key or in a set")
@@ -342,13 +327,16 @@ class Commit:
             return
         if kind is tuple or isinstance(key, frozenset):
             parts = key
-        elif kind in (datetime, time) or isinstance(key, enum.Enum):
-            if not (types.name_of(kind) or (kind in SCALARS and is_parsed(key) and types is not types.legacy())):
+        elif kind is datetime or kind is time:
+            types._check_time(key)
+            return
+        elif isinstance(key, enum.Enum):
+            if not types.name_of(kind):
                 self._immutable(key, kind, None, depth)
             return
-        elif types.name_of(kind) and shape_of(kind).is_frozen and not _is_mutable(kind, types is types.legacy()):
+        elif types.name_of(kind) and shape_of(kind).is_frozen and not types._is_record(kind):
             parts = shape_of(kind).read(key).values()
-        elif isinstance(key, Record) and is_frozen_attrs(key.__class__) and not self.is_legacy:
+        elif isinstance(key, Record) and is_frozen_attrs(key.__class__) and self.rules.keeps_frozen:
             raise InvalidTransition(
                 f"this {type_name(key)} was stored as a plain object, since Types lists it: use a copy.copy as the key"
             )
@@ -423,7 +411,7 @@ class Commit:
                 tag == MACHINE_TAG
                 and value is not self._subject
                 and type(value) not in STANDS_FOR
-                and not self.is_legacy
+                and self.rules.refuses_nested
             ):
                 raise InvalidTransition(
                     f"{type_name(value)} is Replicated, and cannot be stored in another such object: make it a "

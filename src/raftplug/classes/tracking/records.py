@@ -60,7 +60,7 @@ class Record(_StandIn, Tracked):
 def _attributes_of(record: Record) -> Any:
     """A record's `__dict__`.  Its own `__setattr__` and descriptors may write to it, since the change is logged."""
     log, shape = here.state and here.state.log, record._shape_
-    if log and log[-1][0] is record and shape._attributes and not here.state.is_legacy:
+    if log and log[-1][0] is record and shape._attributes and here.state.rules.opens_dict:
         return shape._attributes(record)
     return MappingProxyType(shape.read(record))
 

@@ -1,0 +1,68 @@
+"""The rules of release 0.3.0 for a `Replicated` class.  They hold until a group's first seal, and for its snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import fields
+from typing import Any, Final
+
+from raftplug._compat.earlier_types import NEEDS_SEALS, earlier_types
+from raftplug.classes.calls import ONCE, SEALED, UNKNOWN
+from raftplug.classes.rules import PRESENT, Rules
+from raftplug.errors import QueryFailed, TransitionFailed, Unavailable
+from raftplug.facade import Steps
+from raftplug.typed.shapes import is_frozen_attrs, shape_of
+from raftplug.typed.types import Types
+
+
+class _Rules030(Rules):
+    def accepted(self, types: Types, is_initial: bool = False) -> Types:
+        return types if is_initial else earlier_types(types)
+
+    def stored(self, interface: dict[str, Any], types: Types) -> dict[str, Any]:
+        """That release knows no fields of attrs classes."""
+        plain = {name for name, kind in earlier_types(types).classes().items() if is_frozen_attrs(kind)}
+        classes: dict[str, Any] = {name: [] if name in plain else each for name, each in interface["classes"].items()}
+        return {**interface, "classes": classes}
+
+    def limit(self, additions: Any, is_migrating: bool) -> None:
+        additions.adds_private, additions.calls_factories = False, not is_migrating
+
+
+_RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
+
+
+def rules_of_log(is_sealed: bool) -> Rules:
+    """Return the rules of the entries before, or after, a group's first seal."""
+    return PRESENT if is_sealed else _RULES_030
+
+
+def rules_of_snapshot(interface: dict[str, Any]) -> Rules:
+    """Return the rules by which a snapshot with this interface loads."""
+    return PRESENT if "timers" in interface or "early_fields" in interface else _RULES_030
+
+
+def restore_fields(interface: dict[str, Any], types: Types) -> None:
+    """Give a snapshot's interface the fields that `stored` has left out."""
+    for name, kind in types.classes().items():
+        if interface["classes"].get(name) == [] and is_frozen_attrs(kind):
+            interface["classes"][name] = list(shape_of(kind).names)
+
+
+def awaiting_seals(
+    error: TransitionFailed | QueryFailed, has_key: bool, waiting: Callable[..., Any], left: Callable[[], float | None]
+) -> Steps[bool]:
+    """Return whether these rules refused a call, and have ended while time was `left`.
+
+    A refusal is the outcome of an entry, so it cannot get a kind of its own: only its text tells.
+    """
+    lacks_keys = has_key and UNKNOWN in str(error) and ONCE in str(error)
+    if lacks_keys or str(getattr(error, "message", "")).endswith(NEEDS_SEALS):
+        with suppress(QueryFailed):
+            while left() != 0:  # No entry of the machine tells of the seal, so it asks repeatedly.
+                if (yield from waiting({SEALED: None}, 0.5)):
+                    return True
+    if lacks_keys:
+        raise Unavailable(f"idempotency keys work {NEEDS_SEALS}") from None
+    return False

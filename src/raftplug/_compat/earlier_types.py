@@ -1,0 +1,72 @@
+"""`Types` as release 0.3.0 has them: without the *later* classes.  `Types` imports this module, so it is `Any` here."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Final, TypeVar
+
+from raftplug._util.foreign import short, type_name
+from raftplug.errors import InvalidTransition
+from raftplug.typed.exceptions import Undeclared, require_known
+from raftplug.typed.scalars import is_parsed
+from raftplug.typed.shapes import Unannounced, is_frozen_attrs, shape_of
+
+T = TypeVar("T")
+
+NEEDS_SEALS: Final = "once every member has been running raftplug 0.4 or later"
+"""The end of an error for a value that `earlier_types` lack."""
+
+
+def earlier_types(types: T) -> T:
+    """Return a copy that refuses the classes which release 0.3.0 refuses."""
+    whole: Any = types
+    found: Any = getattr(whole, "_earlier", None)
+    if found is None or found._whole is not whole:  # A copy of `types` has the attribute too.
+        classes = {name: kind for name, kind in whole.classes().items() if kind not in whole._later}
+        found = object.__new__(_earlier(whole.__class__))
+        vars(found).update(vars(whole), _whole=whole, _stored={}, _stored_names={})
+        found._classes, found._names = classes, {kind: whole._names[kind] for kind in classes.values()}
+        whole._earlier = found
+    return found  # type: ignore[no-any-return]
+
+
+def of_state_machine(types: Any) -> Any:
+    """A `StateMachine` cannot tell who else executes an entry, unless release 0.3.0 refuses its declaration."""
+    return types if types._names_later else earlier_types(types)
+
+
+@cache
+def _earlier(base: Any) -> type:
+    class Earlier(Unannounced, base):  # type: ignore[misc]
+        def stored_name(self, kind: type) -> None:
+            return None
+
+        def _stored_as(self, name: str) -> None:
+            return None
+
+        def _is_record(self, kind: type) -> bool:
+            return bool(self.name_of(kind) and (is_frozen_attrs(kind) or super()._is_record(kind)))
+
+        def _check_time(self, value: Any) -> None:
+            if is_parsed(value):
+                raise InvalidTransition(f"a time in TzInfo cannot be stored: a Replicated class takes it {NEEDS_SEALS}")
+            super()._check_time(value)
+
+        def unsupported(self, value: object) -> Any:
+            kind = type(value)
+            if self.name_of(kind) or not (self._whole.name_of(kind) or self._whole.stored_name(kind)):
+                return super().unsupported(value)
+            advice = f"a Replicated class takes it {NEEDS_SEALS}"
+            return InvalidTransition(f"{type_name(value)} cannot be stored or sent: {advice}")
+
+        def _decode_object(self, name: str, plain: dict[str, Any], known: Any) -> Any:
+            if name not in self._classes and (name in self._whole._classes or self._whole._stored_as(name)):
+                raise Undeclared(f"the state machine has no class {short(name)}: a Replicated one has {NEEDS_SEALS}")
+            if known is None or name not in self._classes or not self._was_plain(self._classes[name]):
+                return super()._decode_object(name, plain, known)
+            for allowed in known, {name: ()}:
+                require_known(name, [key for key in plain if key[0] != "~"], allowed)
+            shape = shape_of(self.declared(name))
+            return shape.build(shape.from_message({key: self.decode(each, known) for key, each in plain.items()}))
+
+    return Earlier

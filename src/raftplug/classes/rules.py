@@ -1,0 +1,43 @@
+"""`Rules`: what an entry does to a `Replicated` object, as far as releases differ in it.
+
+An entry keeps its outcome for ever.  To change one, add a field or a method here, and give the present behavior to the
+earlier rules in `_compat/class_rules.py`, which chooses among them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftplug.typed.types import Types
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """The present rules.  All replicas of a group follow the same ones at each index."""
+
+    has_origins: bool = True  # The checksum tells new objects from others that entered by the same path.
+    has_ledger: bool = True  # Idempotency keys work, and failed timers are recorded.
+    has_quota: bool = True
+    keeps_early: bool = True  # What a later version of the class adds is early, not hidden; see `State`.
+    completes: bool = True  # An upgrade adds timers, sharing, and the defaults that need `logged`.
+    checks_classes: bool = True  # Before an upgrade, a call cannot store a class that the earlier version lacks.
+    keeps_frozen: bool = True  # A call stores a frozen value itself, not a copy.
+    opens_dict: bool = True  # A record's own `__setattr__` may write to its `__dict__`.
+    refuses_nested: bool = True  # A `Replicated` object cannot be stored in another.
+
+    def accepted(self, types: Types, is_initial: bool = False) -> Types:
+        """Return those of the declared types that an entry, or else `__init__`, may use."""
+        return types
+
+    def stored(self, interface: dict[str, Any], types: Types) -> dict[str, Any]:
+        """Return the interface for a snapshot's header."""
+        return interface
+
+    def limit(self, additions: Any, is_migrating: bool) -> None:
+        """Tell the `Additions` of a load what they must leave out."""
+
+
+PRESENT: Final = Rules()
+LOCAL: Final = Rules(has_origins=False, has_ledger=False, has_quota=False, keeps_early=False)
+"""Those of an object that no replica has driven."""
