@@ -143,7 +143,7 @@ def test_a_service_that_accepts_no_connections_is_a_problem(tmp_path, monkeypatc
         with alone(tmp_path, serve=[f"http://127.0.0.1:{address[1]}"]) as node:
             wait_until(lambda: codes(node) == {"service_down"}, "the port in use")
             taken.close()
-            wait_until(lambda: node._reporters, "the service")
+            wait_until(lambda: any(each._listening for each in list(node._reporters)), "the service's socket")
             monkeypatch.setattr(socket.socket, "accept", exhausted)
             with socket.create_connection(address):
                 wait_until(lambda: codes(node) == {"connections_refused"}, "the refusal")
