@@ -19,6 +19,7 @@ from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Report, Reports
 from raftplug.replica.agreement.sealer import Sealer
 from raftplug.replica.agreement.verifier import Verifier
+from raftplug.replica.leader.upgrades import Upgrades
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes
 
@@ -67,7 +68,8 @@ class Replica:
         replay.record.is_complete = True
         nothing = dict.fromkeys(["pin", "keep", "want", "turn", "abandon_after", "is_keeping", "is_at_work"])
         compaction = self.compaction = answering(**nothing, can_make=True, deadline=NEVER)
-        self.upgrades = answering(is_known=True, is_missing=False, begin_epoch=None, reach=None)
+        self.upgrades = answering(is_known=True, waits_for_seals=False, begin_epoch=None, reach=None)
+        self.upgrades.has_state = lambda: Upgrades.has_state(Fake(_has_state=False, _raft=raft))
         self.installer, self.skips = answering(is_idle=True, copy=None), answering(holds_at=False)
         self.leadership, self.proposals, self.versions = Fake(open_term=None), Fake(pending=[]), Fake(is_held=False)
         self.store, self.stop, self.has_callers = Fake(current=None), Mock(), False

@@ -35,10 +35,10 @@ def test_a_snapshot_counts_as_a_state_once_it_is_loaded(log, done):
     assert a.lead() == done
 
 
-@cases(("log", "strict", "is_old", "done"), [("n", 1, 0, "revoke"), ("n", 0, 0, ""), ("t", 1, 0, ""), ("n", 1, 1, "")])
-def test_only_a_new_strict_group_passes_over_a_silent_member(log, strict, is_old, done):
-    a = Replica(log, strict_outcomes=strict).given(SILENT | {"upgrades.is_missing": is_old})
-    assert [a.at(ms).lead() for ms in (0, 499, 500)] == ["", "", done]
+@cases(("waits", "open_term"), [(True, 0), (False, NEVER)])
+def test_a_group_that_waits_for_seals_takes_no_proposal_while_a_member_is_silent(waits, open_term):
+    a = Replica("n").given(SILENT | {"upgrades.waits_for_seals": waits})
+    assert (a.lead(), a.leadership.open_term) == ("", open_term)
 
 
 @cases(

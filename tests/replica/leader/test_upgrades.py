@@ -1,6 +1,7 @@
 """The logged protocol version, closed sessions, epochs, and logged time across changes of the leader."""
 
 import sqlite3
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from raftplug.client.restore import fill
 from raftplug.core import Future
 from raftplug.errors import LocalFailure, MachineFailed, MalformedMessage
 from raftplug.replica.apply import results
+from raftplug.replica.leader.upgrades import Upgrades
 from raftplug.storage.interface import StoredSnapshot
 from raftplug.storage.snapshot_format import Reader
 from support.world import GROUP, IDS, World
@@ -239,3 +241,28 @@ def test_only_a_member_that_has_run_holds_the_protocol_back_for_ever(core, has_r
         world.result(world.propose("n1", 0))
         versions.append(world.driver("n1").sessions.protocol.version)
     assert versions == [1, 1 if has_run else 3]
+
+
+@pytest.mark.parametrize(
+    ("needs", "has_state", "has_run", "answer", "timeouts"),
+    [
+        ("strict", False, True, 0, 1),
+        ("keyed", True, True, 0, 1),
+        ("", False, True, 0, 60),
+        ("strict", True, False, 0, 60),
+        ("strict", True, True, 0, None),
+        ("strict", False, True, 2, None),
+    ],
+)
+def test_a_silent_member_is_passed_over_unless_it_may_have_an_earlier_state(
+    needs, has_state, has_run, answer, timeouts
+):
+    members = Mock(members=lambda: ["a", "b"], directory_ids=dict.fromkeys("ab" if has_run else "a"))
+    raft = Mock(id="a", now=0, configuration=members, log=Mock(base_index=int(has_state), find=lambda *_: 0))
+    settings = Settings(strict_outcomes=needs == "strict", election_timeout_ms=1_000)
+    context = Mock(raft=raft, settings=settings, node=Mock(protocol_of={"a": 3, "b": answer}.get))
+    applier = Mock(sessions=Mock(protocol=Protocol()), abilities=Mock(is_keyed=needs == "keyed"))
+    upgrades, passed = Upgrades(context, applier), []
+    for raft.now in range(0, 100_000_000, 500_000):
+        passed += [raft.now / 1e6] * upgrades.is_known(3)
+    assert min(passed, default=None) == timeouts

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from raftplug._base.constants import CONFIGURATION, LEADER, NEVER, SESSION_TRANSITION, TRANSITION
+from raftplug._base.constants import CONFIGURATION, LEADER, NEVER
 from raftplug._base.constants import SEAL as SEAL_ENTRY
 from raftplug._base.ids import Id
 from raftplug._base.protocol import HAS_SEALS
@@ -109,24 +109,21 @@ class Sealer:
 
     def _begin(self, now: int) -> None:
         """Log the first SEAL entry, once every member knows them, and this machine has proved to fit the log."""
-        raft, log = self._raft, self._raft.log
+        raft = self._raft
         self._admit(None, False)
         if self._context.node.protocol_of(raft.id) and not raft.quiesced:
             self.due = self._heartbeat_after(now)
         if self._versions.is_held or not self._context.standing.may_lead:
             return
-        has_state = log.base_index or log.find(TRANSITION, 1) or log.find(SESSION_TRANSITION, 1)
         if not self._upgrades.is_known(HAS_SEALS):
-            if has_state or not self._context.settings.strict_outcomes or self._upgrades.is_missing(HAS_SEALS):
-                return
-            # A new strict group answers nothing without a seal, and does not wait for a member that stays silent.
-            self._leadership.open_term = 0
-            if now < self._elected_at + self._election_us:
-                return
+            if self._upgrades.waits_for_seals():
+                self._leadership.open_term = 0
+            return
+        has_state = self._upgrades.has_state()
         if has_state and self._trail.last < self._appended:
             return
         self._upgrades.begin_epoch()
-        self._upgrades.reach(HAS_SEALS, is_assumed=True)
+        self._upgrades.reach(HAS_SEALS)
         self._append(Act.REVOKE if self._verifier.is_cautious() else Act.GRANT)
         if has_state:
             self._append(Act.COMPARE)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raftplug._base.constants import CONFIGURATION, LEADER, NEVER, TICK
+from raftplug._base.constants import CONFIGURATION, LEADER, NEVER, SESSION_TRANSITION, TICK, TRANSITION
 from raftplug._base.ids import Id
 from raftplug._base.protocol import FENCES, HAS_LIMITS, HAS_SEALS, StateLimits, new_epoch
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 
 _PATIENCE: Final = 60
-"""Election timeouts for which a member that has never run holds the group's protocol version back."""
+"""Election timeouts for which any silent member holds the protocol version back, in a group that serves meanwhile."""
 
 
 class Upgrades:
@@ -30,14 +30,13 @@ class Upgrades:
         self._applier = applier
         self._logged = 0, 0  # The term in which this leader last appended a version, and that version.
         self._epoch_term = 0
-        self._asked_at, self._patience_us = NEVER, _PATIENCE * 1000 * context.settings.election_timeout_ms
+        self._asked_at, self._election_us = NEVER, 1000 * context.settings.election_timeout_ms
+        self._needs_seals = context.settings.strict_outcomes or applier.abilities.is_keyed
+        self._has_state = False
         self._limits = StateLimits(context.settings.max_state_bytes, context.settings.history_bytes)
 
-    def reach(self, version: int, is_assumed: bool = False) -> bool:
+    def reach(self, version: int) -> bool:
         """Whether this leader may append an entry of that protocol version; logs the version if all members have it.
-
-        Args:
-            is_assumed: log it also if a member has not said which it has.
 
         Raises:
             NotLeader: nothing was appended.
@@ -45,7 +44,7 @@ class Upgrades:
         raft = self._raft
         if self._applier.sessions.protocol.version >= version or self._logged >= (raft.term, version):
             return True
-        if not (is_assumed or self.is_known(version)):
+        if not self.is_known(version):
             return False
         raft.propose(CONFIGURATION, next(fence for fence, begun in FENCES.items() if begun == version))
         self._logged = raft.term, version
@@ -55,17 +54,34 @@ class Upgrades:
         """Whether the group has that protocol version, or all of its members support it."""
         if self._applier.sessions.protocol.version >= version:
             return True
-        if self._applier.abilities.is_keyed and version <= HAS_SEALS:  # No earlier release can run such a machine.
-            return not self.is_missing(version)
-        return all(map(self._protocol_of, self._awaited())) and not self.is_missing(version)
+        return all(map(self._protocol_of, self._awaited(version))) and not self.is_missing(version)
 
-    def _awaited(self) -> Iterable[Id]:
-        """The members that must have answered.  One that has never run has nothing to upgrade, as one added later."""
-        raft, have_run = self._raft, self._raft.configuration.directory_ids
+    def _awaited(self, version: int) -> Iterable[Id]:
+        """The members that must have answered: at first all, then those that may have a state of an earlier release."""
+        raft, members = self._raft, self._raft.configuration.members()
         self._asked_at = min(self._asked_at, raft.now)
-        if raft.id in have_run and raft.now - self._asked_at >= self._patience_us:
-            return have_run.keys() & raft.configuration.members()
-        return raft.configuration.members()
+        patience = 1 if version <= HAS_SEALS and self.waits_for_seals() else _PATIENCE
+        if raft.now - self._asked_at < patience * self._election_us:
+            return members
+        if not self._may_predate(version):
+            return ()
+        have_run = raft.configuration.directory_ids
+        return have_run.keys() & members if raft.id in have_run else members
+
+    def _may_predate(self, version: int) -> bool:
+        """Whether a release without that version may have made the state.  None without seals runs keyed objects."""
+        return self.has_state() and not (self._applier.abilities.is_keyed and version <= HAS_SEALS)
+
+    def has_state(self) -> bool:
+        """Whether this leader's log has had a transition, or begins with a snapshot."""
+        if not self._has_state:
+            log = self._raft.log
+            self._has_state = bool(log.base_index or log.find(TRANSITION, 1) or log.find(SESSION_TRANSITION, 1))
+        return self._has_state
+
+    def waits_for_seals(self) -> bool:
+        """Whether the group takes no transition before it has seals: a new one that is strict, or has keyed objects."""
+        return self._needs_seals and not self._may_predate(HAS_SEALS) and not self.is_missing(HAS_SEALS)
 
     def is_missing(self, version: int) -> bool:
         """Whether this node, or a member that has answered, does not support that protocol version."""
