@@ -169,29 +169,30 @@ class TransitionFailed(_MachineRaised):
         return super().__new__(next((each for each in named if args[:1] == (each.__name__,)), cls), *args)
 
 
-class QuotaExceeded(TransitionFailed):
+class _Named(TransitionFailed):
+    """A failure with a class of its own, which a machine raises with a message alone.  `kind` names the class."""
+
+    def __init__(self, *args: str) -> None:
+        super().__init__(self.kind, args[-1] if args else "")
+        self.args = args
+
+    def __str__(self) -> str:
+        return ": ".join(map(str, self.args))
+
+
+class QuotaExceeded(_Named):
     """The state would grow beyond `Settings.max_state_bytes`; nothing was changed.
 
     A state machine raises `QuotaExceeded(message)`.  Delete data or raise the quota, then retry.
     """
 
-    def __init__(self, *args: str) -> None:
-        super().__init__("QuotaExceeded", args[-1] if args else "")
-        self.args = args
-
-    def __str__(self) -> str:
-        return ": ".join(map(str, self.args))
+    kind = "QuotaExceeded"
 
 
-class IdempotencyConflict(TransitionFailed):
+class IdempotencyConflict(_Named):
     """An idempotency key was used before with another method or other arguments; nothing was changed."""
 
-    def __init__(self, *args: str) -> None:
-        super().__init__("IdempotencyConflict", args[-1] if args else "")
-        self.args = args
-
-    def __str__(self) -> str:
-        return ": ".join(map(str, self.args))
+    kind = "IdempotencyConflict"
 
 
 class QueryFailed(_MachineRaised):

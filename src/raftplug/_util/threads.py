@@ -395,3 +395,9 @@ def outcome_of(job: Callable[[], Any]) -> BaseException | None:
     except BaseException as raised:
         return raised
     return None
+
+
+def clock_of(client: object) -> Callable[[], float]:
+    """Return the clock of a client, or else of this thread.  It counts the time for which the host was suspended."""
+    source: Clock = getattr(client, "_clock", None) or here.clock  # A stand-in for a client has none.
+    return source.boottime

@@ -128,10 +128,9 @@ class Calls:
     def wait(self, request: Any, timeout: float | None) -> Steps[Any]:
         return self.in_version(lambda left: self.client.waiting(self.addressed(request), left), timeout)
 
-    @staticmethod
-    def countdown(timeout: float | None) -> Callable[[], float | None]:
+    def countdown(self, timeout: float | None) -> Callable[[], float | None]:
         """A function that returns the rest of a timeout."""
-        clock = threads.here.clock.boottime
+        clock = threads.clock_of(self.target)
         began = clock()
         return lambda: None if timeout is None else max(0.0, began + timeout - clock())
 
@@ -140,20 +139,17 @@ class Calls:
         request, encode = request_of(name, signature, args, kwargs), self.client.types.encode
         _, values, keywords = request[CALL] if type(request) is dict else (name, request[1:], {})
         call: list[Any] = [name, encode(values), {key: encode(each) for key, each in keywords.items()}]
-        if _is_plain(request):
-            return request if call[1:] == [values, keywords] else {TYPED: call}
-        for place, each in (*enumerate(call[1], 1), *call[2].items()):
-            try:
-                codec.encode(each)
-            except InvalidTransition as error:
-                raise InvalidTransition(f"argument {place} of {name}: {error}") from None
-        return {TYPED: call}
+        return request if _is_plain(request) and call[1:] == [values, keywords] else {TYPED: call}
 
     def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[Any]:
         request = self.request(name, args, kwargs)
-        if name in self.definition.writes:
-            return self.propose(request if self.once is None else {ONCE: [*self.once, request]})
-        return self.read(request)
+        try:
+            if name in self.definition.writes:
+                return (yield from self.propose(request if self.once is None else {ONCE: [*self.once, request]}))
+            return (yield from self.read(request))
+        except InvalidTransition:
+            _blame_argument(request)
+            raise
 
     def in_version(self, steps: Callable[[float | None], Steps[Any]], timeout: float | None) -> Steps[Any]:
         """Run a request; if it needs the class's version or raftplug's, once more when that is in effect."""
@@ -180,6 +176,16 @@ def _is_plain(request: Any) -> bool:
     except InvalidTransition:
         return False
     return True
+
+
+def _blame_argument(request: Any) -> None:
+    """Raise InvalidTransition for the first argument of a call that cannot be sent, if there is one."""
+    name, args, kwargs = request[TYPED] if type(request) is dict and TYPED in request else ("", [], {})
+    for place, each in (*enumerate(args, 1), *kwargs.items()):
+        try:
+            codec.encode(each)
+        except InvalidTransition as error:
+            raise InvalidTransition(f"argument {place} of {name}: {error}") from None
 
 
 class _NoAttributes:

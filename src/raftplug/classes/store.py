@@ -328,10 +328,11 @@ def _rows(db: Connection, table: str) -> Iterator[Any]:
 
 
 def _saved(db: Connection) -> tuple[bytes | None, bytes | None]:
-    head, note = db.execute("SELECT head, note FROM saved").fetchone() or (None, None)
-    if any(each is not None and _unsealed(each) is None for each in (head, note)):
+    stored = db.execute("SELECT head, note FROM saved").fetchone() or (None, None)
+    head, note = found = [each and _unsealed(each) for each in stored]
+    if found.count(None) > stored.count(None):
         raise ValueError("its head is damaged")
-    return head and _unsealed(head), note and _unsealed(note)
+    return head, note
 
 
 def opening(head: bytes) -> bytes:

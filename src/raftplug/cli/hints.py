@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftplug._compat.refusals import is_unknown_method, is_unknown_op, wanted_machine
+from raftplug._compat.refusals import is_unknown_method, is_unknown_op
 from raftplug.core.error_texts import NoLeader, NoNodes
 from raftplug.errors import ClusterError, QueryFailed, RaftplugError, TransitionFailed
 from raftplug.kit.groups import WrongMachine
@@ -26,8 +26,8 @@ def hint(error: RaftplugError, group: str, connect: Callable[[], Client]) -> str
             return f"a majority of the voters must be running: see {status}"
         if isinstance(reason, NoNodes):
             return "`raftplug status` without --group lists the groups, including those that are not started"
-    elif wanted := (error.wanted if isinstance(error, WrongMachine) else wanted_machine(error)):
-        names = [name for name, machine in _machines(connect).items() if machine == wanted]
+    elif isinstance(error, WrongMachine):
+        names = [name for name, machine in _machines(connect).items() if machine == error.wanted]
         return f"give --group {_choice(names)}" if names else "give --group; `raftplug status` lists the groups"
     elif isinstance(error, QueryFailed | TransitionFailed):
         if error.kind == "UpgradePending":

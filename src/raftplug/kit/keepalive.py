@@ -46,12 +46,7 @@ def clock(client: Client | None = None) -> float:
     Args:
         client: the client whose clock to read, which is virtual in a `VirtualCluster`; None reads the current thread's.
     """
-    return _clock_of(client)()
-
-
-def _clock_of(client: object) -> Callable[[], float]:
-    source: threads.Clock = getattr(client, "_clock", None) or threads.here.clock  # A stand-in for a client has none.
-    return source.boottime
+    return threads.clock_of(client)()
 
 
 class Hold:
@@ -115,7 +110,7 @@ class Keepalive:
     def __init__(self, client: Client, renew: Renew) -> None:
         self._renew = renew
         self._client = weakref.ref(client)
-        self._clock = _clock_of(client)
+        self._clock = threads.clock_of(client)
         self._reset()
 
     def forked(self) -> None:
