@@ -1,12 +1,16 @@
-"""The rules of release 0.3.0 for a `Replicated` class.  They hold until a group's first seal, and for its snapshots."""
+"""The rules of earlier releases for a `Replicated` class.
+
+Those of 0.3.0 hold until a group's first seal, and for its snapshots.  Those of 0.4.0 hold from then until protocol 4.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any, Final
 
+from raftplug._base.protocol import HAS_SHAPES
 from raftplug._compat.earlier_types import NEEDS_SEALS, earlier_types
 from raftplug.classes.calls import ONCE, SEALED, UNKNOWN
 from raftplug.classes.rules import PRESENT, Rules
@@ -31,11 +35,17 @@ class _Rules030(Rules):
 
 
 _RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
+_RULES_040: Final = replace(
+    PRESENT,
+    has_shapes=False,
+)
 
 
-def rules_of_log(is_sealed: bool) -> Rules:
-    """Return the rules of the entries before, or after, a group's first seal."""
-    return PRESENT if is_sealed else _RULES_030
+def rules_of_log(is_sealed: bool, protocol: int) -> Rules:
+    """Return the rules of the entries before, or after, a group's first seal, at this protocol version."""
+    if not is_sealed:
+        return _RULES_030
+    return PRESENT if protocol >= HAS_SHAPES else _RULES_040
 
 
 def rules_of_snapshot(interface: dict[str, Any]) -> Rules:

@@ -15,6 +15,7 @@ from zlib import crc32
 
 from raftplug import codec
 from raftplug._base.constants import LARGEST_RESULT
+from raftplug._base.protocol import SUPPORTED
 from raftplug._compat.bare_state import BareState
 from raftplug._compat.class_rules import rules_of_log
 from raftplug._machine.adapters import Adapter, MigrationFailed
@@ -345,9 +346,9 @@ class ReplicatedMachine(Adapter):
             self._measure()
         at.touch(self._topic)
 
-    def effects_for(self, is_sealed: bool) -> Callable[[], int]:
-        """Follow the rules of a group with or without seals, and return its checksum of changes."""
-        self.state.follow(rules_of_log(is_sealed))
+    def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
+        """Follow the rules of a group with or without seals at this version, and return its checksum of changes."""
+        self.state.follow(rules_of_log(is_sealed, protocol))
         return self.take_changes if is_sealed else self.take_effects
 
     def take_effects(self) -> int:

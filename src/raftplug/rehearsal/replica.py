@@ -13,6 +13,7 @@ from typing import IO, Any, Final
 
 from raftplug import codec, core
 from raftplug._base.constants import TICK
+from raftplug._base.protocol import SUPPORTED, Protocol
 from raftplug._base.settings import Settings
 from raftplug._machine import machine_factory
 from raftplug._machine.adapters import MigrationFailed
@@ -114,6 +115,7 @@ class LocalReplica:
 
     def load(self, reader: Reader) -> None:
         """Load a snapshot, and go on by the rules of a group whose members all run this release."""
+        reader.sessions.protocol = reader.sessions.protocol.after(Protocol(SUPPORTED))
         self.applier.load(reader)
         self.applier.set_sealed(True)
 

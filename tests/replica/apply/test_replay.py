@@ -270,7 +270,7 @@ class Tracking(Adapter):
     def tick(self, at: Any) -> None:
         self.subject.is_due, self.effects = False, self.subject.on_tick
 
-    def effects_for(self, is_sealed: bool) -> Any:
+    def effects_for(self, is_sealed: bool, protocol: int) -> Any:
         return self.take_effects
 
     def take_effects(self) -> int:

@@ -1,11 +1,11 @@
 """The logged protocol version, closed sessions, epochs, and logged time across changes of the leader."""
 
 import sqlite3
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
-from raftplug import codec
+from raftplug import Replicated, codec, replicated
 from raftplug._base.constants import CONFIGURATION, NODE_HEARTBEAT, SEAL, TICK
 from raftplug._base.operations import CloseSession, MakeSnapshot, OpenSession
 from raftplug._base.protocol import FENCES, Protocol, new_epoch
@@ -266,3 +266,29 @@ def test_a_silent_member_is_passed_over_unless_it_may_have_an_earlier_state(
     for raft.now in range(0, 100_000_000, 500_000):
         passed += [raft.now / 1e6] * upgrades.is_known(3)
     assert min(passed, default=None) == timeouts
+
+
+class Counted(Replicated):
+    def __init__(self):
+        self.count = 0
+
+    @replicated
+    def add(self):
+        self.count += 1
+
+
+def test_a_class_follows_the_earlier_rules_until_every_member_has_the_present_ones(core):
+    def rules():
+        world.result(world.propose(world.elect(), ["add"]))
+        world.run(1_000)
+        return [world.driver(id).applier.machine.state.rules.has_shapes for id in IDS]
+
+    with patch("raftplug.wire.releases.SUPPORTED", 3):
+        world = World(core, machine=Counted)
+        assert rules() == [False] * 3
+    for id in IDS:
+        world.restart(id)
+    world.run(5_000)
+    assert rules() == [True] * 3
+    world.restart("n1")
+    assert rules() == [True] * 3

@@ -15,6 +15,8 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftplug import codec
+from raftplug._base.protocol import SUPPORTED
+from raftplug._compat.class_rules import rules_of_log
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug._machine.failures import stops
@@ -164,7 +166,8 @@ class KeyedMachine(ReplicatedMachine):
         self._changes = crc32(change, self._changes)
         self._group.chain = (self._group.chain * _FACTOR + crc32(change) + 1) % _PRIME
 
-    def effects_for(self, is_sealed: bool) -> Callable[[], int]:
+    def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
+        self.state.follow(rules_of_log(True, protocol))  # No release without seals runs keyed objects.
         return self.take_changes
 
     def take_changes(self) -> int:

@@ -106,6 +106,8 @@ class Sealer:
             self._begin(now)
         else:
             self._lead(now, self._grant)
+            if raft.transferee is None and not self._upgrades.reach_rules() and not raft.quiesced:
+                self.due = min(self.due, self._heartbeat_after(now))
 
     def _begin(self, now: int) -> None:
         """Log the first SEAL entry, once every member knows them, and this machine has proved to fit the log."""
@@ -124,6 +126,7 @@ class Sealer:
             return
         self._upgrades.begin_epoch()
         self._upgrades.reach(HAS_SEALS)
+        self._upgrades.reach_rules()
         self._append(Act.REVOKE if self._verifier.is_cautious() else Act.GRANT)
         if has_state:
             self._append(Act.COMPARE)

@@ -231,7 +231,7 @@ class Applier:
         """Say whether the next entry follows the group's first SEAL entry.  Earlier ones keep their old checksums."""
         self.is_sealed = is_sealed
         if self._tracks:
-            self._take_effects = self.machine.effects_for(is_sealed)
+            self._take_effects = self.machine.effects_for(is_sealed, self.sessions.protocol.version)
             self._take_effects()  # Those of a load belong to no entry.
 
     # ---------------------------------------------------------------- entries
@@ -427,7 +427,9 @@ class Applier:
         if kind == TICK:
             self._take_tick(index, payload)
         if kind == CONFIGURATION and payload in FENCES:
+            self._execute_run()  # By the rules before.
             self.sessions.protocol = self.sessions.protocol.after(Protocol(FENCES[payload]))
+            self.set_sealed(self.is_sealed)
         if kind == SEAL and self._digest_entries and self.is_sealed and may_change(kind, payload):
             self._execute_run()
             self.changed = index
@@ -781,8 +783,8 @@ class Applier:
             raise MachineFailed(f"group {self._group}: {text}")
         if self.abilities.on_disk and index > self.on_disk:
             self._set_applied_index(index)
-        self.set_sealed(reader.agreement is not None)
         self.sessions = reader.sessions
+        self.set_sealed(reader.agreement is not None)
         self.applied = index
         self.loaded, self.changed = index, 0
         if self.sessions.tick.version >= self.abilities.version:

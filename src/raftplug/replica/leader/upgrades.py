@@ -7,7 +7,7 @@ from typing import Final
 
 from raftplug._base.constants import CONFIGURATION, LEADER, NEVER, SESSION_TRANSITION, TICK, TRANSITION
 from raftplug._base.ids import Id
-from raftplug._base.protocol import FENCES, HAS_LIMITS, HAS_SEALS, StateLimits, new_epoch
+from raftplug._base.protocol import FENCES, HAS_LIMITS, HAS_SEALS, HAS_SHAPES, StateLimits, new_epoch
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 
@@ -87,6 +87,10 @@ class Upgrades:
         """Whether this node, or a member that has answered, does not support that protocol version."""
         others = filter(None, map(self._protocol_of, self._raft.configuration.members()))
         return min([self._protocol_of(self._raft.id), *others]) < version
+
+    def reach_rules(self) -> bool:
+        """Whether the machine follows its present rules in this leader's next entry; logs their version if it can."""
+        return not self._applier.abilities.tracks or self.reach(HAS_SHAPES)
 
     def log_limits(self) -> bool:
         """Log this leader's limits; returns False if a member does not support that yet."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftplug._base.constants import LEADER, MACHINE_VERSION, NEVER
 from raftplug._base.ids import Id
-from raftplug._base.protocol import HAS_SEALS
+from raftplug._base.protocol import HAS_SEALS, HAS_SHAPES
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 
@@ -67,10 +67,16 @@ class Versions:
             return 0
         if self._own <= self._applier.sessions.tick.version:
             return self._own
-        if self._applier.abilities.tracks and not self._applier.is_sealed and not self._upgrades.is_missing(HAS_SEALS):
-            return 0  # The group is about to get seals.  A migration before that would follow the earlier rules.
+        if self._applier.abilities.tracks and self._awaits_rules():
+            return 0  # A migration before them would follow the earlier ones.
         known = self._known if self._term == self._raft.term else {}
         return min([self._own] + [known.get(member, 0) for member in self._others()])
+
+    def _awaits_rules(self) -> bool:
+        """Whether the group is about to get seals, or the present rules of classes."""
+        if not self._applier.is_sealed:
+            return not self._upgrades.is_missing(HAS_SEALS)
+        return self._applier.sessions.protocol.version < HAS_SHAPES and not self._upgrades.is_missing(HAS_SHAPES)
 
     def notes(self) -> list[str]:
         """The members that keep the group at an older version, for the leader's `status`."""
