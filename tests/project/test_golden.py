@@ -306,8 +306,9 @@ def agreement(core: Any) -> Named:
     """The forms of protocol 3."""
     log, code = core.Log(), Code(b"its code", "Adder")
     for fence, version in FENCES.items():
-        log.append(1, constants.CONFIGURATION, fence)
-        yield f"fence {version}", log.slice(log.last_index, log.last_index + 1)
+        own = log if version <= 3 else core.Log()  # A later fence would move the indexes of the entries below.
+        own.append(1, constants.CONFIGURATION, fence)
+        yield f"fence {version}", own.slice(own.last_index, own.last_index + 1)
     for act in Act:
         seal = (
             Seal(act, code, Sums(index=2, results=3, orders=4, digest=5), True) if act is Act.SEAL else Seal(act, code)
