@@ -31,7 +31,7 @@ class Upgrades:
         self._logged = 0, 0  # The term in which this leader last appended a version, and that version.
         self._epoch_term = 0
         self._asked_at, self._election_us = NEVER, 1000 * context.settings.election_timeout_ms
-        self._needs_seals = context.settings.strict_outcomes or applier.abilities.is_keyed
+        self._needs_seals = bool(context.settings.strict_outcomes or applier.abilities.is_keyed)
         self._has_state = False
         self._limits = StateLimits(context.settings.max_state_bytes, context.settings.history_bytes)
 
