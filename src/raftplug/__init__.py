@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from raftplug.classes.base import unchecked as unchecked
     from raftplug.classes.keyed.machine import keyed as keyed
     from raftplug.classes.keyed.proxies import AsyncObjects as AsyncObjects
+    from raftplug.classes.keyed.proxies import Call as Call
     from raftplug.classes.keyed.proxies import Objects as Objects
     from raftplug.classes.keyed.proxies import async_objects as async_objects
     from raftplug.classes.keyed.proxies import objects as objects
@@ -70,6 +71,7 @@ _HOMES = {
     "AsyncObjects": "classes.keyed.proxies",
     "AsyncOutbox": "classes.workers",
     "AsyncProxy": "classes.proxies",
+    "Call": "classes.keyed.proxies",
     "Client": "client.client",
     "Cluster": "transport.cluster",
     "Consistency": "_base.constants",

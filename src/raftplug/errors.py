@@ -42,6 +42,7 @@ RaftplugError
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from raftplug._compat.deprecations import deprecated
@@ -89,6 +90,8 @@ __all__ = [
     "UpgradePending",
     "WrongDirectory",
 ]
+
+_FAILED_CALL = "raftplug.call"  # Among the fields of a failure: the position of its call among several.
 
 
 class RaftplugError(Exception):
@@ -151,7 +154,17 @@ class _MachineRaised(CallerError):
         self.message = message
 
     def __str__(self) -> str:
-        return f"{self.kind}: {self.message}" + (f" (at {self.place})" if self.place else "")
+        return f"{self.kind}: {self.message}" + (f" (at {self.place})" if self.place else "") + self._in_call()
+
+    def _position(self) -> int | None:
+        fields = vars(self).get("fields")
+        position: int | None = vars(self).get(_FAILED_CALL, fields.get(_FAILED_CALL) if type(fields) is dict else None)
+        return position
+
+    failed_call = cached_property(_position)  # Unlike a property, it yields to a declared exception's own field.
+
+    def _in_call(self) -> str:
+        return "" if self._position() is None else f" (in calls[{self._position()}])"
 
 
 class TransitionFailed(_MachineRaised):
@@ -161,6 +174,7 @@ class TransitionFailed(_MachineRaised):
         kind: the class name of the exception.
         message: the text of the exception.
         place: file, line and function of a bug; None if the machine raised on purpose, or the result is a cached one.
+        failed_call: the position of the call that raised among those of `Objects.atomically`, from 0; otherwise None.
     """
 
     def __new__(cls, *args: object, **kwargs: object) -> TransitionFailed:
@@ -177,7 +191,7 @@ class _Named(TransitionFailed):
         self.args = args
 
     def __str__(self) -> str:
-        return ": ".join(map(str, self.args))
+        return ": ".join(map(str, self.args)) + self._in_call()
 
 
 class QuotaExceeded(_Named):

@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import fields, replace
 from typing import Any, Final
 
-from raftplug._base.protocol import HAS_SHAPES
+from raftplug._base.protocol import HAS_SHAPES, NO_MACHINE_VERSION
 from raftplug._compat.earlier_types import NEEDS_SEALS, earlier_types
-from raftplug.classes.calls import ONCE, SEALED, UNKNOWN
+from raftplug.classes.calls import ATOMICALLY, ONCE, SEALED, UNKNOWN, VERSION
 from raftplug.classes.rules import PRESENT, Rules
 from raftplug.errors import QueryFailed, TransitionFailed, Unavailable
 from raftplug.facade import Steps
@@ -37,6 +37,7 @@ class _Rules030(Rules):
 _RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
 _RULES_040: Final = replace(
     PRESENT,
+    has_transactions=False,
     has_shapes=False,
 )
 
@@ -76,3 +77,17 @@ def awaiting_seals(
     if lacks_keys:
         raise Unavailable(f"idempotency keys work {NEEDS_SEALS}") from None
     return False
+
+
+def awaiting_transactions(
+    error: TransitionFailed | QueryFailed, waiting: Callable[..., Any], left: Callable[[], float | None]
+) -> Steps[bool]:
+    """Likewise for a request for a group of keyed objects as a whole."""
+    if error.kind != "ValueError" or error.fields is not None or "per key: use raftplug.objects" not in error.message:
+        return False
+    never = {"key": ATOMICALLY, "call": {VERSION: NO_MACHINE_VERSION}}  # A pause that release 0.4.0 knows.
+    while (seconds := left()) != 0:
+        with suppress(QueryFailed):
+            return bool((yield from waiting({ATOMICALLY: None}, seconds)))
+        yield from waiting(never, min(0.5, seconds or 0.5))
+    raise Unavailable("calls to several objects work once every member runs raftplug 0.5 or later") from None

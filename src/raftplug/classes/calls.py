@@ -10,6 +10,9 @@ another digest; with None in its place, once the answer is true.  {"raftplug.ver
 
 {"raftplug.once": [key, seconds, call]} is a call with an idempotency key.  In a group of keyed objects, each request
 for one object is {"key": key, "call": request}.  The other names below are requests for the group as a whole.
+
+{"raftplug.atomically": [request, ...]} has calls and deletions of keyed objects, and may be the call of a
+"raftplug.once".  The query {"raftplug.atomically": None} is answered once the group executes such requests.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import inspect
 from typing import Any, Final
 
 from raftplug._util.foreign import short
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, TooLarge
 
 CALL: Final = "raftplug.call"
 TYPED: Final = "raftplug.typed"
@@ -35,6 +38,8 @@ FAILED_TIMERS: Final = "raftplug.failed_timers"
 KEYS: Final = "raftplug.keys"
 COUNT: Final = "raftplug.count"
 DELETE: Final = "raftplug.delete"
+ATOMICALLY: Final = "raftplug.atomically"
+MOST_CALLS: Final = 100
 MOST_KEYS: Final = 1_000
 LONGEST_KEY: Final = 1_000
 UNKNOWN: Final = "a list is wanted"
@@ -52,6 +57,12 @@ def checked_key(key: object, what: str = "an object's key") -> str:
     if isinstance(key, str) and 0 < len(key) <= LONGEST_KEY and key.encode(errors="replace").decode() == key:
         return str.__str__(key)
     raise InvalidArgument(f"{what} must be a str of 1 to {LONGEST_KEY:,} Unicode characters, not {short(key)}")
+
+
+def check_count(count: int) -> None:
+    """Raise TooLarge if one entry cannot have so many calls."""
+    if count > MOST_CALLS:
+        raise TooLarge(f"at most {MOST_CALLS} calls can be made atomically, not {count:,}: nothing was changed")
 
 
 def request_of(name: str, signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -7,6 +7,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, MappingView
 from contextlib import nullcontext
+from functools import partial
 from hashlib import blake2b
 from itertools import chain, islice
 from pathlib import Path
@@ -65,6 +66,7 @@ class ReplicatedMachine(Adapter):
     """The topic of all reads that wait."""
     state: State
     _topic: str = ALL  # That of the present object.
+    _holds_messages = False  # Whether the present call is one of several, whose messages are published together.
 
     @classmethod
     def around(cls, kind: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
@@ -111,18 +113,23 @@ class ReplicatedMachine(Adapter):
         """Execute a request for one object."""
         match transition:
             case {calls.ONCE: [key, ttl, call]} if self.state.rules.has_ledger and not self._bare:
-                return self._once(calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl"), call, at)
+                return self._once(key, ttl, partial(self._digest, call), partial(self._apply, call), at)
         return self._apply(transition, at)
 
-    def _once(self, key: str, ttl: float, call: Any, at: ApplyContext) -> Any:
+    def _digest(self, call: Any) -> bytes:
+        name, args, kwargs = call_in(call, self.state.definition.writes, _FORMS)
+        return digest_of(name, self.state.definition.writes[name], args, kwargs)
+
+    def _once(self, key: Any, ttl: Any, digest: Callable[[], bytes], work: Callable[..., Any], at: ApplyContext) -> Any:
+        """Call `work(at)`, unless the present object, or else the group, has a receipt for this idempotency key."""
+
         def first() -> Any:
             if self._is_full(at.max_state_bytes):
                 raise QuotaExceeded("the quota is reached: delete data without an idempotency key, or raise it")
-            return self._apply(call, at)
+            return work(at)
 
-        name, args, kwargs = call_in(call, self.state.definition.writes, _FORMS)
-        digest = digest_of(name, self.state.definition.writes[name], args, kwargs)
-        return self.ledger.receipts.once(here.key or "", key, digest, ttl, at, first)
+        key, ttl = calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl")
+        return self.ledger.receipts.once(here.key or "", key, digest(), ttl, at, first)
 
     def _count(self, change: bytes) -> None:
         """Add a change outside the object to the checksums."""
@@ -159,7 +166,7 @@ class ReplicatedMachine(Adapter):
             self.state.measured()
         try:
             result = atomically(work)
-            if backlog.emitted:
+            if backlog.emitted and not self._holds_messages:
                 backlog.publish(at)
             return result
         except BaseException:
@@ -167,7 +174,8 @@ class ReplicatedMachine(Adapter):
             raise
         finally:
             self.state.emit, self._quota = None, 0
-            backlog.emitted.clear()
+            if backlog.emitted and not self._holds_messages:
+                backlog.emitted.clear()
 
     def _emit(self, message: Any) -> str:
         assert self.state.at is not None

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 
 from raftplug import codec
 from raftplug._base.constants import LINEARIZABLE, Consistency
-from raftplug._compat.class_rules import awaiting_seals
+from raftplug._compat.class_rules import awaiting_seals, awaiting_transactions
 from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.arguments import check_consistency, finite, seconds
 from raftplug.classes import bare
 from raftplug.classes.base import Replicated
-from raftplug.classes.calls import CALL, ONCE, TYPED, VERSION, WAIT, checked_key, request_of
+from raftplug.classes.calls import ATOMICALLY, CALL, ONCE, TYPED, VERSION, WAIT, checked_key, request_of
 from raftplug.classes.definition import OPERATORS, definition_of
 from raftplug.errors import (
     InvalidArgument,
@@ -145,11 +145,34 @@ class Calls:
         request = self.request(name, args, kwargs)
         try:
             if name in self.definition.writes:
-                return (yield from self.propose(request if self.once is None else {ONCE: [*self.once, request]}))
+                return (yield from self.propose(self.with_once(request)))
             return (yield from self.read(request))
         except InvalidTransition:
             _blame_argument(request)
             raise
+
+    def atomically(self, requests: list[Any]) -> Steps[Any]:
+        """Propose calls of several keyed objects; `key` is any of theirs."""
+        whole = self.with_once({ATOMICALLY: requests})
+
+        def steps(timeout: float | None) -> Steps[Any]:
+            left = self.countdown(timeout)
+            try:
+                return (yield from self.client.proposing(whole, timeout))
+            except TransitionFailed as error:
+                if not (yield from awaiting_transactions(error, self.client.waiting, left)):
+                    raise
+            return (yield from self.client.proposing(whole, left()))
+
+        try:
+            return (yield from self.in_version(steps, self._timeout))
+        except InvalidTransition:
+            for each in requests:
+                _blame_argument(each.get("call"))
+            raise
+
+    def with_once(self, request: Any) -> Any:
+        return request if self.once is None else {ONCE: [*self.once, request]}
 
     def in_version(self, steps: Callable[[float | None], Steps[Any]], timeout: float | None) -> Steps[Any]:
         """Run a request; if it needs the class's version or raftplug's, once more when that is in effect."""
@@ -268,6 +291,13 @@ class AsyncProxy(Proxy, Generic[T]):
         return getattr(self, method.__name__)(*args, **kwargs)  # type: ignore[no-any-return]
 
 
+class Keyed:
+    """The base of a group's keyed objects."""
+
+    def __init__(self, group: Calls) -> None:
+        self._calls = group
+
+
 class _BareProxy(_NoAttributes):
     def __init__(self, machine: type, client: Any, timeout: float | None, consistency: Consistency) -> None:
         self._machine = machine
@@ -320,17 +350,18 @@ def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0) -> T:
     """Return a proxy whose replicated call takes effect once for this key, whichever process repeats it.
 
     A repetition returns the first result, or raises the first exception.  With another method or other arguments it
-    raises `IdempotencyConflict`.  Each keyed object has its own keys.
+    raises `IdempotencyConflict`.  Each keyed object has its own keys, and `Objects.atomically` has the group's.
 
     Args:
-        target: a proxy of a `Replicated` class or of a keyed object, blocking or for asyncio.
+        target: a proxy of a `Replicated` class or of a keyed object, or a group's objects; blocking or for asyncio.
         key: up to 1,000 characters, such as an HTTP request's `Idempotency-Key`; None makes ordinary calls.
         ttl: the seconds of logged time after the first call for which its outcome is kept; up to 10^9.
     """
-    if not isinstance(target, Proxy):
+    if not isinstance(target, Proxy | Keyed):
         raise InvalidArgument(f"expected a proxy, as in idempotent(carts[name], key).checkout(), not {short(target)}")
     once = None if key is None else (checked_key(key, "an idempotency key"), finite(ttl, "ttl"))
-    return type(target)(target._calls.replace(once=once), target._form)
+    calls = target._calls.replace(once=once)
+    return type(target)(calls, target._form) if isinstance(target, Proxy) else type(target)(calls)
 
 
 @overload

@@ -25,6 +25,7 @@ class Rules:
     keeps_frozen: bool = True  # A call stores a frozen value itself, not a copy.
     opens_dict: bool = True  # A record's own `__setattr__` may write to its `__dict__`.
     refuses_nested: bool = True  # A `Replicated` object cannot be stored in another.
+    has_transactions: bool = True  # One entry may call several keyed objects.
     has_shapes: bool = True  # Only an entry adds attributes, fields and timers to a state.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:

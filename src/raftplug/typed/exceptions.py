@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftplug import codec
 from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short
-from raftplug.errors import InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
+from raftplug.errors import _FAILED_CALL, InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
 from raftplug.typed.shapes import Unannounced
 
 if TYPE_CHECKING:
@@ -40,6 +40,8 @@ def attach_fields(raised: BaseException, types: Types) -> None:
 
     One that has no plain form, or exceeds the size limit, is left out: the class and the message still arrive.
     """
+    if _FAILED_CALL in (vars(raised).get(FIELDS) or ()):  # An instance that was raised before.
+        del vars(raised)[FIELDS]
     if types.name_of(type(raised)) is None:
         return
     attributes = vars(raised)

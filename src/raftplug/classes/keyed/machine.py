@@ -28,6 +28,7 @@ from raftplug.classes import calls
 from raftplug.classes.base import Replicated
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
+from raftplug.classes.keyed.transactions import Transaction
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.rules import PRESENT
@@ -129,6 +130,12 @@ class KeyedMachine(ReplicatedMachine):
                 return self._changing(key, at, ReplicatedMachine._route, transition["call"])
             if calls.DELETE in transition:
                 return self._delete(calls.checked_key(transition[calls.DELETE]), at)
+        match transition if self.state.rules.has_transactions else None:
+            case {calls.ATOMICALLY: requests}:
+                return Transaction(self, requests).execute(at)
+            case {calls.ONCE: [key, ttl, {calls.ATOMICALLY: requests}]}:
+                transaction = Transaction(self, requests)
+                return self._once(key, ttl, transaction.digest, transaction.execute, at)
         raise self._unaddressed(transition)
 
     def _read(self, request: Any) -> Any:
@@ -143,6 +150,8 @@ class KeyedMachine(ReplicatedMachine):
                 return self._table.keys(prefix, after, whole(limit, "limit", 1, calls.MOST_KEYS))
             case {calls.COUNT: None}:
                 return self._group.objects
+            case {calls.ATOMICALLY: None} if self.state.rules.has_transactions:
+                return True
         raise self._unaddressed(request)
 
     def _unaddressed(self, request: Any) -> ValueError:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from raftplug._base.constants import LINEARIZABLE, Consistency
 from raftplug._util.foreign import short
 from raftplug.arguments import whole
 from raftplug.classes import calls
 from raftplug.classes.base import Replicated
-from raftplug.classes.proxies import AsyncProxy, Calls, Proxy
+from raftplug.classes.proxies import AsyncProxy, Calls, Keyed, Proxy
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument
 from raftplug.facade import Steps, coroutine, sync
@@ -20,15 +20,48 @@ if TYPE_CHECKING:
     from raftplug.node.node import Node
 
 T = TypeVar("T")
+R = TypeVar("R")
+S = TypeVar("S")
+U = TypeVar("U")
+P = ParamSpec("P")
 
 
-class _Steps:
-    def __init__(self, group: Calls) -> None:
-        self._calls = group
+class Call(Generic[T, R]):
+    """A call of a keyed object's replicated method, as an argument of `Objects.atomically`.
 
+    Args:
+        key: the object's.
+        method: that of the class, as in `Call("alice", Wallet.withdraw, 30)`.
+        args, kwargs: its arguments.
+    """
+
+    def __init__(self, key: str, method: Callable[Concatenate[T, P], R], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        self._key, self._method, self._args, self._kwargs = calls.checked_key(key), method, args, kwargs
+
+    @staticmethod
+    def delete(key: str) -> Call[Any, bool]:
+        """Return the deletion of an object; its result is whether the object existed."""
+        return Call(key, cast("Any", calls.DELETE))
+
+    def _request(self, group: Calls) -> Any:
+        if self._method is cast("Any", calls.DELETE):
+            return {calls.DELETE: self._key}
+        for name in (getattr(self._method, "__name__", ""), *group.definition.writes):
+            is_own = any(vars(each).get(name) is self._method for each in group.machine.__mro__)
+            if is_own and name in group.definition.writes:
+                return {"key": self._key, "call": group.request(name, self._args, self._kwargs)}
+        raise InvalidArgument(
+            f"a Call takes a method of the class {group.machine.__name__} that is marked @raftplug.replicated, also "
+            f"if it changes nothing, not {short(self._method)}"
+        )
+
+
+class _Steps(Keyed):
     def _of(self, key: str) -> Calls:
         if here.key is not None:
-            raise InvalidArgument("an object cannot call another one: send a message with logged.emit, to a worker")
+            raise InvalidArgument(
+                "an object cannot call another one: let the caller use `atomically`, or emit a message"
+            )
         return self._calls.replace(key=calls.checked_key(key))
 
     def _keys(self, prefix: str = "", *, after: str = "", limit: int = calls.MOST_KEYS) -> Steps[list[str]]:
@@ -52,7 +85,20 @@ class _Steps:
 
     def _delete(self, key: str) -> Steps[bool]:
         """Delete an object with its timers, and return whether it existed."""
-        return self._calls.propose({calls.DELETE: calls.checked_key(key)})
+        if self._calls.once is not None:
+            return bool((yield from self._atomically(Call.delete(key)))[0])
+        return bool((yield from self._calls.propose({calls.DELETE: calls.checked_key(key)})))
+
+    def _atomically(self, *given: Call[Any, Any]) -> Steps[tuple[Any, ...]]:
+        calls.check_count(len(given))
+        for each in given:
+            if not isinstance(each, Call):
+                raise InvalidArgument(f'expected raftplug.Call("alice", Wallet.withdraw, 30), not {short(each)}')
+        requests = [each._request(self._calls) for each in given]
+        return tuple((yield from self._of(given[0]._key).atomically(requests))) if given else ()
+
+
+_atomically, _atomically_async = sync(_Steps._atomically), coroutine(_Steps._atomically)
 
 
 class Objects(_Steps, Generic[T]):
@@ -65,6 +111,22 @@ class Objects(_Steps, Generic[T]):
     exists = sync(_Steps._exists)
     count = sync(_Steps._count)
     delete = sync(_Steps._delete)
+
+    @overload
+    def atomically(self, a: Call[T, R], b: Call[T, S], /) -> tuple[R, S]: ...
+    @overload
+    def atomically(self, a: Call[T, R], b: Call[T, S], c: Call[T, U], /) -> tuple[R, S, U]: ...
+    @overload
+    def atomically(self, *calls: Call[T, R]) -> tuple[R, ...]: ...
+    @overload
+    def atomically(self, *calls: Call[T, Any]) -> tuple[Any, ...]: ...
+    def atomically(self, *calls: Call[T, Any]) -> tuple[Any, ...]:
+        """Make up to 100 calls in one log entry, in their order, and return their results.
+
+        If one raises, none takes effect.  Its exception arrives as from a proxy, with the call's position in
+        `failed_call`.  The objects may have 16 MiB together.  `idempotent(objects, key)` gives all the calls one key.
+        """
+        return _atomically(self, *calls)
 
     def __getitem__(self, key: str) -> T:
         return cast("T", Proxy(self._of(key), sync))
@@ -95,6 +157,18 @@ class AsyncObjects(_Steps, Generic[T]):
     count = coroutine(_Steps._count)
     delete = coroutine(_Steps._delete)
     __iter__ = None
+
+    @overload
+    async def atomically(self, a: Call[T, R], b: Call[T, S], /) -> tuple[R, S]: ...
+    @overload
+    async def atomically(self, a: Call[T, R], b: Call[T, S], c: Call[T, U], /) -> tuple[R, S, U]: ...
+    @overload
+    async def atomically(self, *calls: Call[T, R]) -> tuple[R, ...]: ...
+    @overload
+    async def atomically(self, *calls: Call[T, Any]) -> tuple[Any, ...]: ...
+    async def atomically(self, *calls: Call[T, Any]) -> tuple[Any, ...]:
+        """See `Objects.atomically`."""
+        return await _atomically_async(self, *calls)
 
     def __getitem__(self, key: str) -> AsyncProxy[T]:
         return AsyncProxy(self._of(key), coroutine)
