@@ -10,7 +10,7 @@ import pytest
 
 from raftplug.testing.simulation import Deployment, Violation
 from raftplug.testing.simulation.deployments.history import Answer, History
-from raftplug.testing.simulation.deployments.scenarios import SCENARIOS
+from raftplug.testing.simulation.deployments.scenarios import SCENARIOS, Code
 from raftplug.testing.simulation.run import Run
 from support.processes import invoke
 
@@ -19,7 +19,7 @@ ROWS = [[7, "[100]", 11], [8, "[1, 2, 3]", 22]]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize("scenario", [name for name, each in SCENARIOS.items() if each.code is not Code.GENERATED])
 def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed: int) -> None:
     report = Deployment(seed, scenario=scenario).run()
     assert report.violation is None, f"raftplug sim --deployments --scenario {scenario} --seed {seed}"

@@ -10,8 +10,10 @@ from raftplug.testing.simulation.deployments.faults import Faults
 from raftplug.testing.simulation.deployments.host import Host
 from raftplug.testing.simulation.deployments.load import Load
 from raftplug.testing.simulation.deployments.operator import Operator, Stalled
+from raftplug.testing.simulation.deployments.rollouts import Rollouts
 from raftplug.testing.simulation.deployments.scenarios import SCENARIOS, Code, Promise
 from raftplug.testing.simulation.deployments.stage import Stage
+from raftplug.testing.simulation.deployments.twins import Twins
 from raftplug.testing.simulation.report import Report, Violation
 
 _FAULTS = 12
@@ -57,12 +59,19 @@ class Deployment:
         return report
 
     def _play(self) -> None:
+        if self.setup.name == "twins":
+            self._load.is_on = False
+            Twins(self._stage, self.hosts[0]).play()
+            return
         for host in self.hosts:
             host.start()
         self._operator.await_ready(*self.hosts)
         try:
-            self._inject_faults()
-            self._recover()
+            if self.setup.scenario.code is Code.GENERATED:
+                Rollouts(self._stage, self.hosts, self._load, self._operator, self._faults).play()
+            else:
+                self._inject_faults()
+                self._recover()
         except Stalled:
             self._operator.audit()  # A contradiction is the graver finding.
             if self.setup.scenario.promise is not Promise.NOTHING:

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import ExitStack
 from enum import Enum, auto
-from functools import cache
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 from zlib import crc32
 
-from raftplug import logged
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Snapshot, StateMachine, Wait
-from raftplug.classes.base import Replicated
-from raftplug.classes.replicated_class import replicated
+from raftplug.testing.simulation.deployments.drafts import Draft
+from raftplug.testing.simulation.run import Run
 
 EDITS: Final = ("edition-a", "edition-b", "edition-c")
 UPGRADE: Final = "edition-v2"
 FAILING_UPGRADE: Final = "edition-failing-v2"
-EDITIONS: Final = (*EDITS, UPGRADE, FAILING_UPGRADE)
 POISON: Final = "poison"
 Rows = list[list[Any]]
 
@@ -52,46 +54,38 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
     elif call == "order":
         outcome = outcome[behavior:] + outcome[:behavior]
     rows.append([token, str(outcome), crc32(f"{token} {outcome}".encode(), _head(rows)[1])])
+    if call == "refusal" and token % 2:
+        return None  # Only the exception tells such an outcome from that of another edition.
     return [None if shows == "nothing" else outcome, _head(rows) if shows == "head" else None]
 
 
-class _Class(Replicated):
-    BEHAVIOR = 0
-
-    def __init__(self) -> None:
-        self.rows: Rows = []
+_METHODS: Final = """
+    def _begin(self):
+        self.rows = []
 
     @replicated
-    def write(self, token: int, call: str, shows: str) -> Any:
+    def write(self, token, call, shows):
         if call == "message":
             logged.emit(token)
         if call == "timer":
             logged.call_later(0.2, self._ring, token)
-        return _execute(self.rows, self.BEHAVIOR, token, call, shows)
+        if call == "use":
+            self.use(token)
+        return editions._execute(self.rows, {behavior}, token, call, shows)
 
-    def _ring(self, token: int) -> None:
-        _execute(self.rows, self.BEHAVIOR, -token, "amount", "nothing")
+    @replicated
+    def idle(self):
+        pass
 
-    def head(self, least: int) -> list[int] | None:
-        return _head(self.rows) if len(self.rows) >= least else None
+    def _ring(self, token):
+        editions._execute(self.rows, {behavior}, -token, "amount", "nothing")
 
-    def history(self) -> Rows:
+    def head(self, least):
+        return editions._head(self.rows) if len(self.rows) >= least else None
+
+    def history(self):
         return self.rows
-
-
-class _Upgraded(_Class):
-    version = 2
-
-    def migrate(self, old_version: int) -> None:
-        _execute(self.rows, 0, 0, "same", "nothing")
-
-
-class _FailingUpgrade(_Class):
-    version = 2
-
-    def migrate(self, old_version: int) -> None:
-        self.rows.clear()
-        raise ValueError("the migration has a bug")
+"""
 
 
 class _Plain(StateMachine):
@@ -141,19 +135,60 @@ class _Time(_Plain):
         return self.apply_transition(transition)
 
 
-_FEATURES: Final = {"digest": _Digest, "batches": _Batches, "time": _Time}
+_FEATURES: Final = {"digest": "_Digest", "batches": "_Batches", "time": "_Time"}
+_STEP: Final = "editions._execute(self.rows, 0, 0, 'same', 'nothing')"
 
 
-@cache
-def class_of(kind: Kind, features: tuple[str, ...], edition: str, is_harmless: bool) -> Any:
-    """Return the class of an edition.  All have the same name; harmless editions also behave alike."""
-    behavior = EDITS.index(edition) if edition in EDITS and not is_harmless else 0
-    members = {"__module__": __name__, "code_version": edition, "BEHAVIOR": behavior}
-    bases: list[type] = [_FEATURES[name] for name in features]
-    if kind.is_class:
-        bases.append({UPGRADE: _Upgraded, FAILING_UPGRADE: _FailingUpgrade}.get(edition, _Class))
-    else:
-        bases.append(_Plain if kind is Kind.NO_SNAPSHOTS else _Snapshots)
-    if kind is Kind.STABLE:
-        members |= {"stable_transitions": True, "code_version": ""}
-    return type(bases[-1])("Book", tuple(bases), members)
+class Editions(dict[str, Draft]):
+    """The editions of a run, by name.  Each is a module of that name in a file, with a class `Book`.
+
+    Args:
+        features: the optional methods of a plain state machine.
+        is_harmless: whether the editions in `EDITS` behave alike.
+        run: draws the edits, and traces them.
+        resources: removes the modules.
+    """
+
+    def __init__(
+        self, kind: Kind, features: tuple[str, ...], is_harmless: bool, run: Run, resources: ExitStack
+    ) -> None:
+        super().__init__({name: Draft(0 if is_harmless else number) for number, name in enumerate(EDITS)})
+        self[UPGRADE], self[FAILING_UPGRADE] = Draft(steps=(_STEP,)), Draft(steps=(_STEP,), is_failing=True)
+        self._kind, self._features, self._run, self._resources = kind, features, run, resources
+        self._classes: dict[str, Any] = {}
+
+    def edit(self, name: str) -> str:
+        """Add an edit of an edition, and return its name."""
+        return self._add(self[name].edited(self._run.random))
+
+    def correct(self, name: str) -> str:
+        """Add a correction of an edition, and return its name."""
+        return self._add(self[name].corrected(self._run.random))
+
+    def _add(self, draft: Draft) -> str:
+        self[name := f"edition-{len(self):02}"] = draft
+        self._run.note(name, "is", draft)
+        return name
+
+    def source(self, name: str) -> str:
+        """Return the text of an edition.  Its last line gives each edition a fingerprint of its own."""
+        draft, kind = self[name], self._kind
+        if kind.is_class:
+            text = draft.source("Book", _METHODS.format(behavior=draft.behavior))
+        else:
+            bases = [*map(_FEATURES.get, self._features), "_Plain" if kind is Kind.NO_SNAPSHOTS else "_Snapshots"]
+            text = f"class Book({', '.join(f'editions.{each}' for each in bases)}):\n    BEHAVIOR = {draft.behavior}\n"
+            text += "    stable_transitions = True\n" * (kind is Kind.STABLE)
+        return f"from {__package__} import editions\n{text}\nNAME = {name!r}\n"
+
+    def class_of(self, name: str) -> Any:
+        """Return the class of an edition, after importing it if need be."""
+        if name not in self._classes:
+            path = Path(self._resources.enter_context(TemporaryDirectory(prefix="raftplug-")), f"{name}.py")
+            path.write_text(self.source(name))
+            spec: Any = spec_from_file_location(name, path)
+            module = sys.modules[name] = module_from_spec(spec)
+            self._resources.callback(sys.modules.pop, name, None)
+            spec.loader.exec_module(module)
+            self._classes[name] = module.Book
+        return self._classes[name]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftplug._base.constants import PIECE
+from raftplug._base.statuses import Status
 from raftplug.testing.simulation.deployments.editions import POISON
-from raftplug.testing.simulation.deployments.host import Host
-from raftplug.testing.simulation.deployments.load import TIMEOUT_MS, Load
+from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
+from raftplug.testing.simulation.deployments.load import Load
 from raftplug.testing.simulation.deployments.operator import Operator
 from raftplug.testing.simulation.deployments.scenarios import Promise
 from raftplug.testing.simulation.deployments.stage import Stage
@@ -23,7 +25,12 @@ FAULTS: Final = {
     "lose_disk": "a node rejoins with an empty disk",
     "lose_author": "the only node that has saved the state under two editions loses its disk",
     "stop_unsealed": "a leader is cut off before its seal is committed, and all nodes stop",
-    "rollout": "all nodes get another edition at the pace of readiness, the leader last and just after an answer",
+    "rollout": "all nodes get another edition",
+    "canary": "one node gets a generated edit",
+    "correction": "an edit is deployed again with other values",
+    "rollback": "an edit is taken back",
+    "away": "a member stays down while the others stop cleanly and start with an edit",
+    "remove": "a member is removed during a rollout",
     "skip": "an entry stops every replica, and is skipped",
     "partition": "a minority is cut off from the other nodes",
     "lose_replies": "a client receives nothing, and retries",
@@ -82,6 +89,9 @@ class Faults:
     def _others(self, host: Host, count: int) -> list[Host]:
         return self._stage.random.sample([each for each in self._hosts if each is not host], count)
 
+    def _voters(self) -> list[str]:
+        return [each.id for each in self._hosts if each.id in self._stage.setup.voters]
+
     def _restart(self, host: Host) -> None:
         count = 0 if self._scenario.is_paced else self._choice((0, self._stage.random.randrange(len(self._hosts))))
         hosts = [host, *self._others(host, count)]
@@ -107,7 +117,7 @@ class Faults:
             self._start(host)
 
     def _lose_disk(self, host: Host) -> None:
-        voters = self._stage.setup.voters
+        voters = self._voters()
         if len(voters) > 2 and host.id in voters and not host.is_witness and all(map(self._knows_disks, self._hosts)):
             self._stage.fault("kill", host.id, host.position())
             host.kill()
@@ -119,7 +129,12 @@ class Faults:
 
     def _lose_author(self, host: Host) -> None:
         setup, others = self._stage.setup, self._others(host, len(self._hosts) - 1)
-        if len(setup.voters) < 3 or setup.witnesses or not host.leads() or not all(map(self._knows_disks, self._hosts)):
+        if (
+            len(self._voters()) < 3
+            or setup.witnesses
+            or not host.leads()
+            or not all(map(self._knows_disks, self._hosts))
+        ):
             return
         self._stage.fault("lose_author", host.id)
         self._operator.serves()
@@ -141,6 +156,7 @@ class Faults:
         return self._choice(running or [each for each in self._stage.setup.editions if each != host.edition])
 
     def _rollout(self, host: Host) -> None:
+        """Go on at the pace of readiness, with the leader last and just after an answer."""
         edition = self._other_edition(host)
         self._stage.fault("rollout", edition)
         for each in sorted(self._hosts, key=Host.leads):
@@ -151,14 +167,48 @@ class Faults:
                 self._operator.await_ready(each)
 
     def _stop_unsealed(self, host: Host) -> None:
+        if self.stop_before_seal(host):
+            self._start(host, *self._others(host, len(self._hosts) - 1))
+
+    def stop_before_seal(self, host: Host) -> bool:
+        """Stop all nodes if this one leads, and soon has outcomes that wait for a seal; return whether it had."""
         stage, others = self._stage, self._others(host, len(self._hosts) - 1)
         self._load.burst(6)
-        if host.leads() and stage.wait(100, lambda: host.status().get("replica") == "unsealed"):
-            stage.fault("stop_unsealed", host.id)
-            stage.network.cut_links([(host.id, each.id) for each in others], 1_000 * MS)
-            for each in (*others, host):
-                each.stop()
-            self._start(host, *others)
+        if not (host.leads() and stage.wait(100, lambda: host.node and host.driver().standing.has(Status.UNSEALED))):
+            return False
+        stage.fault("stop_unsealed", host.id)
+        stage.network.cut_links([(host.id, each.id) for each in others], 1_000 * MS)
+        for each in (*others, host):
+            each.stop()
+        return True
+
+    def spare(self) -> Host | None:
+        """Return a member without which the others have a quorum, if there is one."""
+        voters = self._voters()
+        has_spare = len(voters) > 2 and not self._stage.setup.witnesses
+        spares = [each for each in self._hosts if has_spare or each.id not in voters]
+        return self._choice([*spares, *filter(Host.leads, spares)] or [None])
+
+    def _remove(self, _: Host) -> None:
+        """A member ends for good just after an answer, and the others start with another edition."""
+        if (host := self.spare()) is None or not all(map(self._knows_disks, self._hosts)):
+            return
+        self._operator.serves()
+        edition, others = self._other_edition(host), self._others(host, len(self._hosts) - 1)
+        for each in (host, *others):
+            self.end(each)
+        for each in others:
+            each.start(edition)
+        self.dismiss(host)
+
+    def dismiss(self, host: Host) -> None:
+        """Remove a member that is down."""
+        self._stage.fault("remove", host.id)
+        self._hosts.remove(host)
+        if not self._stage.poll(5_000, partial(self._operator.removes, host)):
+            if self._scenario.promise is Promise.NAMES_CODE:
+                self._operator.supply_code()
+            self._operator.expect(f"the removal of {host.id}", partial(self._operator.removes, host))
 
     def _knows_disks(self, host: Host) -> bool:
         """Whether a node knows every voter by its present disk: only then does Raft survive the loss of one."""

@@ -8,12 +8,15 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Final
 
+from raftplug import codec
 from raftplug._base.constants import NEVER
 from raftplug._base.ids import names_digest
+from raftplug._machine.adapters import driven
 from raftplug._util.threads import Done, Job, run_here
 from raftplug.classes.keyed.machine import keyed
+from raftplug.core import Future
 from raftplug.errors import InvalidArgument, MachineFailed, RaftplugError
 from raftplug.node.assembly import Executors
 from raftplug.node.loop import NodeLoop
@@ -22,13 +25,16 @@ from raftplug.replica.apply.replay import tie_to_log
 from raftplug.replica.skips import mark
 from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.records import RecordStorage, entries_in
-from raftplug.testing.simulation.deployments.editions import EDITIONS, EDITS, POISON, Kind, class_of
-from raftplug.testing.simulation.deployments.scenarios import Code
+from raftplug.testing.simulation.deployments.editions import EDITS, POISON, Kind
+from raftplug.testing.simulation.deployments.scenarios import Code, Setup
 from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.disk import SimulatedRows
 from raftplug.testing.simulation.host import SimulatedHost, Turns
+from raftplug.testing.simulation.network import Network
 from raftplug.testing.simulation.plan import GROUP, MS
 from raftplug.testing.simulation.report import Violation
+
+TIMEOUT_MS: Final = 3_000
 
 
 class _File(OutcomeFile):
@@ -48,14 +54,15 @@ class _File(OutcomeFile):
 
 
 class Host(SimulatedHost):
-    """One member.
+    """One member, by default of the stage's group.
 
     Attributes:
         failure: why its process last ended by itself, until `start`, or until it answers a read again.
     """
 
-    def __init__(self, stage: Stage, id: str) -> None:
-        super().__init__(stage.network, id)
+    def __init__(self, stage: Stage, id: str, setup: Setup | None = None, network: Network | None = None) -> None:
+        super().__init__(network or stage.network, id)
+        self._setup = setup or stage.setup
         self.edition, self.failure = EDITS[0], ""
         self.is_witness = id in stage.setup.witnesses
         self._stage, self._turns = stage, Turns(stage, self._turn)
@@ -80,7 +87,7 @@ class Host(SimulatedHost):
     def needs(self) -> list[str]:
         """Return the editions that it asks for.  A text that names several does not ask for the running one."""
         text = self.problems().get("code_needed", self.failure)
-        named = [each for each in EDITIONS if each in text]
+        named = [each for each in self._stage.editions if each in text]
         return [each for each in named if each != self.edition] or named
 
     def call(self, function: Callable[..., None], *arguments: Any) -> None:
@@ -89,12 +96,27 @@ class Host(SimulatedHost):
             self.node.call(self.driver(), function, *arguments)
             self.wake()
 
+    def ask(self, how: str, request: Any) -> Future:
+        """In the running node: "write", "wait", or read with a consistency, by a query or a function of the machine."""
+        future, deadline = Future(), self._stage.now + TIMEOUT_MS * MS
+        if self.node is None:
+            raise Violation(f"liveness: {self.id} is down: {self.failure}")
+        if how == "write":
+            self.node.propose(self.driver(), codec.encode(request), future, deadline)
+        elif how == "wait":
+            self.call(self.driver().wait, codec.encode(request), future, deadline)
+        else:
+            query = request if callable(request) else lambda machine: driven(machine).query(request)
+            self.call(self.driver().read, query, future, deadline, how)
+        self.wake()
+        return future
+
     def wake(self) -> None:
         self._turns.wake()
 
     def new_disk(self, joins: bool) -> None:
         """Install an empty disk, with which the node founds the group or joins it automatically."""
-        stage, setup = self._stage, self._stage.setup
+        stage, setup = self._stage, self._setup
         self.rows, self._joins = SimulatedRows(self.id), joins
         self.rows.outcome_file = self.file = _File()
         if setup.kind is Kind.KEYED:
@@ -132,10 +154,10 @@ class Host(SimulatedHost):
         self._boot()
 
     def _boot(self) -> None:
-        stage, setup = self._stage, self._stage.setup
+        stage, setup = self._stage, self._setup
         stage.note(self.id, "starts", self.edition)
         self._restart_at = NEVER
-        make = class_of(setup.kind, setup.features, self.edition, setup.scenario.code is Code.HARMLESS)
+        make = stage.editions.class_of(self.edition)
         noise = Random(stage.random.random()) if setup.scenario.code is Code.RANDOM else None
         executors = Executors(
             commit=partial(self._submit, setup.disk_us),
@@ -161,7 +183,7 @@ class Host(SimulatedHost):
         self.wake()
 
     def _of_class(self, kind: Any) -> Any:
-        if self._stage.setup.kind is Kind.REPLICATED:
+        if self._setup.kind is Kind.REPLICATED:
             return kind()
         options = {"cache_objects": self._stage.random.choice((1, 10))}
         return self._process.enter_context(closing(keyed(kind)(self._directory, options)))
@@ -179,7 +201,7 @@ class Host(SimulatedHost):
         """Stop as `Node.stop` does, while the other events go on."""
         stage, loop = self._stage, self.node
         stage.fault("stop", self.id)
-        if self.leads() and len(stage.setup.voters) > 1:
+        if self.leads() and len(self._setup.voters) > 1:
             self.transfer()
             limit_ms = stage.plan.settings.election_timeout_ms
             stage.wait(limit_ms, lambda: self.node is not loop or self.driver().leader not in (None, self.id))
@@ -213,7 +235,7 @@ class Host(SimulatedHost):
         """End the process at once."""
         self.node, self._jobs, self._restart_at = None, [], NEVER
         self._process.close()
-        self._stage.network.links.pop(self.id, None)
+        self._network.links.pop(self.id, None)
         self._noted["leads"] = False
 
     def lose_power(self) -> None:
@@ -229,12 +251,12 @@ class Host(SimulatedHost):
         if POISON not in self.failure and not (isinstance(error, MachineFailed) and self._may_need_code()):
             raise Violation(f"no crash: {self.id} stops: {self.failure}") from error
         self._close()
-        if POISON in self.failure and self._joins and self._stage.setup.kind is Kind.NO_SNAPSHOTS:
+        if POISON in self.failure and self._joins and self._setup.kind is Kind.NO_SNAPSHOTS:
             self.mark_poison()  # The manual asks for this on a member that joins after a skip.
         self._restart_at = self._stage.now + 1_000 * MS
 
     def _may_need_code(self) -> bool:
-        return self._stage.setup.kind is not Kind.STABLE and self._stage.setup.scenario.code is not Code.UNEDITED
+        return self._setup.kind is not Kind.STABLE and self._setup.scenario.code is not Code.UNEDITED
 
     def _turn(self) -> int:
         if self.node is None:
@@ -248,9 +270,7 @@ class Host(SimulatedHost):
         return self._due(self.node)
 
     def _apply_slowly(self, job: Job, done: Done) -> None:
-        self._submit(
-            self._stage.setup.apply_us, job, lambda error: self.node.call(None, done, error) if self.node else None
-        )
+        self._submit(self._setup.apply_us, job, lambda error: self.node.call(None, done, error) if self.node else None)
 
     def _submit(self, longest_us: int, job: Job, done: Done) -> None:
         def finish() -> None:

@@ -8,20 +8,17 @@ from typing import Any
 
 from raftplug import codec
 from raftplug._base.constants import LEASE, LINEARIZABLE
-from raftplug._machine.adapters import driven
 from raftplug.classes.calls import ONCE, WAIT
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
 from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired, TransitionFailed
 from raftplug.testing.simulation.deployments.editions import Kind
 from raftplug.testing.simulation.deployments.history import Answer, History
-from raftplug.testing.simulation.deployments.host import Host
+from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
 from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.host import Turns, start_client
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
-
-TIMEOUT_MS = 3_000
 
 
 class Client:
@@ -63,10 +60,16 @@ class Load:
             # Other objects displace the checked one from the cache.  Only the seals compare their outcomes.
             token, call = choice([*enumerate(self._stage.setup.calls)])
             self.send(caller, how, {ONCE: [str(token), 2, ["write", token, call, "head"]]}, choice("az"))
+        elif how == "write" and "use" in self._stage.setup.calls and choice((True, False, False)):
+            self.send(caller, how, [choice(("method_1", "method_2"))], choice("az"))  # The edition may lack it.
         elif how == "write":
             self.write(caller, choice(self._stage.setup.calls))
         else:
             self.read(caller, how)
+
+    def create_objects(self) -> None:
+        """Change the object "cold", which no later call changes if it is keyed."""
+        self.send(self.clients[0], "write", ["use", 1], "cold")
 
     def write(self, caller: Host | Client, call: str) -> Future:
         """Propose a write."""
@@ -90,17 +93,11 @@ class Load:
         """Make a call without recording its answer."""
         if self._stage.setup.kind is Kind.KEYED:
             request = {"key": key, "call": request}
+        if isinstance(caller, Host):
+            return caller.ask(how, request)
         future, encoded, deadline = Future(), codec.encode(request), self._stage.now + TIMEOUT_MS * MS
-        if isinstance(caller, Client):
-            methods: dict[str, Any] = {"write": caller.loop.propose, "wait": caller.loop.wait}
-            caller.loop.call(methods.get(how, partial(caller.loop.read, consistency=how)), encoded, future, deadline)
-        elif how == "write":
-            assert caller.node is not None
-            caller.node.propose(caller.driver(), encoded, future, deadline)
-        elif how == "wait":
-            caller.call(caller.driver().wait, encoded, future, deadline)
-        else:
-            caller.call(caller.driver().read, lambda machine: driven(machine).query(request), future, deadline, how)
+        methods: dict[str, Any] = {"write": caller.loop.propose, "wait": caller.loop.wait}
+        caller.loop.call(methods.get(how, partial(caller.loop.read, consistency=how)), encoded, future, deadline)
         caller.wake()
         return future
 
@@ -113,8 +110,8 @@ class Load:
             stage.report.unknown += 1
         elif error is None:
             stage.report.acknowledged += 1
-            if told is not None:
-                outcome, head = (None, told) if token is None else told
+            if told is not None or token is not None:
+                outcome, head = (None, told) if token is None or told is None else told
                 self.history.add(Answer(text, after, token, outcome=outcome, head=head))
         elif not isinstance(error, ClusterError) and (token is None or told not in ("ValueError", "EntrySkipped")):
             stage.raise_soon(Violation(f"unexpected error: {text}: {error}"))

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftplug._base.constants import LINEARIZABLE
+from raftplug._base.operations import operation_of
 from raftplug.core import Future
-from raftplug.testing.simulation.deployments.editions import FAILING_UPGRADE, UPGRADE, Rows
-from raftplug.testing.simulation.deployments.host import Host
-from raftplug.testing.simulation.deployments.load import TIMEOUT_MS, Load
+from raftplug.errors import QueryFailed
+from raftplug.testing.simulation.deployments.editions import Kind, Rows
+from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
+from raftplug.testing.simulation.deployments.load import Load
 from raftplug.testing.simulation.deployments.stage import Stage
+from raftplug.testing.simulation.deployments.states import States, states_of
+from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.report import Violation
 
 PATIENCE_MS: Final = 20_000
@@ -27,7 +31,11 @@ class Operator:
 
     def __init__(self, stage: Stage, hosts: list[Host], load: Load) -> None:
         self._stage, self._hosts, self._load = stage, hosts, load
-        self.replicas = [each for each in hosts if not each.is_witness]
+        self._states = States()
+
+    @property
+    def replicas(self) -> list[Host]:
+        return [each for each in self._hosts if not each.is_witness]
 
     def expect(self, what: str, attempt: Callable[[], object]) -> None:
         """Wait until `attempt` succeeds, or raise Stalled.  The time limit counts only while frames have no faults."""
@@ -83,6 +91,17 @@ class Operator:
                 host.start(edition)
         raise self.stalled("a write after the named code was started")
 
+    def removes(self, host: Host) -> bool:
+        """Try to remove a member."""
+        leader = next(filter(Host.leads, self._hosts), None)
+        if leader is None:
+            return False
+        client, future, index = self._load.clients[0], Future(), leader.driver().raft.configuration_index
+        request = operation_of("members", ["remove", [host.id], index])
+        client.loop.call(client.loop.ask, request, future, self._stage.now + TIMEOUT_MS * MS)
+        client.wake()
+        return self._succeeds(future)
+
     def roll_out(self, edition: str, stop: Callable[[Host], None] = Host.stop) -> None:
         """Install an edition by paced restarts; writes must succeed after each, and the replicas converge at last."""
         self._stage.note("rolls out", edition)
@@ -93,15 +112,16 @@ class Operator:
                 host.start(edition)
                 self.await_ready(host)
                 self.expect("a write during the rollout", self.serves)
-        if edition == FAILING_UPGRADE:
+        if self._stage.editions[edition].is_failing:
             self.expect("migration_failed", lambda: any("migration_failed" in each.problems() for each in self._hosts))
         self.expect("a write after the rollout", self.serves)
         self._load.is_on = False
         self.expect(f"the replicas to converge on {edition}", partial(self._has_converged, edition))
 
     def _has_converged(self, edition: str) -> bool:
-        states, version = self.audit(), 2 if edition == UPGRADE else 1
-        forbidden = {"diverged", "code_differs", "code_needed", *["migration_failed"] * (edition != FAILING_UPGRADE)}
+        states, draft = self.audit(), self._stage.editions[edition]
+        version = draft.version - draft.is_failing
+        forbidden = {"diverged", "code_differs", "code_needed", *["migration_failed"] * (not draft.is_failing)}
         return (
             all(each is not None and each == states[0] for each in states)
             and all(each.node and forbidden.isdisjoint(each.problems()) for each in self._hosts)
@@ -116,4 +136,20 @@ class Operator:
         states = {id: future.result(0) for id, future in reads.items() if self._succeeds(future)}
         for id, rows in states.items():
             history.check(id, rows, after)
+        self.compare()
         return [states.get(each.id) for each in self.replicas]
+
+    def compare(self) -> None:
+        """Read the whole state of each running replica of a class, and compare those at equal indexes."""
+
+        def read(host: Host, machine: Any) -> tuple[Any, ...]:
+            return host.id, host.edition, host.driver().applier.applied, states_of(machine, kind is Kind.KEYED)
+
+        kind = self._stage.setup.kind
+        for future in [
+            each.ask(LINEARIZABLE, partial(read, each)) for each in self.replicas if each.node and kind.is_class
+        ]:
+            if self._succeeds(future):
+                self._states.add(*future.result(0))
+            elif future.done() and isinstance(error := future.exception(0), QueryFailed):
+                raise Violation(f"unexpected error: a read of the whole state: {error}")

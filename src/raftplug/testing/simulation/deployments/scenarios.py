@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from random import Random
 from typing import Final, NamedTuple
@@ -25,6 +25,7 @@ class Code(Enum):
     HARMLESS = auto()
     EDITED = auto()
     RANDOM = auto()
+    GENERATED = auto()  # Edits of attributes, fields, timers and methods.
 
 
 class Scenario(NamedTuple):
@@ -45,8 +46,10 @@ SCENARIOS: Final = {
     "paced": Scenario(Code.EDITED, (*_KEEPING_DISKS, "rollout"), Promise.HEALS, is_paced=True, replicas=3),
     "harmless": Scenario(Code.HARMLESS, ("stop", "kill"), Promise.HEALS),
     "harmless-paced": Scenario(Code.HARMLESS, _ALL, Promise.HEALS, is_paced=True, replicas=2),
-    "any": Scenario(Code.EDITED, (*_ALL, "lose_author", "stop_unsealed"), Promise.NAMES_CODE),
+    "any": Scenario(Code.EDITED, (*_ALL, "lose_author", "stop_unsealed", "remove"), Promise.NAMES_CODE),
     "random-strict": Scenario(Code.RANDOM, _ALL, Promise.NOTHING),
+    "edits": Scenario(Code.GENERATED, ("stop", "kill", "away", "remove", "stop_unsealed"), Promise.HEALS),
+    "twins": Scenario(Code.GENERATED, ("stop",), Promise.HEALS),
 }
 
 
@@ -100,6 +103,8 @@ def draw(seed: int, name: str | None) -> Setup:
     }
     if scenario.code is Code.RANDOM:
         kind, settings["strict_outcomes"] = Kind.PLAIN, 1
+    elif scenario.code is Code.GENERATED:
+        kind = choice((Kind.REPLICATED, Kind.KEYED))
     elif kind is Kind.STABLE:
         scenario = scenario._replace(code=Code.HARMLESS, promise=Promise.HEALS)
     elif kind is Kind.NO_SNAPSHOTS and scenario.code is Code.EDITED:
@@ -111,7 +116,7 @@ def draw(seed: int, name: str | None) -> Setup:
     upgrades = choice(((), (UPGRADE,), (FAILING_UPGRADE, UPGRADE), (FAILING_UPGRADE, EDITS[0])))
     differing = choice((("amount",), ("refusal",), ("order",), ("amount", "refusal", "order")))
     has_checked_effects = is_class or "digest" in features  # Otherwise only a result can reveal a difference.
-    return Setup(
+    setup = Setup(
         name=name,
         scenario=scenario,
         kind=kind,
@@ -128,3 +133,9 @@ def draw(seed: int, name: str | None) -> Setup:
         disk_us=choice((0, 0, 1_000, 30_000)),
         apply_us=choice((0, 0, 2_000, 40_000)),
     )
+    if name == "twins":
+        return replace(setup, kind=Kind.KEYED, voters=["n1"], witnesses=[], learners=[], disk_us=0, apply_us=0)
+    if name == "edits":  # Slow disks and five voters would only make its runs long.
+        calls, disk_us, apply_us = (*differing, "timer", "use", "use"), setup.disk_us // 10, setup.apply_us // 10
+        return replace(setup, voters=setup.voters[:3], calls=calls, disk_us=disk_us, apply_us=apply_us)
+    return setup

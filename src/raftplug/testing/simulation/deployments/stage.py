@@ -8,7 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from raftplug._base.settings import Settings
-from raftplug.testing.simulation.deployments.scenarios import draw
+from raftplug.testing.simulation.deployments.editions import Editions
+from raftplug.testing.simulation.deployments.scenarios import Code, draw
 from raftplug.testing.simulation.network import Network
 from raftplug.testing.simulation.plan import MS
 from raftplug.testing.simulation.run import Run
@@ -21,12 +22,16 @@ class Stage(Run):
         super().__init__(seed, core=core, faults=(), keep_trace=keep_trace)
         self.setup = setup = draw(seed, scenario)
         of_frames = [name for name in ("drop", "delay", "duplicate", "reorder") if self.random.random() < 0.4]
+        if setup.scenario.code is Code.GENERATED:
+            of_frames = [name for name in of_frames if name != "delay"]  # It would make the runs several times as long.
         settings = Settings(**setup.settings).validate()
         self.plan = replace(
             self.plan, faults=frozenset(of_frames), settings=settings, ids=setup.voters + setup.learners
         )
         self.report.chosen = (*setup.scenario.faults, *of_frames)
         self.resources = ExitStack()
+        is_harmless = setup.scenario.code is Code.HARMLESS
+        self.editions = Editions(setup.kind, setup.features, is_harmless, self, self.resources)
         self.network = Network(self)
         self.note(setup)
 
