@@ -11,7 +11,7 @@ import types
 import pytest
 
 import raftplug
-from raftplug._machine import fingerprint
+from raftplug._machine import fingerprint, surroundings
 from raftplug._machine.adapters import driven
 from raftplug._machine.fingerprint import STABLE, code_of
 
@@ -42,8 +42,8 @@ class Shop(Base):
     "fp_rules.py": "LIMIT = 16\n",
     "fp_named.py": "A = 17\n",
     "fp_unused.py": "A = 30\n",
-    "fp_vendor.py": "A = 31\n",
-    "other-1.dist-info/METADATA": "Name: other\nVersion: 18\n",
+    "fp_vendor.py": "A = 18\n",
+    "other-1.dist-info/METADATA": "Name: other\nVersion: 31\nLicense: MIT\n",
     "other-1.dist-info/RECORD": "fp_vendor.py,,\n",
     "the_shop-1.dist-info/METADATA": "Name: the_shop\nVersion: 1.0.32\n",
     "the_shop-1.dist-info/RECORD": "fp_shop/machine.py,,\nfp_shop/base.py,,\nfp_rules.py,,\n",
@@ -105,12 +105,87 @@ def test_an_edit_of_reachable_code_changes_the_id(install, number):
 @pytest.mark.parametrize(
     "edit",
     [
-        *(("\n", "\r\n"), (":\n", ":  # why\n\n"), ("n):\n        ", 'n):\n        "Doc."\n        ')),
+        *(("LIMIT\n", "LIMIT\r\n"), (":\n", ":  # why\n\n"), ("n):\n        ", 'n):\n        "Doc."\n        ')),
         *(("30", "99"), ("31", "99"), ("32", "99"), ("fp_shop/machine.py,,\nfp_shop/base.py,,\nfp_rules.py,,", "")),
     ],
 )
 def test_layout_paths_packaging_and_unused_code_keep_the_id(install, edit):
     assert code_of(install()).id == code_of(install(*edit)).id
+
+
+LIBRARY = "other-1.dist-info/"
+
+
+@pytest.mark.parametrize(
+    "edit", [("License: MIT", "License: Proprietary"), ("License: MIT", "License: MIT\nClassifier: Private :: No")]
+)
+def test_a_private_distribution_counts_like_its_checkout(install, edit):
+    assert (
+        code_of(install(*edit)).id == code_of(install("License: MIT", "")).id == code_of(install("fp_vendor.py,,")).id
+    )
+
+
+def test_a_library_counts_by_the_hashes_that_its_installer_recorded(install):
+    def with_record(digest, size=7, more=""):
+        return code_of(install("fp_vendor.py,,", f"fp_vendor.py,sha256={digest},{size}\n{more}")).id
+
+    assert with_record("a") == with_record("a", more=f"{LIBRARY}METADATA,,\n__pycache__/a.pyc,,") != with_record("b")
+    assert with_record("a", size=1) == code_of(install()).id
+
+
+def test_the_data_files_of_a_private_distribution_count(install, monkeypatch):
+    monkeypatch.setitem(FILES, LIBRARY + "METADATA", "Name: other\nVersion: 1\n")
+    monkeypatch.setitem(FILES, LIBRARY + "RECORD", "fp_vendor.py,,\nrates.json,,\n")
+    monkeypatch.setitem(FILES, "rates.json", "[41]")
+    assert code_of(install()).id == code_of(install("Version: 1", "Version: 2")).id != code_of(install("41", "99")).id
+
+
+USES = {
+    "n + math.floor(n) + math.sqrt(n) + self.log + 2**31": None,
+    "math.exp(n)": "arithmetic",
+    "m.log10(n)": "arithmetic",
+    "exp(n)": "arithmetic",
+    "n**0.5": "arithmetic",
+    "pow(n, 0.5)": "arithmetic",
+    "cmath.sqrt(n)": "arithmetic",
+    "self.random.gauss(n)": "arithmetic",
+    "zoneinfo.ZoneInfo(n)": "zones",
+}
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+@pytest.mark.parametrize("use", USES)
+def test_arithmetic_and_zones_count_only_for_code_that_uses_them(install, monkeypatch, use, has_file):
+    text = "import math, math as m\n"
+    text += {"exp": "from math import exp\n", "cma": "import cmath\n", "zon": "import zoneinfo\n"}.get(use[:3], "")
+    text += f"class Shop:\n    def apply_transition(self, n):\n        return {use}\n"
+    monkeypatch.setitem(FILES, "fp_shop/machine.py", text)
+    probes = surroundings._PROBES
+
+    def id_with_other(name):
+        others = {key: str if each.__name__ == name else each for key, each in probes.items()}
+        monkeypatch.setattr(surroundings, "_PROBES", others)
+        return code_of(install() if has_file else typed(text)).id
+
+    changing = [name for name in ("arithmetic", "zones") if id_with_other(name) != id_with_other(None)]
+    assert changing == ([USES[use]] if USES[use] else [])
+
+
+@pytest.mark.process
+def test_optimization_counts_only_for_asserts_and_docstrings_that_are_read(tmp_path):
+    bodies = "pass", "assert n", "return __debug__", "return self.__doc__"
+    for at, body in enumerate(bodies):
+        (tmp_path / f"m{at}.py").write_text(f"class Shop:\n 'Doc.'\n def apply_transition(self, n):\n  {body}\n")
+    program = """from raftplug._machine.fingerprint import code_of
+for at in range(4): print(code_of(__import__(f"m{at}").Shop()).id.hex())"""
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    found = [
+        subprocess.check_output([sys.executable, flag, "-c", program], env=environment).split()
+        for flag in ("-B", "-BO", "-BOO")
+    ]
+    assert [[each == ids[0] for each in ids[1:]] for ids in zip(*found, strict=True)] == [
+        *([True, True], [False, False], [False, False], [True, False])
+    ]
 
 
 def test_nothing_is_imported_and_earlier_imports_and_values_do_not_count(install):

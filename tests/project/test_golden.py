@@ -346,7 +346,7 @@ def agreement(core: Any) -> Named:
         offer=[*snapshot_transfer.fields_of(snapshot_of(core)[0])],
         codes=[["n2", 12, code.id]],
     )
-    body = codec.encode([*report])
+    body = codec.encode([*report][: Report._fields.index("label")])  # As release 0.4.0 sends it.
     assert Report.decode(body) == report
     sender = Sender("n1", CLUSTER, DIRECTORY, 3, 33, None)
     yield "frame without a key, REPORT", sender.encode(2, [(group_number("g"), constants.REPORT, body)])

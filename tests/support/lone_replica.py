@@ -12,6 +12,7 @@ from raftplug._base.constants import FOLLOWER, LEADER, NEVER, NOOP, SEAL, SESSIO
 from raftplug._base.settings import Settings
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE, Code
+from raftplug._machine.identity import Identity
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
 from raftplug.replica.agreement.entries import Act, Seal, Sums
@@ -75,7 +76,7 @@ class Replica:
         self.leadership, self.proposals, self.versions = Fake(open_term=None), Fake(pending=[]), Fake(is_held=False)
         self.store, self.stop, self.has_callers = Fake(current=None), Mock(), False
         found = self.divergences = Divergences(context)
-        verifier = self.verifier = Verifier(context, code, applier, replay, self.skips, compaction, found)
+        verifier = self.verifier = Verifier(context, Identity(code), applier, replay, self.skips, compaction, found)
         self.trail, self.seals = verifier.trail, verifier.seals
         self.reports = Reports(context, verifier, self.store, compaction, found)
         self.healing = Healing(

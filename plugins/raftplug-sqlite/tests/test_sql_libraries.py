@@ -10,8 +10,7 @@ import warnings
 from contextlib import ExitStack, closing
 
 import pytest
-import tzdata
-from raftplug_sqlite import connect, dumps, libraries, regexp
+from raftplug_sqlite import connect, dumps, libraries, parts, regexp
 from raftplug_sqlite.client import Database
 from raftplug_sqlite.django import times
 from raftplug_sqlite.machine import Machine
@@ -302,7 +301,7 @@ def upgrade(monkeypatch):
 
     def upgrade(d, id):
         upgraded.add(id)
-        monkeypatch.setattr(tzdata, "__version__", "2999.1")
+        monkeypatch.setattr(parts, "zone_files", lambda: {"Europe/Paris": b"Tokyo"})
         d.start(id).sleep(3)
 
     monkeypatch.setattr(Machine, "_apply_all", apply_with_own_zones)

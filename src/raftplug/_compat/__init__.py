@@ -6,6 +6,7 @@ deprecated_loop.py  the `ClientLoop` of the first release
 format2.py          reads directory format 2, and migration.py converts it
 refusals.py         refusals by state machines that have only a text
 class_rules.py      what entries do to a `Replicated` object under release 0.3.0; earlier_types.py has its `Types`
+libraries.py        what release 0.4.0 takes for a library, in the scan and the fingerprint
 bare_state.py       the state of a class from before it had the base class
 vote.py             the vote on digests, in a group that has a member of release 0.3.0
 """

@@ -38,6 +38,7 @@ _RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
 _RULES_040: Final = replace(
     PRESENT,
     has_transactions=False,
+    has_own_types=False,
     has_shapes=False,
 )
 

@@ -24,7 +24,7 @@ def earlier_types(types: T) -> T:
     if found is None or found._whole is not whole:  # A copy of `types` has the attribute too.
         classes = {name: kind for name, kind in whole.classes().items() if kind not in whole._later}
         found = object.__new__(_earlier(whole.__class__))
-        vars(found).update(vars(whole), _whole=whole, _stored={}, _stored_names={})
+        vars(found).update(vars(whole), _whole=whole, narrower=None, _stored={}, _stored_names={})
         found._classes, found._names = classes, {kind: whole._names[kind] for kind in classes.values()}
         whole._earlier = found
     return found  # type: ignore[no-any-return]

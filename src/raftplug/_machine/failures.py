@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from raftplug._util.foreign import MOST, is_a, log_raised, text_of, type_name
-from raftplug._util.libraries import is_library
+from raftplug._util.libraries import is_own, roots_of
 from raftplug.errors import LocalFailure, QueryFailed, TransitionFailed
 
 E = TypeVar("E", TransitionFailed, QueryFailed)
@@ -106,13 +106,13 @@ def describe(error: E, raised: BaseException) -> E:
 
 def _bug(raised: BaseException) -> TracebackType | None:
     """The machine's innermost frame, unless the machine raised the exception on purpose, with a `raise` statement."""
-    package = own = None
+    package = roots = own = None
     last = step = _TRACEBACK(raised)
     while step is not None:
         name = str(step.tb_frame.f_globals.get("__name__")).partition(".")[0]
         if name != "raftplug" and name not in sys.stdlib_module_names:
-            package = package or name
-            if name == package or not is_library(name):
+            package, roots = package or name, roots or roots_of([step.tb_frame.f_globals])
+            if name == package or is_own(step.tb_frame.f_globals, roots):
                 own = step
         last, step = step, step.tb_next
     if own is None or is_a(raised, AssertionError):

@@ -1,6 +1,6 @@
 """`code_of`: identifies the code and the Python that compute a state machine's results.
 
-A module with a file counts by its syntax, and by all that it imports; another distribution counts by its version.
+A module with a file counts by its syntax, and by all that it imports; a library counts by its contents.
 Code that no file describes counts by its bytecode, and by the values that it names and does not change.
 """
 
@@ -13,27 +13,28 @@ import re
 import sys
 import threading
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partial
-from hashlib import sha256
 from inspect import getattr_static
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from raftplug._compat.libraries import release_of
 from raftplug._machine.adapters import HOOK, subject_of
+from raftplug._machine.identity import Code as Code
+from raftplug._machine.identity import Identity, hashed
+from raftplug._machine.surroundings import surroundings
+from raftplug._util.libraries import OURS, is_given, library_of, roots_of
 from raftplug._util.signatures import closure_of, defaults_of
 from raftplug._util.sources import MUTATORS, Namespace, Source, along, loaded, nested, source_of
 
 STABLE: Final = b"stable\0\0"
 """The id of every machine that declares `stable_transitions`, and has no `code_version`."""
 
-_PLUGINS: Final = ("grpc", "http", "kv", "primitives", "queue", "sqlite", "tcp")
-_OURS: Final = frozenset({"raftplug", *(f"raftplug_{each}" for each in _PLUGINS)})
 _PYTHON: Final = "{} {}.{}".format(sys.implementation.name.replace("cpython", "Python"), *sys.version_info)
-_STANDARD_LIBRARY: Final = os.path.dirname(os.path.dirname(logging.__file__))
 _SCALARS: Final = (type(None), bool, float, complex, str, bytes, range, slice)
 _APPLY: Final = ("apply_at", "apply_transition")
 _MOST_FILES: Final = 1000
@@ -42,61 +43,79 @@ _MOST_VALUES: Final = 200_000
 _LABEL_BYTES: Final = 120
 
 _logger = logging.getLogger("raftplug")
-_known: WeakKeyDictionary[Any, tuple[bytes, str]] = WeakKeyDictionary()
+_known: WeakKeyDictionary[Any, _Fingerprint] = WeakKeyDictionary()
 _lock = threading.RLock()
 os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release)
 
 
-class Code(NamedTuple):
-    """The code of a state machine.
-
-    Attributes:
-        id: 8 bytes that are equal wherever the same code runs on the same minor version of Python.
-        label: helps an operator to find that code; at most 120 bytes of UTF-8.
-    """
-
+class _Fingerprint(NamedTuple):
     id: bytes
-    label: str
+    earlier: bytes  # By the rules of release 0.4.0.
+    name: str
+
+    def joined(self, value: Any, earlier: Any) -> _Fingerprint:
+        return _Fingerprint(hashed(self.id, value), hashed(self.earlier, earlier), self.name)
 
 
 def code_of(machine: object) -> Code:
-    """Identify the code of a state machine, or of the subject of an adapter.  It imports nothing, and never raises.
+    """As `identity_of`, for a caller that compares no stored names."""
+    return identity_of(machine).code
+
+
+def identity_of(machine: object) -> Identity:
+    """Identify the code of a state machine, or of the subject of an adapter.  It imports none of it, and never raises.
 
     Call it before the machine loads a state: files are read at the first call, and `code_version` at each.
     """
-    subject, version = subject_of(machine), ""
-    digest, name = _identified(type(subject))
+    subject, version, parts, used = subject_of(machine), "", {}, None
+    found = _identified(type(subject))
     with suppress(Exception):
-        if digest != STABLE and not any(hasattr(type(subject), each) for each in (*_APPLY, HOOK)):
+        if found.id != STABLE and not any(hasattr(type(subject), each) for each in (*_APPLY, HOOK)):
             apply = getattr(subject, _APPLY[0], None) or getattr(subject, _APPLY[1])  # It delegates.
-            digest = _hash(digest, _identified(type(apply.__self__) if type(apply) is MethodType else apply)[0])
+            found = found.joined(*_identified(type(apply.__self__) if type(apply) is MethodType else apply)[:2])
     with suppress(Exception):
         version = str.__str__(object.__getattribute__(subject, "code_version"))
-    if version:
-        digest = _hash(digest, version)
+    with suppress(Exception):
+        if type(object.__getattribute__(subject, "used_parts")) is set:
+            parts, used = dict.copy(subject.code_parts), subject.used_parts
+    if version or parts:
+        found = found.joined(None if version in parts.values() else version, version)
     end = f" [{_cut(version, 40)}]" if version else ""
-    end += f" ({'stable' if digest == STABLE else digest[:4].hex()}), {_PYTHON}"
-    return Code(digest, _cut(name, _LABEL_BYTES - len(end.encode())) + end)
+    end += f" ({'stable' if found.id == STABLE else found.id[:4].hex()}), {_PYTHON}"
+    label = _cut(found.name, _LABEL_BYTES - len(end.encode())) + end
+    return Identity(Code(found.id, label), found.earlier, parts, used)
 
 
-def _identified(root: Any) -> tuple[bytes, str]:
-    """The id and the name of a class or a function."""
+def _identified(root: Any) -> _Fingerprint:
+    """That of a class or a function."""
     with suppress(KeyError, TypeError):
         return _known[root]
-    name, walk, is_stable = f"{root.__module__}.{root.__qualname__}", _Walk(), False
+    name, is_stable = f"{root.__module__}.{root.__qualname__}", False
+    walk, earlier = _Walk(_contents_of), _Walk(release_of)
     with _lock:
         try:
             is_stable = isinstance(root, type) and _is_stable(root)
             source = source_of(_module_of(root))
-            name = (source and source.distribution) or name
+            name = source.distribution.release if source and source.distribution else name
             if not is_stable:
-                walk.run(root)
+                with suppress(Exception):
+                    earlier.run(root)
+                try:
+                    walk.run(root)
+                finally:
+                    walk.add_surroundings()
         except Exception as error:
             _logger.warning("the fingerprint of %s is incomplete (%r): change its code_version with edits", name, error)
-    found = STABLE if is_stable else _hash(_PYTHON, root.__qualname__, walk.parts), name
+    id, earlier_id = (STABLE if is_stable else hashed(_PYTHON, root.__qualname__, it.parts) for it in (walk, earlier))
+    found = _Fingerprint(id, earlier_id, name)
     with suppress(TypeError):  # A metaclass can make it unhashable.
         _known[root] = found
     return found
+
+
+def _contents_of(source: Source, roots: list[Source]) -> str | None:
+    library = library_of(source, roots)
+    return library.contents if library else None
 
 
 def _is_stable(kind: type) -> bool:
@@ -107,11 +126,17 @@ def _is_stable(kind: type) -> bool:
 
 
 class _Walk:
-    """Collects `parts`, which describe all that a class reaches, in an order that depends only on the code."""
+    """Collects `parts`, which describe all that a class reaches, in an order that depends only on the code.
 
-    def __init__(self) -> None:
+    Args:
+        library: given a file and those of the class, what stands for the file's library; None for the user's own.
+    """
+
+    def __init__(self, library: Callable[[Source, list[Source]], str | None]) -> None:
         self.parts: list[Any] = []
-        self._own: set[str | None] = {None}  # The distributions that count by their source.
+        self._library = library
+        self._roots: list[Source] = []
+        self._uses: set[str] = set()  # As `Syntax.uses`, of the code that no file describes.
         self._sources: list[Source] = []
         self._paths: dict[str, int] = {}
         self._code: list[Any] = []  # Classes and functions.
@@ -121,9 +146,7 @@ class _Walk:
         self._bytes = self._values = 0
 
     def run(self, root: Any) -> None:
-        for module in map(_module_of, getattr(root, "__mro__", [root])):
-            if not _is_given(module) and (source := source_of(module)):
-                self._own.add(source.installed)
+        self._roots = roots_of(map(_module_of, getattr(root, "__mro__", [root])))
         self._value(root)
         while self._code or self._data:
             if self._code:
@@ -133,29 +156,38 @@ class _Walk:
                 name, value = self._data.pop(0)
                 self.parts.append(None if name in self._changed else (name, self._value(value)))
         for source in self._sources:
-            self.parts.append(source.syntax[0])
-            for name in source.syntax[1]:
+            self.parts.append(source.syntax.digest)
+            for name in source.syntax.imports:
                 self._import(name)
 
+    def add_surroundings(self) -> None:
+        """Add what the code uses outside its modules, and the data files of the user's further distributions."""
+        syntaxes = [each.syntax for each in self._sources]
+        uses = self._uses.union(*(each.uses for each in syntaxes))
+        self.parts += surroundings(uses, [each.docstrings for each in syntaxes])
+        further = {each.installed for each in self._sources} - {each.installed for each in self._roots}
+        self.parts += sorted(each.data for each in further if each and each.data)
+
     def _import(self, name: str) -> None:
-        for module in () if name.partition(".")[0] in _OURS else along(name):
+        for module in () if name.partition(".")[0] in OURS else along(name):
             if not self._module(module):
                 break
 
     def _module(self, module: Namespace) -> bool:
         """Take in a module; returns whether it is the application's."""
-        if _is_given(module):
+        if is_given(module):
             return False
         if (source := source_of(module)) is None:
             return True
-        if source.installed not in self._own:
-            self.parts.append(source.installed)
+        if library := self._library(source, self._roots):
+            self.parts.append(library)
+            self._uses.add("assert")  # Few libraries have none.
             return False
         if source.path not in self._paths:
             self._paths[source.path] = len(self._sources)
             self._bytes += len(source.text)
             if len(self._sources) == _MOST_FILES or self._bytes > _MOST_BYTES:
-                self.parts += [each.syntax[0] for each in self._sources]
+                self.parts += [each.syntax.digest for each in self._sources]
                 raise OverflowError("it imports too much code")
             self._sources.append(source)
         self.parts.append(self._paths[source.path])
@@ -197,6 +229,7 @@ class _Walk:
             if not (written and isinstance(value, list | dict | set)):
                 values[name] = value
         imported = ""
+        self._uses.update(() if written else _uses(steps, {**module, **values}))
         for step in () if written else steps:
             if step.opname == "IMPORT_NAME":
                 self._import(imported := step.argval)
@@ -231,7 +264,7 @@ class _Walk:
         if issubclass(kind, list | tuple | dict):
             return kind.__name__, [inner(each) for each in list(value.items() if issubclass(kind, dict) else value)]
         if kind in (set, frozenset):
-            return sorted(ascii(_Walk()._value(each, depth + 1)) for each in value)
+            return sorted(ascii(_Walk(self._library)._value(each, depth + 1)) for each in value)
         if kind in (ModuleType, BuiltinFunctionType):
             return value.__name__
         if kind is partial:
@@ -240,7 +273,7 @@ class _Walk:
             return inner((kind, value.value))
         if getattr(vars(kind).get("__dataclass_params__"), "frozen", False):
             return inner([kind, *(getattr(value, name, None) for name in kind.__dataclass_fields__)])
-        functions: list[Any] = [each for each in _functions(value) if not _is_given(each.__globals__)]
+        functions: list[Any] = [each for each in _functions(value) if not is_given(each.__globals__)]
         found = functions or [value if issubclass(kind, type | FunctionType) else kind]
         for each in found:
             if id(each) not in self._numbers:
@@ -261,7 +294,24 @@ def _bytecode(code: CodeType, describe: Any) -> Any:
         else:
             parts.append((step.opname, place(step.argval) if step.opcode in dis.hasjrel else step.arg))
     handlers = [(place(each.start), place(each.end), place(each.target)) for each in whole.exception_entries]
-    return _hash(parts, handlers, code.co_names, code.co_freevars)
+    return hashed(parts, handlers, code.co_names, code.co_freevars)
+
+
+def _uses(steps: list[dis.Instruction], values: Namespace) -> Iterator[str]:
+    """As `Syntax.uses`.  Bytecode has lost its asserts already, where they do not run."""
+    owner = ""
+    for step in steps:
+        name = step.argval if type(step.argval) is str and step.opcode not in dis.hasconst else ""
+        value = values.get(name)
+        if step.opname in ("LOAD_ATTR", "LOAD_METHOD", "IMPORT_FROM"):
+            yield f"{owner}.{name}"
+        elif step.opname == "BINARY_OP":
+            yield step.argrepr.rstrip("=")
+        elif type(value) in (BuiltinFunctionType, FunctionType, type):
+            yield f"{getattr(value, '__module__', '')}.{getattr(value, '__name__', '')}"
+        elif name and step.opname.startswith(("LOAD", "IMPORT")):
+            owner = value.__name__ if type(value) is ModuleType else name
+            yield f".{name}"
 
 
 def _changed(steps: list[dis.Instruction]) -> Iterator[str]:
@@ -309,17 +359,6 @@ def _module_of(thing: Any) -> Namespace:
     members = list(vars(thing).values()) if isinstance(thing, type) else [thing]
     found = (each.__globals__ for member in members for each in _functions(member))
     return next((each for each in found if each.get("__name__") == thing.__module__), loaded(thing.__module__))
-
-
-def _is_given(module: Namespace) -> bool:
-    """Whether a module is raftplug's or Python's, and not the application's with the name of one of Python's."""
-    package, file = str(module.get("__name__")).partition(".")[0], str(module.get("__file__"))
-    is_elsewhere = file.endswith(".py") and not file.startswith(_STANDARD_LIBRARY)
-    return package in _OURS or (package in sys.stdlib_module_names and not is_elsewhere)
-
-
-def _hash(*parts: Any) -> bytes:
-    return sha256(ascii(parts).encode()).digest()[:8]
 
 
 def _cut(text: str, size: int) -> str:

@@ -157,13 +157,18 @@ class StateMachine:
     no leadership for as long as that value keeps changing.
 
     Replicas compare a fingerprint of the machine's code: its module, the application's modules that this imports, the
-    versions of the distributions that those import, and Python's minor version.  Two optional attributes adjust it:
+    contents of the libraries that those import, Python's minor version, and, if the code uses them, the processor's
+    arithmetic, the time zones and `python -O`.  Optional attributes adjust it:
 
     - `stable_transitions = True`, in the class body, declares that logged transitions keep their meaning in all
       versions of the machine and on all Pythons.  All its versions then count as the same code, given an equal
       `code_version`.  A subclass that defines any method or attribute does not inherit the declaration.
     - `code_version`, a str on the class or the instance, becomes a part of the fingerprint.  Change it with anything
       else that affects results, such as a data file or an option.
+    - `code_parts`, a dict of str by identifier, and `used_parts`, a set, are for things that only some transitions
+      depend on.  The machine adds a part's name to the set, at the latest in the call whose outcome depends on it, and
+      never replaces the set.  From then on the part's value counts for the group.  A `code_version` that is a
+      part's value counts only as that part.
     """
 
     version: int = 1

@@ -2,7 +2,7 @@
 
 foreign.py     safe text of foreign objects and exceptions
 forks.py       objects in a forked child
-libraries.py   tells installed libraries from an application's own modules
+libraries.py   tells the user's own code from libraries; distributions.py reads their metadata
 reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions
 sources.py     the files of modules: syntax, imports and distribution

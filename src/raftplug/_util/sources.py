@@ -14,13 +14,14 @@ from hashlib import sha256
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import CodeType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from zipimport import zipimporter
+
+from raftplug._util.distributions import Distribution, metadata_in, read
 
 Namespace = dict[str, Any]
 """The globals of a module.  One that is not loaded has only those that say where it is."""
 
-_MOST_READ: Final = 16 << 20
 _MOST_PARSED: Final = 1 << 20
 _sources: dict[str, tuple[Any, Source]] = {}
 MUTATORS: Final = frozenset(
@@ -31,6 +32,23 @@ MUTATORS: Final = frozenset(
 """The methods that change a built-in container."""
 
 
+class Syntax(NamedTuple):
+    """What a file says.
+
+    Attributes:
+        digest: a hash without layout, comments and docstrings.
+        imports: the names of what it imports, which may be modules.
+        uses: its names, such as "pow", "math.exp", and ".gauss" for an attribute of anything else; also "**" and
+            "assert".  A module's name is there only if the module is passed on.
+        docstrings: all of them.
+    """
+
+    digest: bytes
+    imports: list[str]
+    uses: set[str]
+    docstrings: list[str]
+
+
 class Source:
     """The file of a module, as it was when first read.  Use it in one thread at a time."""
 
@@ -39,7 +57,7 @@ class Source:
         self.package: str = module.get("__package__") or ""
         self.text, loader = b"", module.get("__loader__")
         with suppress(OSError):
-            self.text = loader.get_data(module["__file__"]) if type(loader) is zipimporter else _read(self.path)
+            self.text = loader.get_data(module["__file__"]) if type(loader) is zipimporter else read(self.path)
         self._root = Path(self.path).parent
         for _ in filter(None, self.package.split(".")):
             self._root = self._root.parent
@@ -47,30 +65,30 @@ class Source:
         self._top = re.split(r"[./]", self._relative)[0]
 
     @cached_property
-    def installed(self) -> str | None:
-        """Name and version of the distribution that installed this file; None also for an editable one."""
-        for each in sorted(_metadata_in(self._root), key=lambda each: not self._is_namesake(each)):
-            if record := _read(f"{each}/RECORD"):
+    def installed(self) -> Distribution | None:
+        """The distribution that installed this file; None also for an editable one."""
+        for each in sorted(metadata_in(self._root), key=lambda each: not self._is_namesake(each)):
+            if record := read(f"{each}/RECORD"):
                 if os.fsencode(f"\n{self._relative},") in b"\n" + record:
-                    return _release(each)
+                    return Distribution.at(each)
             elif self._root.name.endswith("-packages") and (self._is_namesake(each) or self._is_listed(each)):
-                return _release(each)
+                return Distribution.at(each)
         return None
 
     @cached_property
-    def distribution(self) -> str | None:
+    def distribution(self) -> Distribution | None:
         """As `installed`, but with a guess for an editable one."""
-        found = (each for directory in sys.path for each in _metadata_in(directory))
+        found = (each for directory in sys.path for each in metadata_in(directory))
         likely = (
             each for each in found if self._is_namesake(each) or (each.endswith("egg-info") and self._is_listed(each))
         )
-        return self.installed or next(map(_release, likely), None)
+        return self.installed or next(map(Distribution.at, likely), None)
 
     def _is_namesake(self, metadata: str) -> bool:
         return os.path.basename(metadata).lower().startswith(f"{self._top.lower()}-")
 
     def _is_listed(self, metadata: str) -> bool:
-        return os.fsencode(self._top) in _read(f"{metadata}/top_level.txt").split()
+        return os.fsencode(self._top) in read(f"{metadata}/top_level.txt").split()
 
     @cached_property
     def definitions(self) -> dict[str, list[CodeType]]:
@@ -81,11 +99,11 @@ class Source:
         return found
 
     @cached_property
-    def syntax(self) -> tuple[bytes, list[str]]:
-        """A hash without layout, comments and docstrings; and the names of what it imports, which may be modules."""
+    def syntax(self) -> Syntax:
+        """A file that cannot be parsed counts by its bytes, and may use anything."""
         nodes: list[Any] = [self._compiled(ast.PyCF_ONLY_AST)]
         if nodes[0] is None:
-            return sha256(self.text.replace(b"\r\n", b"\n")).digest(), []
+            return Syntax(sha256(self.text.replace(b"\r\n", b"\n")).digest(), [], {"**", "assert"}, [])
         words: list[Any] = []
         imports: set[str] = set()
         for node in nodes:
@@ -101,7 +119,9 @@ class Source:
                 nodes += kept
             else:
                 words.append(hex(node) if type(node) is int else ascii(node))
-        return sha256(str(words).encode()).digest(), sorted(imports)
+        owners = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+        docstrings = [ast.get_docstring(each) or "" for each in nodes if type(each) in owners]
+        return Syntax(sha256(str(words).encode()).digest(), sorted(imports), set(_uses(nodes)), docstrings)
 
     def _imports(self, node: ast.AST, earlier: set[str]) -> list[str]:
         match node:
@@ -184,29 +204,29 @@ def nested(code: object) -> Iterator[CodeType]:
             yield from nested(each)
 
 
+def _uses(nodes: list[Any]) -> Iterator[str]:
+    """See `Syntax.uses`."""
+    modules = {each.asname or each.name: each.name for node in nodes if type(node) is ast.Import for each in node.names}
+    owners = {id(node.value) for node in nodes if type(node) is ast.Attribute}
+    for node in nodes:
+        match node:
+            case ast.ImportFrom():
+                yield from (f"{node.module}.{each.name}" for each in node.names)
+            case ast.Attribute(owner, name):
+                yield f"{modules.get(getattr(owner, 'id', ''), '')}.{name}"
+            case ast.Name(name) if id(node) not in owners or name == "__doc__":
+                yield modules.get(name, name)
+            case ast.BinOp(ast.Constant(int()), ast.Pow(), ast.Constant(int())):
+                pass
+            case ast.BinOp(op=ast.Pow()) | ast.AugAssign(op=ast.Pow()):
+                yield "**"
+            case ast.Assert():
+                yield "assert"
+
+
 def _last_name(node: ast.AST) -> str | None:
     return getattr(node, "id", None) or getattr(node, "attr", None)
 
 
 def _is_idle(node: object) -> bool:
     return type(node) is ast.Pass or (type(node) is ast.Expr and type(node.value) is ast.Constant)
-
-
-def _read(path: str) -> bytes:
-    if os.path.isfile(path):
-        with suppress(OSError), open(path, "rb") as file:
-            return file.read(min(os.path.getsize(path), _MOST_READ))
-    return b""
-
-
-def _metadata_in(directory: str | Path) -> list[str]:
-    with suppress(OSError, TypeError):
-        names = [each for each in os.listdir(directory or ".") if each.endswith((".dist-info", ".egg-info"))]
-        return [os.path.join(directory, each) for each in sorted(names)]
-    return []
-
-
-def _release(metadata: str) -> str | None:
-    text = (_read(f"{metadata}/METADATA") or _read(f"{metadata}/PKG-INFO") or _read(metadata)).decode(errors="replace")
-    name, version = (re.search(rf"^{each}: *(\S+)", text, re.MULTILINE) for each in ("Name", "Version"))
-    return f"{re.sub(r'[-_.]+', '-', name[1]).lower()} {version[1]}" if name and version else None

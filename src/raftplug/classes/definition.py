@@ -81,6 +81,8 @@ class Definition:
             self.reads.update({name: signature_in(kind, name) for name in operators})
             scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
         self.types = given.extended(named, [*scan.later, *filter(is_implied, annotated(kind))])
+        if further := scan.further_classes():
+            self.types = self.types.widened(further)
         scan = Scan(kind, [*self.writes, MIGRATE], earlier_types(self.types).classes().values())
         require_safe(kind, scan, self.types.classes().values())
         self.constants = list(scan.containers.values())

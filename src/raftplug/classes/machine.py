@@ -24,7 +24,8 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
 from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, log_raised, type_name
-from raftplug._util.libraries import is_library
+from raftplug._util.libraries import is_own, roots_of
+from raftplug._util.sources import loaded
 from raftplug.arguments import finite
 from raftplug.classes import calls
 from raftplug.classes.calls import CALL, TYPED, call_in
@@ -412,8 +413,7 @@ def _place(raised: Exception, module: str) -> str:
     """The innermost line of the user's code in the traceback of a migration."""
     place = "the end of the step"
     for frame, line in traceback.walk_tb(raised.__traceback__):
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package == module.partition(".")[0] or not is_library(package):
+        if frame.f_globals.get("__name__") == module or is_own(frame.f_globals, roots_of([loaded(module)])):
             place = f"{Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name}"
     return place
 

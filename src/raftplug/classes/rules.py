@@ -26,11 +26,12 @@ class Rules:
     opens_dict: bool = True  # A record's own `__setattr__` may write to its `__dict__`.
     refuses_nested: bool = True  # A `Replicated` object cannot be stored in another.
     has_transactions: bool = True  # One entry may call several keyed objects.
+    has_own_types: bool = True  # All of the user's own code declares types, also that in other installed packages.
     has_shapes: bool = True  # Only an entry adds attributes, fields and timers to a state.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry, or else `__init__`, may use."""
-        return types
+        return types if self.has_own_types or is_initial else types.narrower or types
 
     def stored(self, interface: dict[str, Any], types: Types) -> dict[str, Any]:
         """Return the interface for a snapshot's header."""

@@ -8,7 +8,7 @@ from typing import Any
 from raftplug import core as chosen_core
 from raftplug._base.ids import Id
 from raftplug._base.settings import Settings
-from raftplug._machine.fingerprint import code_of
+from raftplug._machine.fingerprint import identity_of
 from raftplug.errors import MachineFailed, MissingDependency
 from raftplug.replica.agreement.agreement import Agreement
 from raftplug.replica.agreement.divergences import Divergences
@@ -70,7 +70,7 @@ def make_driver(
         WrongDirectory: the directory is a witness's, and the group knows this member as none, or the reverse; or
             the group has another machine.
     """
-    core, results, code = core or chosen_core, Results(), code_of(machine)
+    core, results, identity = core or chosen_core, Results(), identity_of(machine)
     driver: Driver = core.Driver(id=id, group=group, settings=settings, environment=environment, node=node, core=core)
     applier = driver.applier = core.Applier(
         group=group,
@@ -131,12 +131,12 @@ def make_driver(
     reads = driver.reads = core.Reads(context, requester, replay, concurrent)
     waits = driver.waits = Waits(context, reads, lambda: applier.applied)
     installer = driver.installer = Installer(context, stored, snapshots, directory_ids)
-    checkpoints = Checkpoints(context, applier, code, lambda: verifier.checkpoint())
+    checkpoints = Checkpoints(context, applier, identity.code, lambda: verifier.checkpoint())
     compaction = driver.compaction = Compaction(
         context, applier, job, snapshots, installer, replay, checkpoints, lambda: verifier.plain()
     )
     skips = driver.skips = Skips(context, applier, replay, compaction)
-    verifier: Verifier = Verifier(context, code, applier, replay, skips, compaction, divergences)
+    verifier: Verifier = Verifier(context, identity, applier, replay, skips, compaction, divergences)
     reports = Reports(context, verifier, snapshots, compaction, divergences)
     healing = Healing(
         context, applier, verifier, reports, installer, divergences, lambda: any((reads.waiting, reads.ready, waits))

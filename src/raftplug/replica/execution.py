@@ -404,6 +404,8 @@ class Execution:
             trail.last = self.applied
         if applier.digests:
             self._take_digests()
+        if applier.used_parts:
+            self._agreement.verifier.check_use()
         is_granted: cython.bint = self._was_granted and trail.is_granted
         if is_granted and self.applied < trail.limit:
             self._deliver(first, entries, outcomes, applier.checksums)

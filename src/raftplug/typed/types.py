@@ -19,7 +19,8 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug._util.foreign import SECRET, described, short, short_name, type_name
-from raftplug._util.libraries import is_library
+from raftplug._util.libraries import is_own
+from raftplug._util.sources import loaded
 from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.exceptions import Undeclared as Undeclared
 from raftplug.typed.exceptions import require_known
@@ -92,6 +93,7 @@ class Types:
         self._candidates: list[type] = []
         self._later: frozenset[type] = frozenset()
         self._is_complete = self._names_later = False
+        self.narrower: Types | None = None
         self.hidden: Mapping[type, frozenset[str]] = {}
         kind: Any
         for name, kind in [*named.items(), *((None, each) for each in classes)]:
@@ -124,10 +126,24 @@ class Types:
                 types._add(kind)
         return types
 
+    def widened(self, classes: Iterable[type]) -> Types:
+        """Return these types and those of `classes` whose names are free.  These are the result's `narrower`."""
+        self.classes()
+        types = self._copy()
+        types._candidates, types.narrower = list(classes), self
+        types._add_later([each for each in self._names if each not in self._later])
+        return types
+
+    def _copy(self) -> Types:
+        types = copy(self)
+        types._classes, types._names = self._classes.copy(), self._names.copy()
+        types._stored, types._stored_names = self._stored.copy(), self._stored_names.copy()
+        return types
+
     def hiding(self, fields: Mapping[type, frozenset[str]]) -> Types:
         """Return a copy that leaves these fields of each class out of what it encodes."""
         types = copy(self)
-        types.hidden = fields
+        types.hidden, types.narrower = fields, self.narrower and self.narrower.hiding(fields)
         return types
 
     def visible(self, fields: dict[str, Any], kind: type) -> dict[str, Any]:
@@ -155,9 +171,7 @@ class Types:
     def classes(self) -> dict[str, Any]:
         """The declared classes by name.  The first call resolves their annotations, so it follows the import."""
         if not self._is_complete:
-            whole = copy(self)  # Other threads see all of the classes that are found, or none.
-            whole._classes, whole._names = whole._classes.copy(), whole._names.copy()
-            whole._stored, whole._stored_names = whole._stored.copy(), whole._stored_names.copy()
+            whole = self._copy()  # Other threads see all of the classes that are found, or none.
             reached = list(whole._names)
             for kind in reached:
                 found = [each for each in annotated(kind) if is_value_class(each) and each.__module__ != "enum"]
@@ -216,11 +230,7 @@ class Types:
     def unsupported(self, value: object) -> InvalidTransition:
         """The error for a value that has no plain form."""
         kind: type = type(value)
-        if (
-            has_fields(kind)
-            or standard(kind)
-            or (is_plain_class(kind) and not is_library(kind.__module__.partition(".")[0]))
-        ):
+        if has_fields(kind) or standard(kind) or (is_plain_class(kind) and is_own(loaded(kind.__module__))):
             advice = f"declare it, with `types = raftplug.Types({short_name(kind)})` in the machine's class"
         elif isinstance(value, Iterable):
             advice = "convert it to a built-in container, such as a list"

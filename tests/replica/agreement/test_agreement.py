@@ -460,7 +460,7 @@ def test_a_new_class_is_stored_only_once_every_member_can_load_it(core, frozen):
 
 
 NUMBERS = st.integers(-1, 2**63 - 1)
-CODES = st.builds(Code, st.binary(min_size=8, max_size=8), st.text())
+CODES = st.builds(Code, st.binary(min_size=8, max_size=8), st.text(), st.none(), st.none())
 
 
 @given(st.builds(Seal, st.sampled_from(Act), CODES, st.builds(Sums, *[NUMBERS] * 4), st.booleans()))
@@ -470,7 +470,7 @@ def test_a_seal_is_read_as_it_was_written(seal):
 
 @given(st.integers(0, len(Report._fields) - 1), st.none() | NUMBERS | st.binary() | st.lists(NUMBERS), st.binary())
 def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
-    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], []]
+    fields = [1, 0, b"", False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], ""]
     kind, fields[place] = type(fields[place]), value
     with contextlib.suppress(MalformedMessage):
         assert type(Report.decode(codec.encode(fields))[place]) is kind

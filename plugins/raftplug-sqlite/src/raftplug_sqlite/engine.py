@@ -15,7 +15,7 @@ import apsw
 import msgpack
 
 from raftplug.errors import LocalFailure
-from raftplug_sqlite import dates, failures, likes, memory, stacks, texts
+from raftplug_sqlite import dates, failures, likes, memory, parts, stacks, texts
 from raftplug_sqlite.files import Host
 from raftplug_sqlite.functions import MAX_ARGUMENTS, MAX_ROWID, Functions
 from raftplug_sqlite.libraries import Function
@@ -91,6 +91,7 @@ class Engine:
     has_long_patterns: see `likes`.
     virtual: the number of virtual tables.
     weight: the characters of the schema that a statement may expand: see `stacks`.
+    used_parts: gets the `parts` that its schema and its writes depend on.
     """
 
     def __init__(
@@ -99,6 +100,8 @@ class Engine:
         self.path, self.revision, self.host = path, revision, Host()
         self.steps = self.room = self.digest = self.virtual = self.weight = self._preparing = self._runs = 0
         self.altered = self.has_long_patterns = self.starved = self._exhausted = False
+        self.used_parts: set[str] = set()
+        self._parts = parts.USED_BY | {each.name.lower(): parts.ALL for each in installed}
         self.given_up: Callable[[], bool] = bool
         self._mode = _OWN
         self._result: Result = {}
@@ -160,6 +163,8 @@ class Engine:
     def _authorize(self, action: int, first: Any, second: Any, database: Any, trigger: Any) -> int:
         if self.virtual and self._result and (action, first) == (apsw.SQLITE_PRAGMA, "data_version") and database:
             return apsw.SQLITE_OK  # FTS5 asks, while the user's statement runs.
+        if action == apsw.SQLITE_FUNCTION and self._mode is not _READ:
+            self.used_parts.update(self._parts.get(second.lower(), ()))
         if alters(self._mode, self.revision, action, first, second, database):
             self.altered = True
             self.virtual += action == apsw.SQLITE_CREATE_VTABLE
@@ -235,6 +240,8 @@ class Engine:
 
     def _learn(self, definition: str) -> None:
         self.functions.learn(definition)
+        for name in parts.called_in(definition):
+            self.used_parts.update(self._parts.get(name, ()))
         self.weight += stacks.weight(definition)
 
     def needs_long_patterns(self, results: list[Result]) -> bool:

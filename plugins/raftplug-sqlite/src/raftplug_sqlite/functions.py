@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from hashlib import shake_128
-from importlib import import_module
 from itertools import chain, product
 from struct import unpack
 from typing import Any, Final
@@ -16,7 +14,6 @@ import apsw
 
 from raftplug_sqlite import dates, libraries, regexp
 from raftplug_sqlite.django.functions import FUNCTIONS
-from raftplug_sqlite.django.times import zone_files
 from raftplug_sqlite.results import unsupported
 
 MAX_ROWID: Final = 2**63 - 1
@@ -35,12 +32,6 @@ _CHANGES: Final = re.compile(r"""\bchanges["\]`]?\s*(?:\(\s*[)*/-]|/\*|--)""", r
 _MAY_INDEX: Final = re.compile(r"\b(?:index|as)\b", re.IGNORECASE)
 _MOST_PRIMED: Final = 1009
 _MOST_DRAWN: Final = 512
-
-
-def environment() -> str:
-    """What functions in Python depend on besides their arguments.  Python's version implies that of Unicode."""
-    zone_files()
-    return "tzdata {}, Python {}.{}".format(import_module("tzdata").__version__, *sys.version_info)
 
 
 class _Sink:

@@ -21,10 +21,9 @@ from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
-from raftplug_sqlite import kept_views, libraries, operations, wal
+from raftplug_sqlite import kept_views, libraries, operations, parts, wal
 from raftplug_sqlite.engine import MAX_STEPS, REVISION
 from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
-from raftplug_sqlite.functions import environment
 from raftplug_sqlite.loaded import fault_of, written
 from raftplug_sqlite.readers import Readers
 from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, ended, failure
@@ -58,7 +57,7 @@ class Machine:
 
     def __init__(self, directory: Path, node_id: Any, options: dict[str, Any]) -> None:
         self.check_options(options)
-        self.code_version = environment()
+        self.code_version, self.code_parts, self.used_parts = parts.versions(), parts.code_parts(), set[str]()
         self._accepted = {_sqlite_of(self.version), *str(options.get("accept_sqlite", "")).split(",")}
         self._directory, self._node_id = directory, node_id
         for file in directory.glob("state-*"):
@@ -68,7 +67,7 @@ class Machine:
         self._installed: list[libraries.Function] = []
         self._readers = Readers(directory, node_id)
         self._readers.views.adopt(kept_views.load(directory))
-        self._writer = Writer(new_path(directory), 0, REVISION, self._before_change)
+        self._writer = Writer(new_path(directory), 0, REVISION, self._before_change, (), self.used_parts)
         self._readers.pool.follow(self._writer.path)
         self._turns = Turns()
         self._staged: Spool | None = None
@@ -305,7 +304,8 @@ class Machine:
         self._libraries = self._readers.pool.versions = versions
 
     def _switch(self, path: Path, digest: int) -> None:
-        old, self._writer = self._writer, Writer(path, digest, REVISION, self._before_change, self._installed)
+        old = self._writer
+        self._writer = Writer(path, digest, REVISION, self._before_change, self._installed, self.used_parts)
         self._readers.pool.follow(path)
         old.close()
 
@@ -421,7 +421,7 @@ class Machine:
             records = chain(records, spool.pieces() if spool else (), [None])
         copy, layout = Copy(self._writer.path), self._revision
 
-        def parts() -> Iterator[bytes]:
+        def pieces() -> Iterator[bytes]:
             try:
                 yield from copy.steps()
             except (apsw.Error, OSError) as error:
@@ -429,7 +429,7 @@ class Machine:
                 raise OSError(errno.EIO, f"cannot copy the database: {error}") from error
             yield from write_stream(layout, chain(records, copy.spool.pieces()))
 
-        return parts()
+        return pieces()
 
     def load_snapshot(self, index: int, term: int, pieces: Iterable[bytes]) -> None:
         self._running = index

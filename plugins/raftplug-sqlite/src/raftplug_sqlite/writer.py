@@ -54,6 +54,7 @@ class Writer:
     """Args:
     before_change: called with the file's path before its committed state changes.
     installed: the functions of plugins.
+    used_parts: see `Engine`.
 
     Attributes:
     journal: the calls of the open transaction, which rebuild it from the committed pages; None without one.
@@ -68,14 +69,16 @@ class Writer:
         revision: int,
         before_change: Callable[[Path], None],
         installed: Sequence[Function] = (),
+        used_parts: set[str] | None = None,
     ) -> None:
-        self._installed = installed
+        self._installed, self._used_parts = installed, set() if used_parts is None else used_parts
         self.path, self.digest, self._before_change = path, digest, before_change
         self.journal: Spool | None = None
         self._open(revision)
 
     def _open(self, revision: int) -> None:
         engine = self.engine = Engine(self.path, revision, installed=self._installed)
+        engine.used_parts = self._used_parts
         # Raft's log and snapshot are the durable copy; this file is rebuilt at each start.
         for setting in ("synchronous=OFF", "journal_mode=WAL", "cache_size=-16000", "journal_size_limit=67108864"):
             engine.control(f"PRAGMA {setting}")

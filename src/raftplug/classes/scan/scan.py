@@ -12,10 +12,13 @@ import inspect
 import sys
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from raftplug._util.libraries import is_library
+from raftplug._compat.libraries import is_library
+from raftplug._util.libraries import is_own, roots_of
+from raftplug._util.sources import loaded
 from raftplug.classes.scan import hazards
 from raftplug.classes.scan.bytecode import CONSTRUCTORS, CONTAINERS, Code
 from raftplug.classes.scan.steps import UNKNOWN
@@ -52,6 +55,8 @@ class Scan:
         declared: further classes whose instances the code may get.
         is_thorough: also follow operands, arguments and results, and know more hazards.  Every new rule depends on
             this: what the basic scan finds decides whether an existing class runs, and what it stores.
+        is_wide: follow all of the user's own code, as a thorough scan does.  Else it passes over installed packages
+            other than the class's, as release 0.4.0 does.
 
     Attributes:
         findings: the hazards.
@@ -59,13 +64,20 @@ class Scan:
         later: those, and the ones that release 0.3.0 did not declare.
         containers: by id, the name and the value of each container outside the state that the code uses.
         assigned: the names of the attributes that it assigns.
+        is_partial: whether it has passed over some of the user's own code.
     """
 
     def __init__(
-        self, machine: type, names: Iterable[str], declared: Iterable[type] = (), is_thorough: bool = False
+        self,
+        machine: type,
+        names: Iterable[str],
+        declared: Iterable[type] = (),
+        is_thorough: bool = False,
+        is_wide: bool = False,
     ) -> None:
         names, declared = list(names), list(declared)
-        self.is_thorough = is_thorough
+        self.is_thorough, self._is_wide, self.is_partial = is_thorough, is_wide or is_thorough, False
+        self._files = roots_of(loaded(each.__module__) for each in machine.__mro__)
         self._roots = names, declared
         self._results: dict[Any, Any] = {}
         self.findings: dict[Finding, None] = {}
@@ -90,6 +102,13 @@ class Scan:
     def thorough(self, declared: Iterable[type] = ()) -> Scan:
         """The thorough scan of the same code, with further declared classes."""
         return Scan(self.machine, self._roots[0], [*self._roots[1], *declared], is_thorough=True)
+
+    def further_classes(self) -> list[type]:
+        """The classes that only the code names which this scan has passed over."""
+        with suppress(Exception):  # That code has never kept a class from running.
+            if self.is_partial:
+                return [each for each in Scan(self.machine, *self._roots, is_wide=True).later if each not in self.later]
+        return []
 
     def result(self, function: Any, arguments: list[Any], keywords: dict[str, Any]) -> Any:
         """Read a function of the application's with the arguments of one call; returns its result, if that is known."""
@@ -126,7 +145,12 @@ class Scan:
 
     def _is_own(self, thing: Any) -> bool:
         package = _package(thing)
-        return thing is self.machine or package in self._packages or not is_library(package)
+        if thing is self.machine or package in self._packages or not is_library(package):
+            return True
+        if not is_own(thing.__globals__ if type(thing) is FunctionType else loaded(thing.__module__), self._files):
+            return False
+        self.is_partial |= not self._is_wide
+        return self._is_wide
 
     def _add_owner(self, kind: type) -> None:
         for owner in kind.__mro__:

@@ -127,7 +127,7 @@ class Agreement:
             if is_usual:
                 self._tell_at = NEVER
                 return
-        if self._news != (news := (raft.term, raft.leader, state)):
+        if self._news != (news := (raft.term, raft.leader, state, verifier.code)):
             self._news, self._told_from, self._tell_at = news, reports.number + 1, now
         if raft.leader in (None, raft.id):
             self._tell_at = NEVER

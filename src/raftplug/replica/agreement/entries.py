@@ -62,7 +62,8 @@ class Seal(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the payload."""
-        return _ENTRY.pack(self.act, *self.sums, self.is_unordered, self.code.id) + self.code.label.encode()
+        id, label = self.code.plain()
+        return _ENTRY.pack(self.act, *self.sums, self.is_unordered, id) + label.encode()
 
     @classmethod
     def decode(cls, payload: bytes) -> Seal:

@@ -83,8 +83,10 @@ class Healing:
             if not is_refusal or self._applier.abilities.on_disk or self._context.settings.accept_changed_outcomes:
                 raise
             match reader.agreement:
-                case [_, bytes(id), str(label), *_] if id != self._verifier.code.id and self.is_possible():
-                    self._refused = Code(id, label), error
+                case [_, bytes(id), str(label), *_] if self.is_possible():
+                    if (code := self._verifier.identity.read(id, label)).id == self._verifier.code.id:
+                        raise
+                    self._refused = code, error
                     self._applier.pass_over(reader.snapshot.index)
                 case _:
                     raise

@@ -29,7 +29,7 @@ class Report(NamedTuple):
     Attributes:
         number: counts the reports of the sender's process.
         answers: the number of the question; 0 if this is one.
-        code: the id of the sender's code.
+        code, label: the stored name of the sender's code; once received, `code` is its id.  Release 0.4.0 has no label.
         is_cautious, is_wary, is_unordered, proven: see `Verifier`.
         accepts: whether it has the setting `accept_changed_outcomes`.
         may_lead: whether its state is right, as far as it knows, and it neither stops nor holds at an entry.
@@ -62,6 +62,7 @@ class Report(NamedTuple):
     wanted: int
     offer: list[Any]
     codes: list[Any]
+    label: str = ""
 
     @classmethod
     def decode(cls, body: bytes) -> Report:
@@ -70,6 +71,8 @@ class Report(NamedTuple):
         kinds = [int, int, bytes, bool, bool, bool, int, bool, bool, bool, list, int, int, list, int, int, list, list]
         if type(fields) is list and _are(fields[: len(kinds)], kinds):
             report = cls(*fields[: len(kinds)])
+            if len(fields) > len(kinds) and type(label := fields[len(kinds)]) is str:
+                report = report._replace(label=label)
             if report.offer:
                 snapshot_transfer.from_fields(report.offer)
             lists = (report.divergence, [int, bytes, bytes, str, bool]), (report.shown, [int] * len(Sums._fields))
@@ -138,6 +141,7 @@ class Reports:
         others = self.others()
         if source not in others or (before and before.nonce == nonce and before.report.number >= report.number):
             return
+        report = report._replace(code=self._verifier.identity.read(report.code, report.label).id)
         for id in self.heard.keys() - others:
             del self.heard[id], self.answered[id]
         self.heard[source] = Heard(report, nonce, directory_id, raft.term, raft.now)
@@ -171,7 +175,7 @@ class Reports:
         report = Report(
             number=self.number,
             answers=answers,
-            code=verifier.code.id,
+            code=verifier.code.plain()[0],
             is_cautious=verifier.is_cautious(),
             is_wary=bool(verifier.wary_until),
             is_unordered=verifier.is_unordered,
@@ -187,5 +191,6 @@ class Reports:
             wanted=wanted,
             offer=[] if snapshot is None else [*snapshot_transfer.fields_of(snapshot)],
             codes=self._plain_codes(),
+            label=verifier.code.plain()[1],
         )
         self._context.send(target, REPORT, codec.encode([*report]))

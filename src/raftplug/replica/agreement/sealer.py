@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftplug._base.constants import CONFIGURATION, LEADER, NEVER
 from raftplug._base.constants import SEAL as SEAL_ENTRY
 from raftplug._base.ids import Id
-from raftplug._base.protocol import HAS_SEALS
+from raftplug._base.protocol import HAS_SEALS, HAS_SHAPES
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE, Code
 from raftplug.replica.agreement.entries import Act, Seal, Sums
@@ -137,7 +137,8 @@ class Sealer:
         own = verifier.code.id
         # Guard: no grant while members differ.
         is_uniform = not verifier.is_cautious() and all(r.code == own and not r.is_cautious for r in reports.values())
-        if grant.is_open and not (is_uniform and grant.code.id == own):
+        is_current = verifier.identity.is_current(grant.code, self._upgrades.is_missing(HAS_SHAPES))
+        if grant.is_open and not (is_uniform and grant.code.id == own and is_current):
             grant = self._append(Act.REVOKE)
         is_aware = grant.is_open or self._is_aware(now, reports)
         majority = self._other_majority(now, reports)
@@ -176,6 +177,8 @@ class Sealer:
     def _append(
         self, act: Act, sums: Sums | None = None, code: Code | None = None, is_unordered: bool = False
     ) -> Grant:
+        if act is Act.GRANT:
+            code = self._verifier.identity.to_grant(self._upgrades.is_missing(HAS_SHAPES))
         seal = Seal(act, code or self._verifier.code, sums or Sums(), is_unordered)
         self._appended = self._raft.propose(SEAL_ENTRY, seal.encode())
         self._grant = (self._grant or Grant()).after(self._appended, seal)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from raftplug._base.constants import NEVER
@@ -37,6 +38,7 @@ class Seals:
 
     Args:
         log: the replica's `Log`.
+        read: see `Identity.read`.
 
     Attributes:
         scanned: the log was read up to there.
@@ -48,16 +50,20 @@ class Seals:
         pending: the seals that this replica has not matched yet.
     """
 
-    def __init__(self, log: Any) -> None:
+    def __init__(self, log: Any, read: Callable[[bytes, str], Code] = Code) -> None:
         self.scanned = self.first = self.last = self.waived = self.sealed = 0
         self.grant, self.code = Grant(), NO_CODE
         self.is_unordered = False
         self.pending: deque[Seal] = deque()
-        self._log = log
+        self._log, self._read = log, read
+
+    def _between(self, after: int, last: int) -> Iterator[tuple[int, Seal]]:
+        for position, seal in seals_in(self._log, after, last):
+            yield position, seal._replace(code=self._read(*seal.code.plain()))
 
     def scan(self, last: int, verified: int) -> None:
         """Read on up to the entry `last`, for a state that has matched the seal at the index `verified`."""
-        for position, seal in seals_in(self._log, self.scanned, last):
+        for position, seal in self._between(self.scanned, last):
             self.first, self.code = self.first or position, seal.code
             if position > self.last:
                 self.last, self.grant = position, self.grant.after(position, seal)
@@ -73,13 +79,13 @@ class Seals:
     def newest_grant(self) -> Grant | None:
         """Return the grant as of the log's end, committed or not; None if the group has no SEAL entry."""
         grant = self.grant if self.last else None
-        for position, seal in seals_in(self._log, max(self.scanned, self.last), self._log.last_index):
+        for position, seal in self._between(max(self.scanned, self.last), self._log.last_index):
             grant = (grant or Grant()).after(position, seal)
         return grant
 
     def plain(self) -> list[Any]:
         """Return what a snapshot keeps."""
-        return [self.last, self.waived, self.is_unordered, *self.grant.code, *self.grant[1:]]
+        return [self.last, self.waived, self.is_unordered, *self.grant.code.plain(), *self.grant[1:]]
 
     def load(self, data: Any) -> None:
         """Take over what `plain` returned, unless more is known.  Raises ValueError if it is something else."""
@@ -87,7 +93,7 @@ class Seals:
             case [int(last), int(waived), bool(is_unordered), bytes(id), str(label), int(start), int(end)]:
                 if last > self.last:
                     self.last, self.waived, self.is_unordered = last, waived, is_unordered
-                    self.grant = Grant(Code(id, label), start, end)
+                    self.grant = Grant(self._read(id, label), start, end)
             case _:
                 raise ValueError
 

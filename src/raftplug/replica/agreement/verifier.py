@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftplug._base.constants import CLAIM, LEADER, NEVER, SEAL
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE, Code
+from raftplug._machine.identity import Identity
 from raftplug.errors import Diverged, MalformedMessage
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
@@ -34,7 +35,7 @@ class Verifier:
 
     Args:
         context: see `Context`.
-        code: of this replica's state machine.
+        identity: of this replica's state machine.
         applier: runs it.
         replay: has the record of outcomes.
         skips: hold at a marked entry, also if that has no seal.
@@ -55,7 +56,7 @@ class Verifier:
     def __init__(
         self,
         context: Context,
-        code: Code,
+        identity: Identity,
         applier: Applier,
         replay: Replay,
         skips: Skips,
@@ -63,8 +64,8 @@ class Verifier:
         divergences: Divergences,
     ) -> None:
         log = context.raft.log
-        self.code = code
-        self.seals = Seals(log)
+        self.identity, code = identity, identity.code
+        self.seals = Seals(log, identity.read)
         self.trail: Trail = context.core.Trail(code.id != STABLE)
         self.on_proven: Callable[[], None] = lambda: None
         self.on_first_seal: Callable[[], None] = lambda: None
@@ -83,7 +84,12 @@ class Verifier:
         # An earlier process may have reported what it had shown when such an entry ended the grant.
         revoking = (at for at, seal in seals_in(log, 0, log.last_index) if seal.act is Act.REVOKE)
         self._revoked = [(at, log.term_at(at)) for at in revoking]
-        applier.has_orders = code.id != STABLE
+        applier.has_orders, applier.used_parts = code.id != STABLE, identity.used
+
+    @property
+    def code(self) -> Code:
+        """That of this replica's state machine."""
+        return self.identity.code
 
     # -- the state ---------------------------------------------------------------------------------------------------
 
@@ -91,12 +97,13 @@ class Verifier:
         """Return what a snapshot of the present state keeps; None before the group's first SEAL entry."""
         if not self.trail.verified:
             return None
-        return [self.is_proven, *self.author(self.trail.changed), self.trail.plain(), self.seals.plain()]
+        return [self.is_proven, *self.author(self.trail.changed).plain(), self.trail.plain(), self.seals.plain()]
 
     def checkpoint(self) -> list[Any] | None:
         """As `plain`, with what a replay by this code would find out for Keep; None unless the state is proven."""
         plain = self.plain() if self.is_proven else None
-        return plain and [*plain, self._own_seal, self._inherited[0], [*self._inherited[1]], [*self.seals.code]]
+        codes = [[*each.plain()] for each in (self._inherited[1], self.seals.code)]
+        return plain and [*plain, self._own_seal, self._inherited[0], *codes]
 
     def load(self, index: int, data: Any) -> None:
         """The state was replaced by the snapshot at `index`, which kept `data`.
@@ -104,7 +111,7 @@ class Verifier:
         Raises:
             MalformedMessage: the data is invalid.
         """
-        trail, record = self.trail, self._replay.record
+        trail, record, read = self.trail, self._replay.record, self.identity.read
         if self.needed is not None:
             self._replay.forget_outcomes()
         trail.begin(0)
@@ -114,10 +121,10 @@ class Verifier:
                 is_proven, id, label, checksums, seals, *replayed = data
                 trail.load(index, checksums)
                 self.seals.load(seals)
-                self.is_proven, self._inherited = is_proven is True, (trail.changed, Code(id + b"", label + ""))
+                self.is_proven, self._inherited = is_proven is True, (trail.changed, read(id + b"", label + ""))
                 if replayed:
                     self._own_seal, inherited, author, last = replayed
-                    self._inherited, self.seals.code = (inherited, Code(*author)), Code(*last)
+                    self._inherited, self.seals.code = (inherited, read(*author)), read(*last)
             except (TypeError, ValueError, OverflowError):
                 raise MalformedMessage("a snapshot whose checksums of outcomes cannot be read") from None
         self.seals.rewind(index)
@@ -171,6 +178,11 @@ class Verifier:
         """The entries from `first` on were executed without a grant: the state waits for their seal."""
         if self.is_proven:
             self.is_proven, self._proven = False, first - 1
+
+    def check_use(self) -> None:
+        """After a job: a grant does not cover outcomes that depend on a part of the code which it does not name."""
+        if not self.identity.is_covered(self.seals.grant.code):
+            self.trail.is_granted = False
 
     def update(self) -> None:
         """Read the committed SEAL entries, compare the state with them, and set the status and the limit."""
@@ -310,5 +322,7 @@ class Verifier:
         """Whether this replica's code has an open grant, and may use it."""
         grant, log = self.seals.grant, self._raft.log
         if not grant.is_open or grant.code.id != self.code.id or self.is_cautious():
+            return False
+        if not self.identity.is_covered(grant.code):
             return False
         return not any(at > grant.start and log.term_at(at) == term for at, term in self._revoked)

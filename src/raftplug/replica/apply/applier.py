@@ -110,6 +110,7 @@ class Applier:
         changed: index of the last entry since the last load that needs a seal.
         digest: the CRC-32 of the machine's digest after `apply`; -1 if none was taken.
         is_sealed: whether the group seals its outcomes; then `digests` has CRC-32s, by the value of `changed`.
+        used_parts: see `Identity.used`.  A job that adds one is sealed before it is shown, so it needs a digest.
         is_checked: whether the next job's outcomes are compared with a seal, or sealed, before they are shown.
         failed_migration: why the machine's version has not taken effect; None unless its migration raised.
         loaded: index of the snapshot that was loaded last.
@@ -139,6 +140,7 @@ class Applier:
     digest: int = cython.declare(cython.longlong, visibility="readonly")
     has_orders: bool = cython.declare(cython.bint, visibility="public")
     is_sealed: bool = cython.declare(cython.bint, visibility="readonly")
+    used_parts: Any = cython.declare(object, visibility="public")
     is_checked: bool = cython.declare(cython.bint, visibility="public")
     failed_migration: str | None = cython.declare(object, visibility="readonly")
     _digest_at: cython.longlong  # When the next optional digest may be taken.
@@ -220,6 +222,7 @@ class Applier:
         self.loaded = self.skipped = self.changed = self._digest_at = 0
         self.digest, self.failed_migration, self._author = -1, None, ""
         self.has_orders = self.is_checked = False
+        self.used_parts = ()
         self._raised = []  # The positions of the job's entries on which the machine raised.
         self._tracks, self._has_time = self.abilities.tracks, self.abilities.has_time
         self._transition = None  # The machine's method, during a job.
@@ -823,7 +826,7 @@ class Applier:
     @cython.cfunc
     def _end_with_digest(self, now: cython.longlong) -> None:
         """Set `digest`, if a seal needs it or other code may have to reproduce this state, and there is time."""
-        if self.is_checked or (self.has_orders and not self._tracks and now >= self._digest_at):
+        if self.is_checked or self.used_parts or (self.has_orders and not self._tracks and now >= self._digest_at):
             digest = self._machine_digest()
             if digest is not None:
                 self.digest = crc32(digest)

@@ -51,7 +51,7 @@ class Checkpoints:
         if found is None or len(found[0]) < _NOTE.size:
             return None
         index, term, checksum, code = _NOTE.unpack_from(found[0])
-        if code != self._code.id:
+        if code != self._code.id and code != self._code.plain()[0]:  # The latter is in a note of release 0.4.0.
             return None
         if index <= self._raft.snapshot_index or self._raft.log.checksum_at(index) != checksum:
             return None

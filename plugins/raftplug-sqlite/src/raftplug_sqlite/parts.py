@@ -1,0 +1,64 @@
+"""What SQL functions depend on besides their arguments: the machine's `code_parts`, and who uses which."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from functools import cache
+from hashlib import sha256
+from importlib import import_module
+from typing import Final
+
+import apsw
+import msgpack
+
+from raftplug_sqlite.django.functions import FUNCTIONS
+from raftplug_sqlite.django.times import zone_files
+from raftplug_sqlite.syntax import tokens
+
+ALL: Final = ("math", "python", "zones")
+_INEXACT: Final = (
+    *("exp", "ln", "log", "log2", "log10"),
+    *("sin", "cos", "tan", "asin", "acos", "atan"),
+    *("sinh", "cosh", "tanh", "asinh", "acosh", "atanh"),
+)
+_ZONED: Final = ("django_datetime_", "django_date_trunc", "django_time_trunc")
+USED_BY: Final[dict[str, tuple[str, ...]]] = {
+    **dict.fromkeys((*_INEXACT, "atan2", "pow", "power", "bm25", "match"), ("math",)),  # MATCH ranks with logarithms.
+    **{each.name: ("python", "zones") if each.name.startswith(_ZONED) else ("python",) for each in FUNCTIONS},
+    "regexp": ("python",),
+    "cot": ("python", "math"),
+}
+"""The parts by the name of a function."""
+_BEFORE_TABLES: Final = ("table", "view", "exists", "on", "into", "references")
+
+
+def versions() -> str:
+    """For people, and for members of release 0.4.0.  Python's version implies that of Unicode."""
+    return "tzdata {}, Python {}.{}".format(import_module("tzdata").__version__, *sys.version_info)
+
+
+def code_parts() -> dict[str, str]:
+    """Those of this process.  Nothing uses "versions", which keeps the `code_version` from counting."""
+    zones = sha256(b"".join(name.encode() + data for name, data in sorted(zone_files().items())))
+    python = "{}.{}".format(*sys.version_info)
+    return {"math": _arithmetic(), "python": python, "zones": zones.hexdigest(), "versions": versions()}
+
+
+@cache
+def _arithmetic() -> str:
+    """A hash of results whose last bit depends on the C library and the processor."""
+    calls = ", ".join([*(f"{name}(x)" for name in _INEXACT), "pow(x, 41 - x)", "atan2(x, 41 - x)"])
+    numbers = "WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r LIMIT 8190)"
+    points = "SELECT n / 8191.0 * iif(n % 2, 1, 40) AS x FROM r"
+    with closing(apsw.Connection(":memory:")) as db:
+        return sha256(msgpack.packb(db.execute(f"{numbers} SELECT {calls} FROM ({points})").fetchall())).hexdigest()
+
+
+def called_in(definition: str) -> Iterator[str]:
+    """The names of the functions in a part of the schema.  SQLite does not report those of indexes and columns."""
+    words = [match[1].lower().strip('"`[]') for match in tokens(definition)]
+    for before, word, after in zip(words, words[1:], words[2:], strict=False):
+        if word == "regexp" or (after == "(" and before not in _BEFORE_TABLES):
+            yield word
