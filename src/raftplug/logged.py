@@ -17,11 +17,13 @@ from typing import Any, Final, ParamSpec
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import short
 from raftplug.classes import local_keys
+from raftplug.classes.calls import NEEDS_SHAPES
 from raftplug.classes.definition import signature_in
 from raftplug.classes.tracking.current import here
-from raftplug.errors import InvalidArgument, ReadOnlyState
+from raftplug.errors import InvalidArgument, ReadOnlyState, UpgradePending
 
 __all__ = [
+    "call_at",
     "call_later",
     "cancel",
     "delete",
@@ -114,15 +116,41 @@ def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: 
     limit = delay.total_seconds() if isinstance(delay, timedelta) else delay
     if not isinstance(limit, int | float) or math.isnan(limit) or limit > _LONGEST_S:
         raise InvalidArgument(f"the delay must be a timedelta or seconds, up to 100 years, not {short(delay)}")
-    function = getattr(method, "__func__", None)
-    owners = type(state.subject).__mro__ if getattr(method, "__self__", None) is state.subject else ()
-    name = next((name for owner in owners for name, each in vars(owner).items() if each is function), None)
-    if name is None:
-        raise InvalidArgument(f"a timer calls a method of the object, such as self._expire, not {short(method)}")
-    signature_in(state.subject.__class__, name).bind(*args, **kwargs)
+    name = _name_of(state, method, args, kwargs)
     began_us = 0 if state.is_initializing else _entry("call_later").time_us
     id: int = state.timers.add(began_us + max(1, round(max(0, limit) * 1e6)), name, args, kwargs)
     return id
+
+
+def call_at(when: datetime, method: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> int:
+    """Like `call_later`, but the method runs as soon as `now` has reached `when`.  An outage does not move that time.
+
+    Args:
+        when: a datetime with a time zone.  If it has passed, the method runs right after this call.
+        method, args, kwargs: as for `call_later`.
+
+    Raises:
+        UpgradePending: a member of the group has a release before 0.5.
+    """
+    state = _state("call_at")
+    if not isinstance(when, datetime) or when.utcoffset() is None:
+        raise InvalidArgument(f"the time must be a datetime with a time zone, such as tzinfo=UTC, not {short(when)}")
+    name = _name_of(state, method, args, kwargs)
+    if not (state.is_initializing or state.rules.has_alarms):
+        raise UpgradePending(f"logged.call_at works {NEEDS_SHAPES}")
+    id: int = state.timers.add(0, name, args, kwargs, max(0, (when - _EPOCH) // timedelta(microseconds=1)))
+    return id
+
+
+def _name_of(state: Any, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    """The name of a timer's method, which must take these arguments."""
+    function = getattr(method, "__func__", None)
+    owners = type(state.subject).__mro__ if getattr(method, "__self__", None) is state.subject else ()
+    name: str | None = next((name for owner in owners for name, each in vars(owner).items() if each is function), None)
+    if name is None:
+        raise InvalidArgument(f"a timer calls a method of the object, such as self._expire, not {short(method)}")
+    signature_in(state.subject.__class__, name).bind(*args, **kwargs)
+    return name
 
 
 def key() -> str:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftplug._base.protocol import HAS_SHAPES, NO_MACHINE_VERSION
 from raftplug._compat.earlier_types import NEEDS_SEALS, earlier_types
-from raftplug.classes.calls import ATOMICALLY, ONCE, SEALED, UNKNOWN, VERSION
+from raftplug.classes.calls import ATOMICALLY, NEEDS_SHAPES, ONCE, SEALED, SHAPED, UNKNOWN, VERSION
 from raftplug.classes.rules import PRESENT, Rules
 from raftplug.errors import QueryFailed, TransitionFailed, Unavailable
 from raftplug.facade import Steps
@@ -40,6 +40,10 @@ _RULES_040: Final = replace(
     has_transactions=False,
     has_own_types=False,
     has_shapes=False,
+    has_marks=False,
+    has_reserve=False,
+    has_alarms=False,
+    isolates=False,
 )
 
 
@@ -86,9 +90,21 @@ def awaiting_transactions(
     """Likewise for a request for a group of keyed objects as a whole."""
     if error.kind != "ValueError" or error.fields is not None or "per key: use raftplug.objects" not in error.message:
         return False
-    never = {"key": ATOMICALLY, "call": {VERSION: NO_MACHINE_VERSION}}  # A pause that release 0.4.0 knows.
+    return (yield from awaiting_shapes("calls to several objects work", waiting, left, ATOMICALLY))
+
+
+def awaiting_shapes(
+    what: str, waiting: Callable[..., Any], left: Callable[[], float | None], key: str | None
+) -> Steps[bool]:
+    """Return True once the group has protocol 4; `key` is any one if it has keyed objects.
+
+    Raises:
+        Unavailable: no time is `left`.  Its text begins with `what`.
+    """
+    never: Any = {VERSION: NO_MACHINE_VERSION}  # A pause that release 0.4.0 knows.
     while (seconds := left()) != 0:
         with suppress(QueryFailed):
-            return bool((yield from waiting({ATOMICALLY: None}, seconds)))
-        yield from waiting(never, min(0.5, seconds or 0.5))
-    raise Unavailable("calls to several objects work once every member runs raftplug 0.5 or later") from None
+            if (yield from waiting({SHAPED: None}, seconds)):
+                return True
+        yield from waiting(never if key is None else {"key": key, "call": never}, min(0.5, seconds or 0.5))
+    raise Unavailable(f"{what} {NEEDS_SHAPES}") from None

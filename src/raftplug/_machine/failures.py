@@ -122,6 +122,11 @@ def _bug(raised: BaseException) -> TracebackType | None:
     return None if is_deliberate and (last is own or is_validator) else own
 
 
+def is_bug(raised: BaseException) -> bool:
+    """Whether an exception gets a place.  Replicas with equal code agree on that, however it is installed."""
+    return _bug(raised) is not None
+
+
 def result_of(error: TransitionFailed | QueryFailed) -> list[Any]:
     """The part of a failure that is equal on all replicas."""
     return [error.kind, error.message if error.fields is None else [error.message, error.fields]]

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, TypeVar
 
 from raftplug._machine.adapters import HOOK
 from raftplug.classes import definition, local
+from raftplug.classes.ambient import isolated_read
 from raftplug.classes.calls import MARK
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.scan import safety
@@ -44,6 +45,9 @@ class _Meta(ABCMeta):
             method = getattr(cls, each)
             if not hasattr(method, "_raftplug_method") or method._raftplug_method is not method.__wrapped__:
                 type.__setattr__(cls, each, _guarded(name, each, method))
+        for each in members.keys() - {*definition.marked(cls), definition.MIGRATE}:
+            if each in vars(cls) and (each in definition.OPERATORS or not each.startswith("_")):
+                type.__setattr__(cls, each, isolated_read(vars(cls)[each]))
         safety.check(cls, [*definition.marked(cls), definition.MIGRATE])
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:

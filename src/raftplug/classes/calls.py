@@ -8,11 +8,13 @@ A transition or query is a list: the method's name, then its arguments.  Other c
 Two further queries wait.  {"raftplug.wait": [query, digest]} is answered with [digest, answer] once the answer has
 another digest; with None in its place, once the answer is true.  {"raftplug.version": n} waits for that version.
 
-{"raftplug.once": [key, seconds, call]} is a call with an idempotency key.  In a group of keyed objects, each request
-for one object is {"key": key, "call": request}.  The other names below are requests for the group as a whole.
+{"raftplug.once": [key, seconds, call], "raftplug.marks": marks} is a call with an idempotency key.  The marks are
+optional, and release 0.4.0 ignores them; it refuses a fourth element, False, which leaves a bug unkept.
+{"raftplug.handling": [id, request]} is a request of the worker that has this message.  In a group of keyed objects,
+each request for one object is {"key": key, "call": request}.  The other names below are requests for the whole group.
 
 {"raftplug.atomically": [request, ...]} has calls and deletions of keyed objects, and may be the call of a
-"raftplug.once".  The query {"raftplug.atomically": None} is answered once the group executes such requests.
+"raftplug.once".  The query {"raftplug.shaped": None} is answered once the group has protocol 4, which executes those.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ TYPED: Final = "raftplug.typed"
 VERSION: Final = "raftplug.version"
 WAIT: Final = "raftplug.wait"
 ONCE: Final = "raftplug.once"
+MARKS: Final = "raftplug.marks"
+HANDLING: Final = "raftplug.handling"
 SEALED: Final = "raftplug.sealed"
+SHAPED: Final = "raftplug.shaped"
 RECEIVE: Final = "raftplug.receive"
 ACKNOWLEDGE: Final = "raftplug.acknowledge"
 DEFER: Final = "raftplug.defer"
@@ -42,6 +47,7 @@ ATOMICALLY: Final = "raftplug.atomically"
 MOST_CALLS: Final = 100
 MOST_KEYS: Final = 1_000
 LONGEST_KEY: Final = 1_000
+NEEDS_SHAPES: Final = "once every member runs raftplug 0.5 or later"
 UNKNOWN: Final = "a list is wanted"
 """How every release begins its error for a request that is no call."""
 MARK: Final = "_raftplug_replicated"

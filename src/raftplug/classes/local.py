@@ -7,6 +7,7 @@ import time
 from typing import Any
 
 from raftplug._machine.apply_context import ApplyContext, Tick
+from raftplug.classes.ambient import fresh
 from raftplug.classes.calls import TYPED
 from raftplug.classes.machine import ReplicatedMachine
 
@@ -15,15 +16,23 @@ def call(machine: ReplicatedMachine, name: str, args: tuple[Any, ...], kwargs: d
     """Execute a call as a replica would; an exception arrives as it was raised."""
     encode = machine.types.encode
     request = {TYPED: [name, encode(list(args)), {key: encode(each) for key, each in kwargs.items()}]}
-    return machine.types.decode(machine.apply_at(request, _next_entry(machine, 0)))
+    return fresh().run(lambda: machine.types.decode(machine.apply_at(request, _next_entry(machine, 0))))
 
 
 def advance(machine: ReplicatedMachine, microseconds: int) -> None:
     """Let logged time pass, and call each timer at its time."""
     end = _next_entry(machine, 0).time_us + microseconds
-    while (due := machine.due()) is not None and due <= end:
+    while (due := _due(machine)) is not None and due <= end:
         machine.tick(_next_entry(machine, due))
     _next_entry(machine, end)
+
+
+def _due(machine: ReplicatedMachine) -> int | None:
+    """The logged time of the next timer of either kind: here both clocks advance together."""
+    due, alarm, at = machine.due(), machine.alarm(), machine.local
+    if alarm is None or at is None:
+        return due
+    return alarm - at.wall_us + at.time_us if due is None else min(due, alarm - at.wall_us + at.time_us)
 
 
 def _next_entry(machine: ReplicatedMachine, time_us: int) -> ApplyContext:

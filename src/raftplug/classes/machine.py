@@ -26,12 +26,12 @@ from raftplug._machine.state_machine import Snapshot, Wait
 from raftplug._util.foreign import described, log_raised, type_name
 from raftplug._util.libraries import is_own, roots_of
 from raftplug._util.sources import loaded
-from raftplug.arguments import finite
 from raftplug.classes import calls
+from raftplug.classes.ambient import fresh
 from raftplug.classes.calls import CALL, TYPED, call_in
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.ledger.ledger import OTHER, Ledger
-from raftplug.classes.ledger.receipts import digest_of
+from raftplug.classes.ledger.once import Once
 from raftplug.classes.state import State
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.tracking.current import Entry, here
@@ -105,6 +105,10 @@ class ReplicatedMachine(Adapter):
     def apply_at(self, transition: Any, at: ApplyContext) -> Any:
         rules = self.state.rules
         if type(transition) is dict and len(transition) == 1 and (rules.has_ledger or self.ledger.backlog.limit):
+            if calls.HANDLING in transition and rules.has_reserve:
+                id, request = transition[calls.HANDLING]
+                with self.ledger.backlog.handling(calls.checked_key(id, "a message's id"), at):
+                    return self._route(request, at)
             result = self.ledger.apply(transition, at)
             if result is not OTHER:
                 return result
@@ -112,25 +116,24 @@ class ReplicatedMachine(Adapter):
 
     def _route(self, transition: Any, at: ApplyContext) -> Any:
         """Execute a request for one object."""
+        rules = self.state.rules
         match transition:
-            case {calls.ONCE: [key, ttl, call]} if self.state.rules.has_ledger and not self._bare:
-                return self._once(key, ttl, partial(self._digest, call), partial(self._apply, call), at)
+            case {calls.ONCE: [_, _, call] | [_, _, call, False] as once} if rules.has_ledger and not self._bare:
+                if rules.has_marks or len(once) == 3:
+                    return self._once(transition, partial(self._apply, call), at)
         return self._apply(transition, at)
 
-    def _digest(self, call: Any) -> bytes:
-        name, args, kwargs = call_in(call, self.state.definition.writes, _FORMS)
-        return digest_of(name, self.state.definition.writes[name], args, kwargs)
-
-    def _once(self, key: Any, ttl: Any, digest: Callable[[], bytes], work: Callable[..., Any], at: ApplyContext) -> Any:
+    def _once(self, transition: dict[str, Any], work: Callable[..., Any], at: ApplyContext) -> Any:
         """Call `work(at)`, unless the present object, or else the group, has a receipt for this idempotency key."""
+        once = Once(transition, self.state.definition, self.state.rules)
 
         def first() -> Any:
             if self._is_full(at.max_state_bytes):
                 raise QuotaExceeded("the quota is reached: delete data without an idempotency key, or raise it")
             return work(at)
 
-        key, ttl = calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl")
-        return self.ledger.receipts.once(here.key or "", key, digest(), ttl, at, first)
+        with self.ledger.backlog.handling(once.key, at) if self.state.rules.has_reserve else nullcontext():
+            return self.ledger.receipts.once(here.key or "", once, at, first)
 
     def _count(self, change: bytes) -> None:
         """Add a change outside the object to the checksums."""
@@ -250,9 +253,11 @@ class ReplicatedMachine(Adapter):
         if type(request) is dict and len(request) == 1:
             if calls.SEALED in request:
                 return self.state.rules.has_ledger or Wait(self.ALL, answer=False)
+            if calls.SHAPED in request:
+                return self.state.rules.has_shapes  # No entry of the machine ends a wait for it.
             if (answer := self.ledger.query(request)) is not OTHER:
                 return answer
-        return self._read(request)
+        return fresh().run(self._read, request)
 
     def _read(self, request: Any) -> Any:
         """Answer a query of one object."""
@@ -287,6 +292,11 @@ class ReplicatedMachine(Adapter):
         first = self.state.timers.first()
         return self.ledger.due(None if first is None else first[0])
 
+    def alarm(self) -> int | None:
+        """Like `due`, for the timers on the wall clock: µs since 1970."""
+        first = self.state.timers.first_alarm() if self.state.rules.has_alarms else None
+        return None if first is None else first[0]
+
     def tick(self, at: ApplyContext) -> None:
         self.ledger.tick(at)
         self._run_timers(at, _TIMERS_AT_ONCE, None)
@@ -299,21 +309,23 @@ class ReplicatedMachine(Adapter):
             state.keep_early()
         state.enter(at.index * state.rules.has_origins)
         for count in range(most):
-            first = state.timers.first()
-            if first is None or first[0] > at.time_us or state.is_deleted:
+            id = state.timers.ready(at.time_us, at.wall_us if state.rules.has_alarms else -1)
+            if id is None or state.is_deleted:
                 return count
-            _, name, args, kwargs = timer = state.timers.table[first[1]]
-            size, spent = state.measured(), [first[1], timer]
+            _, name, args, kwargs, *wall = timer = state.timers.table[id]
+            size, spent = state.measured(), [id, timer]
             size.hold(spent)  # The call may use the timer's room, as to set it again.
-            state.atomically(state.timers.cancel, first[1])
+            state.atomically(state.timers.cancel, id)
             size.spent = spent
             try:
                 self._emitting(at, state.atomically, lambda: _bound(self.subject, name)(*args, **dict(kwargs)))  # noqa: B023
             except Exception as raised:
                 if stops(raised) or not self.is_attached:
                     raise
-                if type(raised) is QuotaExceeded and (state.rules.has_ledger or self.ledger.backlog.limit):
-                    state.atomically(state.timers.set, first[1], (at.time_us + _POSTPONED_US, name, args, kwargs))
+                lacks_room = type(raised) is QuotaExceeded and (state.rules.has_ledger or self.ledger.backlog.limit)
+                if lacks_room or (type(raised) is UpgradePending and calls.NEEDS_SHAPES in str(raised)):
+                    later = [at.wall_us + _POSTPONED_US for _ in wall]
+                    state.atomically(state.timers.set, id, (at.time_us + _POSTPONED_US, name, args, kwargs, *later))
                     continue
                 log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
                 if state.rules.has_ledger:

@@ -6,6 +6,7 @@ import inspect
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache, wraps
 from operator import methodcaller
 from types import MethodType
@@ -13,19 +14,34 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 
 from raftplug import codec
 from raftplug._base.constants import LINEARIZABLE, Consistency
-from raftplug._compat.class_rules import awaiting_seals, awaiting_transactions
+from raftplug._compat.class_rules import awaiting_seals, awaiting_shapes, awaiting_transactions
 from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
 from raftplug.arguments import check_consistency, finite, seconds
 from raftplug.classes import bare
 from raftplug.classes.base import Replicated
-from raftplug.classes.calls import ATOMICALLY, CALL, ONCE, TYPED, VERSION, WAIT, checked_key, request_of
+from raftplug.classes.calls import (
+    ATOMICALLY,
+    CALL,
+    HANDLING,
+    MARKS,
+    NEEDS_SHAPES,
+    ONCE,
+    TYPED,
+    UNKNOWN,
+    VERSION,
+    WAIT,
+    checked_key,
+    request_of,
+)
 from raftplug.classes.definition import OPERATORS, definition_of
+from raftplug.classes.ledger.marks import marks_of
 from raftplug.errors import (
     InvalidArgument,
     InvalidTransition,
     QueryFailed,
+    QuotaExceeded,
     TransitionFailed,
     Unavailable,
     Unconfirmed,
@@ -33,6 +49,7 @@ from raftplug.errors import (
 )
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.client import TypedClient
+from raftplug.typed.earlier import tolerant
 
 if TYPE_CHECKING:
     from raftplug.client.client import Client
@@ -42,6 +59,9 @@ T = TypeVar("T")
 R = TypeVar("R")
 P = ParamSpec("P")
 Ts = TypeVarTuple("Ts")
+
+handled: ContextVar[str | None] = ContextVar("raftplug_handled", default=None)
+"""The id of the message that this thread or task has received last, until it acknowledges that."""
 
 
 def proxy(
@@ -97,10 +117,12 @@ class Calls:
     Attributes:
         key: that of the object, in a group of keyed objects.
         once: the idempotency key of the calls, and its seconds.
+        keeps_bugs: whether that key keeps the exception of a bug.
     """
 
     key: str | None = None
     once: tuple[str, float] | None = None
+    keeps_bugs = True
 
     def __init__(self, machine: type, client: Any, timeout: Any, consistency: Any, group: str | None) -> None:
         self.machine, self.definition = machine, definition_of(machine)
@@ -119,7 +141,21 @@ class Calls:
         return request if self.key is None else {"key": self.key, "call": request}
 
     def propose(self, request: Any) -> Steps[Any]:
-        return self.in_version(lambda left: self.client.proposing(self.addressed(request), left), self._timeout)
+        return self.in_version(lambda left: self._proposing(self.addressed(request), left), self._timeout)
+
+    def _proposing(self, request: Any, timeout: float | None) -> Steps[Any]:
+        """If a request lacks room while this caller handles a message, send it again for the reserve of handlers."""
+        if (id := handled.get()) is None:
+            return (yield from self.client.proposing(request, timeout))
+        left = self.countdown(timeout)
+        try:
+            return (yield from self.client.proposing(request, timeout))
+        except QuotaExceeded as error:
+            refusal = error
+        try:
+            return (yield from self.client.proposing({HANDLING: [id, request]}, left()))
+        except TransitionFailed as error:
+            raise refusal if HANDLING in error.message else error from None  # Earlier rules do not know the request.
 
     def read(self, request: Any) -> Steps[Any]:
         request = self.addressed(request)
@@ -153,16 +189,15 @@ class Calls:
 
     def atomically(self, requests: list[Any]) -> Steps[Any]:
         """Propose calls of several keyed objects; `key` is any of theirs."""
-        whole = self.with_once({ATOMICALLY: requests})
 
         def steps(timeout: float | None) -> Steps[Any]:
-            left = self.countdown(timeout)
+            left, whole = self.countdown(timeout), self.with_once({ATOMICALLY: requests})
             try:
-                return (yield from self.client.proposing(whole, timeout))
+                return (yield from self._proposing(whole, timeout))
             except TransitionFailed as error:
                 if not (yield from awaiting_transactions(error, self.client.waiting, left)):
                     raise
-            return (yield from self.client.proposing(whole, left()))
+            return (yield from self._proposing(whole, left()))
 
         try:
             return (yield from self.in_version(steps, self._timeout))
@@ -172,7 +207,10 @@ class Calls:
             raise
 
     def with_once(self, request: Any) -> Any:
-        return request if self.once is None else {ONCE: [*self.once, request]}
+        if self.once is None:
+            return request
+        once = [*self.once, request] if self.keeps_bugs else [*self.once, request, False]
+        return {ONCE: once, MARKS: marks_of(request, self.definition)}
 
     def in_version(self, steps: Callable[[float | None], Steps[Any]], timeout: float | None) -> Steps[Any]:
         """Run a request; if it needs the class's version or raftplug's, once more when that is in effect."""
@@ -181,7 +219,11 @@ class Calls:
             return (yield from steps(timeout))
         except (TransitionFailed, QueryFailed) as error:
             is_ready = False
-            if error.kind == UpgradePending.__name__:
+            if error.kind == UpgradePending.__name__ and NEEDS_SHAPES in error.message:
+                is_ready = yield from awaiting_shapes("logged.call_at works", self.client.waiting, left, self.key)
+            elif not self.keeps_bugs and UNKNOWN in error.message and ONCE in error.message:
+                is_ready = yield from awaiting_shapes("keep_bugs=False works", self.client.waiting, left, self.key)
+            elif error.kind == UpgradePending.__name__:
                 with suppress(QueryFailed):  # A member without the base class does not know the query.
                     is_ready = yield from self.client.waiting(
                         self.addressed({VERSION: self.definition.version}), left()
@@ -346,7 +388,7 @@ def calls_of(source: object) -> Calls:
     return calls
 
 
-def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0) -> T:
+def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0, keep_bugs: bool = True) -> T:
     """Return a proxy whose replicated call takes effect once for this key, whichever process repeats it.
 
     A repetition returns the first result, or raises the first exception.  With another method or other arguments it
@@ -356,11 +398,14 @@ def idempotent(target: T, key: str | None, *, ttl: float = 86_400.0) -> T:
         target: a proxy of a `Replicated` class or of a keyed object, or a group's objects; blocking or for asyncio.
         key: up to 1,000 characters, such as an HTTP request's `Idempotency-Key`; None makes ordinary calls.
         ttl: the seconds of logged time after the first call for which its outcome is kept; up to 10^9.
+        keep_bugs: False leaves the exception of a bug unkept, so that a repetition runs the corrected method.
     """
     if not isinstance(target, Proxy | Keyed):
         raise InvalidArgument(f"expected a proxy, as in idempotent(carts[name], key).checkout(), not {short(target)}")
     once = None if key is None else (checked_key(key, "an idempotency key"), finite(ttl, "ttl"))
-    calls = target._calls.replace(once=once)
+    calls = target._calls.replace(once=once, keeps_bugs=bool(keep_bugs))
+    if once is not None:  # A kept result may be older than its classes.
+        calls.client = TypedClient(tolerant(calls.definition.types, substitutes=True), calls.target, group=calls.group)
     return type(target)(calls, target._form) if isinstance(target, Proxy) else type(target)(calls)
 
 

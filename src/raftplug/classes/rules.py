@@ -28,6 +28,10 @@ class Rules:
     has_transactions: bool = True  # One entry may call several keyed objects.
     has_own_types: bool = True  # All of the user's own code declares types, also that in other installed packages.
     has_shapes: bool = True  # Only an entry adds attributes, fields and timers to a state.
+    has_marks: bool = True  # A receipt knows its call by marks, and may leave a bug unkept.
+    has_reserve: bool = True  # The handler of a message may exceed the limit of the outbox, and the quota.
+    has_alarms: bool = True  # Timers on the wall clock work.
+    isolates: bool = True  # A call neither sees nor changes the context variables of its thread.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry, or else `__init__`, may use."""

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from raftplug._compat.class_rules import rules_of_snapshot
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import type_name
+from raftplug.classes.ambient import fresh
 from raftplug.classes.definition import definition_of
 from raftplug.classes.evolution import edits
 from raftplug.classes.evolution.additions import Additions, early_fields
@@ -112,7 +113,7 @@ class State:
         timers = self.timers = InitialTimers(late)
         self.at, here.state, self.is_initializing, self.version = None, self, True, version or self.definition.version
         try:
-            self._initialize()
+            fresh().run(self._initialize)
         finally:
             self.is_initializing = False
             object.__setattr__(subject, "__dict__", kept[0])
@@ -228,9 +229,8 @@ class State:
         outer, here.state, self.log = here.state, self, log
         try:
             if self._constants.values:
-                result = self._watching_constants(work, arguments)
-            else:
-                result = work(*arguments) if arguments else work()  # The interpreter inlines the second.
+                work, arguments = self._watching_constants, (work, arguments)
+            result = fresh().run(work, *arguments) if self.rules.isolates else work(*arguments)
             checksum = self._commit.finish(log, self.admit if self.size else None) if log else 0
         except BaseException:
             roll_back(log)

@@ -43,6 +43,7 @@ _PRAGMAS: Final = (  # A changed row costs a whole page, twice, so pages are sma
 ROWS_AT_ONCE: Final = 32
 _FRAME_BYTES: Final = 32 << 10
 _LARGEST_FRAME: Final = 256 << 20
+_EARLIEST: Final = -(1 << 63)
 _FULL: Final = 13  # SQLite's result code.
 
 
@@ -277,13 +278,15 @@ class Table:
         )
         return [key.decode() for (key,) in found]
 
-    def due(self, time_us: int, limit: int) -> list[str]:
-        """The keys of the first rows that are due by then."""
-        found = self._run(f"SELECT key FROM {self._name} WHERE due <= ? ORDER BY due, key LIMIT ?", time_us, limit)
+    def due(self, time_us: int, limit: int, least: int = _EARLIEST) -> list[str]:
+        """The keys of the first rows that are due by then, and not before `least`."""
+        found = self._run(
+            f"SELECT key FROM {self._name} WHERE due BETWEEN ? AND ? ORDER BY due, key LIMIT ?", least, time_us, limit
+        )
         return [key.decode() for (key,) in found]
 
-    def first_due(self) -> int | None:
-        first: int | None = self._run(f"SELECT min(due) FROM {self._name} WHERE due IS NOT NULL")[0][0]
+    def first_due(self, least: int = _EARLIEST) -> int | None:
+        first: int | None = self._run(f"SELECT min(due) FROM {self._name} WHERE due >= ?", least)[0][0]
         return first
 
     def samples(self) -> dict[int, str]:

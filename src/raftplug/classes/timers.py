@@ -9,37 +9,48 @@ from typing import Any, Final
 from zlib import crc32
 
 _LAST: Final = 0  # The key of the last id that was given.
+_WALL: Final = 4  # The position of an alarm's time.
 
 
 class Timers:
-    """The timers are a part of the state, so a failed call sets and cancels none.  The heap is only an index.
+    """The timers are a part of the state, so a failed call sets and cancels none.  The heaps are only an index.
 
     Args:
-        table: by id, the logged time in µs, the method's name, and its arguments.
+        table: by id, the logged time in µs, the method's name, and its arguments.  An *alarm* has a fifth element, its
+            time on the wall clock, and its first one means nothing.
         held: the methods that only a later version has.  Their timers wait for it.
     """
 
     def __init__(self, table: dict[Any, Any], held: Collection[str] = ()) -> None:
         self.table, self.held = table, held
         self._heap: list[tuple[int, int]] = []
+        self._alarms: list[tuple[int, int]] = []
         if table:
             self._index()
 
     def _index(self) -> None:
-        self._heap = [(timer[0], id) for id, timer in self.table.items() if id != _LAST and timer[1] not in self.held]
-        heapq.heapify(self._heap)
+        self._heap[:] = self._alarms[:] = []
+        for id, timer in self.table.items():
+            if id != _LAST and timer[1] not in self.held:
+                self._push(id, timer)
 
-    def add(self, due_us: int, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
-        """Set a timer, within a call; returns its id."""
+    def _push(self, id: int, timer: tuple[Any, ...]) -> None:
+        if len(timer) > _WALL:
+            heapq.heappush(self._alarms, (timer[_WALL], id))
+        else:
+            heapq.heappush(self._heap, (timer[0], id))
+
+    def add(self, due_us: int, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], *wall_us: int) -> int:
+        """Set a timer, or with `wall_us` an alarm, within a call; returns its id."""
         id: int = self.table.get(_LAST, 0) + 1
         self.table[_LAST] = id
-        self.set(id, (due_us, name, args, tuple(kwargs.items())))
+        self.set(id, (due_us, name, args, tuple(kwargs.items()), *wall_us))
         return id
 
     def set(self, id: int, timer: tuple[Any, ...]) -> None:
         """Store a timer under its id, within a call."""
         self.table[id] = timer
-        heapq.heappush(self._heap, (timer[0], id))
+        self._push(id, timer)
 
     def delay(self, time_us: int) -> None:
         """Count the timers of `__init__` from this time, outside a call."""
@@ -57,14 +68,26 @@ class Timers:
         return (timer for id, timer in self.table.items() if id != _LAST)
 
     def first(self) -> tuple[int, int] | None:
-        """The time and the id of the next timer; outside a call."""
-        if len(self._heap) > 2 * len(self.table) + 1_000:
+        """The time and the id of the next timer on logged time; outside a call."""
+        return self._first(self._heap, 0) if self._heap else None
+
+    def first_alarm(self) -> tuple[int, int] | None:
+        """Likewise, on the wall clock."""
+        return self._first(self._alarms, _WALL) if self._alarms else None
+
+    def ready(self, time_us: int, wall_us: int) -> int | None:
+        """The id of the timer of either kind that has been due the longest; outside a call."""
+        firsts = (self.first(), time_us), (self.first_alarm(), wall_us)
+        due = [(first[0] - now_us, first[1]) for first, now_us in firsts if first and first[0] <= now_us]
+        return min(due)[1] if due else None
+
+    def _first(self, heap: list[tuple[int, int]], place: int) -> tuple[int, int] | None:
+        if len(heap) > 2 * len(self.table) + 1_000:
             self._index()
-        heap = self._heap
         while heap:
             due_us, id = heap[0]
             timer = self.table.get(id)
-            if timer is not None and timer[0] == due_us:
+            if timer is not None and (len(timer) > _WALL) == bool(place) and timer[place] == due_us:
                 return due_us, id
             heapq.heappop(heap)  # Cancelled, done, or set by a call that failed.
         return None
@@ -85,9 +108,9 @@ class InitialTimers(Timers):
         self.ids: dict[str, int] = {}
         self._late, self._counts = late, Counter[str]()
 
-    def add(self, due_us: int, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+    def add(self, due_us: int, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], *wall_us: int) -> int:
         self._counts[name] += 1
-        key, id = f"{name} {self._counts[name]}", super().add(due_us, name, args, kwargs)
+        key, id = f"{name} {self._counts[name]}", super().add(due_us, name, args, kwargs, *wall_us)
         self.ids[key] = -1 - crc32(key.encode()) if key in self._late else id
         self.table[self.ids[key]] = self.table.pop(id)
         return self.ids[key]

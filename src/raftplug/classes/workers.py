@@ -14,9 +14,10 @@ from raftplug._util.foreign import short
 from raftplug.arguments import finite, seconds
 from raftplug.classes import calls
 from raftplug.classes.keyed.proxies import AsyncObjects
-from raftplug.classes.proxies import AsyncProxy, Calls, calls_of
+from raftplug.classes.proxies import AsyncProxy, Calls, calls_of, handled
 from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, Unavailable
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.typed.earlier import tolerant
 
 _AT_ONCE_S: Final = 1e-6
 
@@ -81,7 +82,8 @@ class _Steps:
         self._group, self._lease = group, finite(lease, "lease")
 
     def _message(self, id: str, attempt: int, key: str, wall_us: int, body: bytes) -> Message:
-        return Message(id, attempt, key, _time(wall_us), lambda: self._group.client.types.decode(codec.decode(body)))
+        types = tolerant(self._group.definition.types, substitutes=False)
+        return Message(id, attempt, key, _time(wall_us), lambda: types.decode(codec.decode(body)))
 
     def _receive(self, timeout: float | None = None) -> Steps[Message | None]:
         """Wait for a message and lease it; return None after `timeout` seconds.  None waits through outages, too."""
@@ -89,12 +91,15 @@ class _Steps:
         while (yield from group.read({calls.READY: None}) if left() == 0 else group.wait({calls.READY: None}, left())):
             with suppress(*(OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()):
                 if found := (yield from group.propose({calls.RECEIVE: self._lease})):
+                    handled.set(found[0])
                     return self._message(*found)
         return None
 
     def _ack(self, message: Message | str) -> Steps[bool]:
         """Remove a message, given as an object or an id, also after its lease.  Return False if it is gone already."""
         id = message if isinstance(message, str) else _checked(message).id
+        if handled.get() == id:
+            handled.set(None)
         return self._group.propose({calls.ACKNOWLEDGE: id})
 
     def _defer(self, message: Message, delay: float) -> Steps[bool]:

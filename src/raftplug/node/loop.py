@@ -53,6 +53,7 @@ from raftplug.wire.cluster_key import Key
 
 _logger = logging.getLogger("raftplug")
 _VERIFY_US: Final = 500_000  # The time between two checks that the data directory's files are still there.
+_STEP_US: Final = 100_000  # A smaller change of the wall clock goes unnoticed.
 _DISK_FULL: Final = "disk full: this node acknowledges nothing until there is space"
 
 
@@ -133,6 +134,7 @@ class NodeLoop:
         self._leaders: dict[str, Id | None] = dict.fromkeys(machines)
         self._storage, self._executors = storage, executors
         self._clock, self._wall_ms = clock, wall_ms
+        self._offset_us = 0  # Of the wall clock from `clock`.
         self._on_event = on_event or ignore
         self._members_changed = True
         self._verify_at = 0 if storage.watched else NEVER  # NEVER also during a check.
@@ -401,6 +403,7 @@ class NodeLoop:
             self.cluster.set_members(frozenset(self._peers.heard))
             self._measurements.watch(self._peers.heard)
         self._find_lost(now)
+        self._notice_step(now)
         self.lanes.tick()
         self.health.tick(now)
         if not self.is_stopping:
@@ -413,6 +416,15 @@ class NodeLoop:
         self.joining.tick(now, self._commit.state == IDLE)
         self.registry.tick(now, self._peers.heard, self._peers.lost, self._rest.is_resting())
         return True
+
+    def _notice_step(self, now: int) -> None:
+        """If the wall clock was set, the groups that wait for it compute their deadlines again."""
+        offset_us = 1000 * self._wall_ms() - now
+        if abs(offset_us - self._offset_us) > _STEP_US:
+            self._offset_us = offset_us
+            for driver in self.drivers.values():
+                if driver.ticks is not None and driver.ticks.has_alarm():
+                    self.mark_ready(driver)
 
     def _find_lost(self, now: int) -> None:
         lost = self._peers.check(now)

@@ -133,9 +133,8 @@ class KeyedMachine(ReplicatedMachine):
         match transition if self.state.rules.has_transactions else None:
             case {calls.ATOMICALLY: requests}:
                 return Transaction(self, requests).execute(at)
-            case {calls.ONCE: [key, ttl, {calls.ATOMICALLY: requests}]}:
-                transaction = Transaction(self, requests)
-                return self._once(key, ttl, transaction.digest, transaction.execute, at)
+            case {calls.ONCE: [_, _, {calls.ATOMICALLY: requests}] | [_, _, {calls.ATOMICALLY: requests}, False]}:
+                return self._once(transition, Transaction(self, requests).execute, at)
         raise self._unaddressed(transition)
 
     def _read(self, request: Any) -> Any:
@@ -150,8 +149,6 @@ class KeyedMachine(ReplicatedMachine):
                 return self._table.keys(prefix, after, whole(limit, "limit", 1, calls.MOST_KEYS))
             case {calls.COUNT: None}:
                 return self._group.objects
-            case {calls.ATOMICALLY: None} if self.state.rules.has_transactions:
-                return True
         raise self._unaddressed(request)
 
     def _unaddressed(self, request: Any) -> ValueError:
@@ -165,6 +162,7 @@ class KeyedMachine(ReplicatedMachine):
         row = self._table.get(key)
         if row is not None:
             self._table.delete(key)
+            self.ledger.alarms.remove(key)
             self._group.objects -= 1
             self._group.size -= row.size
             self._count(key.encode())
@@ -275,6 +273,8 @@ class KeyedMachine(ReplicatedMachine):
         if state.timers.table and (first := state.timers.first()) is not None:
             loaded.due = min(first[0], loaded.due or first[0])
             group.due = min(first[0], group.due or first[0])
+        if state.timers.table and (first := state.timers.first_alarm()) is not None:
+            self.ledger.alarms.set(key, first[0])
         if size:
             self._cache.change(key, loaded, loaded.size - size)
             if loaded.due != due:
@@ -300,12 +300,18 @@ class KeyedMachine(ReplicatedMachine):
         due, sweep = self._group.due, self._group.sweep_due
         return self.ledger.due(due if sweep is None else min(sweep, due or sweep))
 
+    def alarm(self) -> int | None:
+        return self.ledger.alarms.due if self.state.rules.has_alarms else None
+
     def tick(self, at: ApplyContext) -> None:
         group = self._group
         self.ledger.tick(at)
-        if group.due is not None and group.due <= at.time_us:
+        ringing = self.ledger.alarms.ringing(at.wall_us, _TIMERS_AT_ONCE) if self.state.rules.has_alarms else []
+        if ringing or (group.due is not None and group.due <= at.time_us):
             timers, size, random = _TIMERS_AT_ONCE, _BYTES_AT_ONCE, at.random()
-            for key in self._table.due(at.time_us, timers):
+            for key in dict.fromkeys([*ringing, *self._table.due(at.time_us, timers)]):
+                if key in ringing:
+                    self.ledger.alarms.remove(key)  # `_keep` sets its next one.
                 try:
                     timers -= self._changing(key, at, KeyedMachine._wake, (timers, random))
                     size -= self._loaded.size

@@ -8,7 +8,6 @@ until the last call has succeeded.
 from __future__ import annotations
 
 from copy import copy
-from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from raftplug import codec
@@ -40,11 +39,7 @@ class Transaction:
         calls.check_count(len(requests))
         self._machine, self._calls = machine, [*map(_parsed, requests)]
         self._rows: dict[str, Row | None] = {}  # As they were before; None if the object did not exist.
-
-    def digest(self) -> bytes:
-        """Identify the calls, for an idempotency key."""
-        each = [[key, None if call is None else self._machine._digest(call)] for key, call in self._calls]
-        return blake2b(codec.encode(each), digest_size=16).digest()
+        self._alarms: dict[str, int | None] = {}  # Likewise.
 
     def execute(self, at: ApplyContext) -> list[Any]:
         """Return the result of each call, or raise the exception of the first that fails, and change nothing."""
@@ -92,12 +87,15 @@ class Transaction:
         if key in self._rows:
             return 0
         self._machine._cache.save(key)
+        self._alarms[key] = self._machine.ledger.alarms.get(key)
         row = self._rows[key] = self._machine._table.get(key)
         return 0 if row is None else row.size
 
     def _restore(self) -> None:
         for key, row in self._rows.items():
             self._machine._cache.remove(key)
+            self._machine.ledger.alarms.remove(key)
+            self._machine.ledger.alarms.set(key, self._alarms[key])
             if row is None:
                 self._machine._table.delete(key)
             else:

@@ -1,8 +1,11 @@
 """What the group of a `Replicated` class keeps beside its objects.
 
 receipts.py  the results of calls with idempotency keys
+once.py      such a call, as the nodes read it
+marks.py     what tells the repetition of such a call from another call
 backlog.py   the messages that calls have emitted
-ledger.py    both, and the timers that failed: their requests, deadlines and reports
+alarms.py    the keyed objects that have timers on the wall clock
+ledger.py    all of these, and the timers that failed: their requests, deadlines and reports
 """
 
 from raftplug._compat.aliases import moved

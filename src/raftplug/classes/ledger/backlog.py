@@ -2,11 +2,17 @@
 
 A row is due from when it may be received, and its tag counts the deliveries.  While a worker has it, it is not due, and
 a lease with its id exists.
+
+The handler of a message may emit others, so a full outbox drains only if handlers have a reserve beyond its limit.
+Messages far into that reserve are delivered first.  Chains then end before further ones begin, and take little room
+however they branch.  The last part of the reserve is for the handler of the newest message, so one can always go on.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 from raftplug import codec
@@ -19,6 +25,8 @@ TOPIC: Final = "outbox"
 LARGEST_MESSAGE: Final = 1 << 20
 _DEFAULT_LIMIT: Final = 64 << 20  # Until a leader has logged `history_bytes`.
 _ROW_BYTES: Final = 128
+_ID: Final = re.compile("[0-9a-f]{14}-[0-9a-f]{1,13}")
+_IN_ORDER, _OF_HANDLERS, _OF_NEWEST = 5, 6, 8  # Quarters of the limit.
 
 
 class Backlog:
@@ -41,10 +49,28 @@ class Backlog:
         self.leases.restore(leases)
         self.emitted: list[tuple[str, bytes]] = []
         self._emitted_size = 0
+        self._handled: str | None = None  # The message whose handler makes the present call.
 
     def plain(self) -> list[Any]:
         """What the rows lack."""
         return [self.messages, self.size, self.limit, self._last, self.leases.snapshot()]
+
+    @contextmanager
+    def handling(self, text: str, at: ApplyContext) -> Iterator[None]:
+        """If a text contains the id of a message, the calls in this block have the reserve, and as much more quota."""
+        ids = _ID.findall(text) if self.messages and not self._handled else ()
+        outer, quota = self._handled, at.max_state_bytes
+        for self._handled in (id for id in ids if self._table.get(id)):
+            at.max_state_bytes = quota and quota + (at.history_bytes or _DEFAULT_LIMIT) * _OF_NEWEST // 4
+        try:
+            yield
+        finally:
+            self._handled, at.max_state_bytes = outer, quota
+
+    def _room(self, limit: int) -> int:
+        if self._handled is None:
+            return limit
+        return limit * (_OF_HANDLERS if self._table.keys("", self._handled, 1) else _OF_NEWEST) // 4
 
     def emit(self, owner: str, message: Any, at: ApplyContext) -> str:
         """Within a call of an object: add plain data to `emitted`, and return its id."""
@@ -52,7 +78,7 @@ class Backlog:
         if len(data) > LARGEST_MESSAGE:
             raise TooLarge(f"the message has {len(data):,} bytes, and the limit is {LARGEST_MESSAGE:,}")
         size = len(data) + _ROW_BYTES + (self._emitted_size if self.emitted else 0)
-        if self.size + size > limit:
+        if self.size + size > limit and self.size + size > self._room(limit):
             self.limit = self.limit and limit
             raise QuotaExceeded(
                 f"the outbox is full, with {self.messages:,} messages in {self.size:,} bytes: run a worker that "
@@ -65,11 +91,15 @@ class Backlog:
 
     def publish(self, at: ApplyContext) -> None:
         """The call that emitted messages has succeeded."""
+        limit = at.history_bytes or _DEFAULT_LIMIT
+        is_first = self._handled and self.size + self._emitted_size > limit * _IN_ORDER // 4
         for id, data in self.emitted:
-            self._table.put(id, at.time_us, 0, len(data) + _ROW_BYTES, data)
+            self._table.put(
+                id, -max(self._last, at.serial) if is_first else at.time_us, 0, len(data) + _ROW_BYTES, data
+            )
             self._count(data)
         self.messages, self.size = self.messages + len(self.emitted), self.size + self._emitted_size
-        self._last, self.limit = max(self._last, at.serial) + len(self.emitted), at.history_bytes or _DEFAULT_LIMIT
+        self._last, self.limit = max(self._last, at.serial) + len(self.emitted), limit
         self.emitted.clear()
         at.touch(TOPIC)
 

@@ -1,4 +1,4 @@
-"""`Ledger`: the receipts, the messages and the failed timers of one group."""
+"""`Ledger`: the receipts, the messages, the alarms and the failed timers of one group."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
 from raftplug.classes import calls
+from raftplug.classes.ledger.alarms import Alarms
 from raftplug.classes.ledger.backlog import TOPIC, Backlog
 from raftplug.classes.ledger.receipts import Receipts
 from raftplug.classes.store import Store
@@ -34,12 +35,15 @@ class Ledger:
     """
 
     def __init__(self, store: Store, count: Callable[[bytes], None], plain: list[Any] | None = None) -> None:
-        receipts, backlog, self._failed, self._failures = plain or _EMPTY
+        receipts, backlog, self._failed, self._failures, *alarms = plain or _EMPTY
+        self.alarms = Alarms(store, *alarms)
         self.receipts, self.backlog = Receipts(store, count, *receipts), Backlog(store, count, backlog)
 
     def plain(self) -> list[Any] | None:
         """What the rows lack; None if there is nothing to store."""
         plain = [[self.receipts.size, self.receipts.due], self.backlog.plain(), self._failed, self._failures]
+        if self.alarms.due is not None:  # Release 0.4.0 reads four elements.
+            plain.append(self.alarms.due)
         return None if plain == _EMPTY else plain
 
     def apply(self, transition: dict[Any, Any], at: ApplyContext) -> Any:

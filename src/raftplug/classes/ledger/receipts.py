@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from hashlib import blake2b
-from inspect import Signature
 from typing import Any, Final
 
 from raftplug import codec
+from raftplug._compat.digests import DIGEST_BYTES
 from raftplug._machine.apply_context import ApplyContext
-from raftplug._machine.failures import FIELDS, stops
+from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short, text_of, type_name
-from raftplug.classes.store import Store, Table
-from raftplug.errors import IdempotencyConflict, RaftplugError
+from raftplug.classes.ledger.alarms import BEYOND
+from raftplug.classes.ledger.marks import are_alike
+from raftplug.classes.ledger.once import Once
+from raftplug.classes.store import Row, Store, Table
+from raftplug.errors import IdempotencyConflict
 
-_RESULT, _ERROR = 0, 1
-_DIGEST_BYTES: Final = 16
+_RESULT, _ERROR, _MARKED = 0, 1, 2  # The bits of a row's tag.
 _ROW_BYTES: Final = 64
 _TEXT_BYTES: Final = 256  # What the text of an error counts for: replicas may differ in it.
 _GRACE_US: Final = 10_000_000  # Expired rows stay for up to so long, so that one tick removes many.
@@ -38,35 +39,31 @@ class Receipts:
         self._table, self._count = Table(store, "receipts"), count
         self.size, self.due = size, due
 
-    def once(self, owner: str, key: str, digest: bytes, ttl: float, at: ApplyContext, call: Callable[[], Any]) -> Any:
+    def once(self, owner: str, once: Once, at: ApplyContext, call: Callable[[], Any]) -> Any:
         """Return or raise what the first call with this key did for this object; without one, make `call`.
 
-        raftplug's own refusals, such as a full quota, are not kept.
-
         Raises:
-            IdempotencyConflict: the first call had another digest.
+            IdempotencyConflict: the first call was another one.
         """
-        name = f"{len(owner)} {owner}{key}"
+        name = f"{len(owner)} {owner}{once.key}"
         row = self._table.get(name)
         if row is not None and (row.due or 0) > at.time_us:
-            if not row.body.startswith(digest):
-                raise IdempotencyConflict(f"the idempotency key {short(key)} was used for another method or arguments")
-            outcome = codec.decode(row.body[_DIGEST_BYTES:])
-            if row.tag == _ERROR:
-                raise _again(*outcome)
-            return outcome
+            return _repeat(row, once)
+        once.check()
+        digest = next(once.digests()) if once.marks is None else b""
 
         def keep(tag: int, data: bytes, size: int) -> None:
-            end_us, size = at.time_us + round(ttl * 1e6), size + len(name) + _ROW_BYTES
-            self._table.put(name, end_us, tag, size, digest + data)
+            end_us, size = at.time_us + round(once.ttl * 1e6), size + len(name) + _ROW_BYTES + once.size
+            body = digest + data if digest else codec.encode([once.marks, data])
+            self._table.put(name, end_us, tag if digest else tag | _MARKED, size, body)
             self.size += size - (row.size if row else 0)
             self.due = min(self.due or end_us + _GRACE_US, end_us + _GRACE_US)
-            self._count(digest + (data if tag == _RESULT else b""))
+            self._count((digest or name.encode()) + (data if tag == _RESULT else b""))
 
         try:
             result = call()
         except Exception as raised:
-            if not (isinstance(raised, RaftplugError) or stops(raised)):
+            if once.keeps(raised):
                 fields = vars(raised).get(FIELDS)
                 data = codec.encode([type_name(raised), text_of(raised), fields])
                 keep(_ERROR, data, _TEXT_BYTES + len(codec.encode(fields)))
@@ -82,24 +79,21 @@ class Receipts:
             self.size -= row.size if (row := self._table.get(name)) else 0
             self._table.delete(name)
         first = self._table.first_due()
-        self.due = None if first is None else first + _GRACE_US
+        self.due = None if first is None or first >= BEYOND else first + _GRACE_US
 
 
-def digest_of(name: str, signature: Signature, args: list[Any], kwargs: dict[str, Any]) -> bytes:
-    """Identify a call by its plain arguments, however they were passed, and in whatever order their dicts are."""
-    given = signature.bind(*args, **kwargs).arguments
-    values = [
-        [position if each.kind is not each.KEYWORD_ONLY else key, _sorted(given[key])]
-        for position, (key, each) in enumerate(signature.parameters.items())
-        if key in given and not (type(given[key]) is type(each.default) and given[key] == each.default)
-    ]
-    return blake2b(codec.encode([name, values], codec.SNAPSHOT_DEPTH), digest_size=_DIGEST_BYTES).digest()
-
-
-def _sorted(plain: Any) -> Any:
-    if type(plain) is dict:
-        return {key: _sorted(plain[key]) for key in sorted(plain, key=codec.encode)}
-    return [*map(_sorted, plain)] if type(plain) in (list, tuple) else plain
+def _repeat(row: Row, once: Once) -> Any:
+    if row.tag & _MARKED:
+        marks, data = codec.decode(row.body)
+        again = once.marks or []
+        is_alike = len(marks) == len(again) and all(map(are_alike, marks, again))
+    else:
+        is_alike, data = row.body[:DIGEST_BYTES] in once.digests(), row.body[DIGEST_BYTES:]
+    if not is_alike:
+        raise IdempotencyConflict(f"the idempotency key {short(once.key)} was used for another method or arguments")
+    if row.tag & _ERROR:
+        raise _again(*codec.decode(data))
+    return codec.decode(data)
 
 
 def _again(kind: str, message: str, fields: Any) -> Exception:

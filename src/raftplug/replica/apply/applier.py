@@ -105,6 +105,7 @@ class Applier:
         problem: the machine's fault, for `status`; None while none is known.
         deadline: index of an entry, and the logged time at which something expires in the state there, µs; NEVER if
             nothing does.
+        alarm: the wall clock at which a timer of a `Replicated` class expires there, µs; NEVER if none is ahead.
         checksums: of the outcome of each entry that `apply` took last.
         orders: with `has_orders`, the CRC-32 of each of those results that is a list or a dict, or a tracked machine's.
         changed: index of the last entry since the last load that needs a seal.
@@ -125,6 +126,7 @@ class Applier:
     told: list[tuple[Any, TransitionState]] = cython.declare(list, visibility="readonly")
     problem: str | None = cython.declare(object, visibility="readonly")
     deadline: tuple[int, int] = cython.declare(object, visibility="readonly")
+    alarm: int = cython.declare(cython.longlong, visibility="readonly")
     ticks: int = cython.declare(cython.longlong, visibility="readonly")
     on_disk: int = cython.declare(cython.longlong, visibility="readonly")
     pace: Pace = cython.declare(Pace, visibility="readonly")
@@ -191,7 +193,7 @@ class Applier:
         self.digests = []
         self.told = []
         self.problem = None
-        self.deadline = 0, NEVER
+        self.deadline, self.alarm = (0, NEVER), NEVER
         self.ticks = 0
         """How many ticks are among the entries that were applied since the start."""
         self.on_disk = 0
@@ -525,8 +527,12 @@ class Applier:
     def _next_deadline(self) -> int:
         try:  # Not `_guarded`, which costs more than most calls of `due`.
             due = self.machine.due()
+            alarm = self.machine.alarm() if self._tracks else None
         except BaseException as raised:
             self._fail("due", raised)
+        if alarm is not None and alarm <= self._context.wall_us:
+            alarm, due = None, self._context.time_us
+        self.alarm = NEVER if alarm is None else alarm
         if due is None:
             return NEVER
         if type(due) is not int:
@@ -705,6 +711,7 @@ class Applier:
     def rewind(self, sessions: Any) -> None:
         """The machine was emptied: forget all entries, and what a job that failed left.  `sessions` is a new table."""
         self.sessions, self._context, self.deadline = sessions, ApplyContext(), (0, NEVER)
+        self.alarm = NEVER
         self.applied = self.loaded = self.on_disk = self.changed = self._run_first = self._batched = 0
         self._outcomes, self._run, self._batch = [], [], None
         del self.digests[:]

@@ -1,8 +1,9 @@
 """A leader's TICK entries, from which a state machine with `apply_at` takes its time.
 
 A leader appends one after its no-op, one before the first proposal of a turn if logged time has passed by a
-`Settings.tick_ms`, and one when something expires in the state.  While a deadline is pending it also logs its time
-now and then, since the next leader goes on from the last logged time.  An idle group without deadlines has none.
+`Settings.tick_ms`, and one when something expires in the state, by that time or the wall clock.
+While a deadline in logged time is pending it also logs its time now and then, since the next leader goes on from the
+last logged time.  An idle group without deadlines has none.
 """
 
 from collections.abc import Callable
@@ -49,6 +50,7 @@ class Ticks:
     _raft: Raft
     _group: Name
     _every_us: cython.longlong
+    _clock: Callable[[], int]
     _wall_us: Callable[[], int]
     _generator: Random
     _applier: Applier
@@ -69,6 +71,7 @@ class Ticks:
         self._raft = context.raft
         self._group = context.group
         self._every_us = 1000 * context.settings.tick_ms
+        self._clock = context.environment.clock
         self._wall_us = context.environment.wall_us
         self._generator = context.environment.generator
         self._applier = applier
@@ -114,14 +117,27 @@ class Ticks:
         if raft.term != self._term or self._versions.agreed() > self._version:
             return 0
         seen, due = self._applier.deadline
-        if due == NEVER or seen < self._index:
+        if seen < self._index:
             return NEVER  # The state machine has not seen the last one yet.
+        alarm: cython.longlong = NEVER if self._applier.alarm == NEVER else self._alarm()
+        if due == NEVER:
+            return alarm
         if self._behind >= _BEHIND:
             due = max(due, self._time_us + _PAUSE_US)
         if saves_time:
             pause_us = min(max(_SOONEST_US, self._led_us // _SHARE), max(_USUAL_US, (due - self._time_us) // _SHARE))
             due = min(due, self._time_us + pause_us)
-        return max(0, raft.now + due - self._leadership.logged_us())
+        return min(alarm, max(0, raft.now + due - self._leadership.logged_us()))
+
+    @cython.cfunc
+    def _alarm(self) -> cython.longlong:
+        """When the wall clock, which counts whole ms, reaches the machine's alarm unless it is set meanwhile."""
+        left_us = (self._applier.alarm + 999) // 1000 * 1000 - self._wall_us()
+        return self._clock() + left_us if left_us > 0 else 0
+
+    def has_alarm(self) -> bool:
+        """Whether `deadline` depends on the wall clock."""
+        return self._applier.alarm != NEVER
 
     def problem(self) -> str | None:
         """The state machine's fault, for `status`."""

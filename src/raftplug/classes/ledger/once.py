@@ -1,0 +1,56 @@
+"""`Once`: a request with an idempotency key, as the nodes read it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final
+
+from raftplug import codec
+from raftplug._compat.digests import digests_of
+from raftplug._machine.failures import is_bug, stops
+from raftplug.arguments import finite
+from raftplug.classes import calls
+from raftplug.classes.definition import Definition
+from raftplug.classes.ledger.marks import calls_in, marks_of
+from raftplug.classes.rules import Rules
+from raftplug.errors import RaftplugError
+
+_MOST_MARK_BYTES: Final = 256
+
+
+class Once:
+    """The parts of the request.
+
+    Attributes:
+        ttl: the seconds for which its outcome is kept.
+        marks: those of each of its calls; None by the rules of release 0.4.0.
+        size: the bytes that they count for, whatever code this replica runs.
+    """
+
+    def __init__(self, transition: dict[str, Any], definition: Definition, rules: Rules) -> None:
+        key, ttl, self._request, *options = transition[calls.ONCE]
+        self.key, self.ttl = calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl")
+        self._definition, self._keeps_bugs = definition, not options
+        self.marks, self.size = None, 0
+        if rules.has_marks and type(marks := transition.get(calls.MARKS)) is list:
+            self.marks, self.size = marks, len(codec.encode(marks))
+        elif rules.has_marks:
+            self.marks = marks_of(self._request, definition)
+            self.size = min(len(codec.encode(self._request)), _MOST_MARK_BYTES * len(self.marks))
+
+    def check(self) -> None:
+        """Raise if a method is unknown, or does not take its arguments: that is no outcome to keep."""
+        for _, call in calls_in(self._request, self._definition):
+            if call is not None:
+                self._definition.writes[call[0]].bind(*call[1], **call[2])
+
+    def digests(self) -> Iterator[bytes]:
+        """Those by which a receipt of release 0.4.0 may know it; by the rules of that release, only one."""
+        name, args, kwargs = calls.call_in(self._request, self._definition.writes, (calls.CALL, calls.TYPED))
+        every = digests_of(name, self._definition.writes[name], self._definition.types, args, kwargs)
+        return islice(every, 1 if self.marks is None else None)
+
+    def keeps(self, raised: Exception) -> bool:
+        """Whether an exception is its outcome.  raftplug's own refusals, such as a full quota, are none."""
+        return not (isinstance(raised, RaftplugError) or stops(raised)) and (self._keeps_bugs or not is_bug(raised))

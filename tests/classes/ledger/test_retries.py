@@ -1,0 +1,157 @@
+"""A call that is repeated with its idempotency key after an edit of the nodes, the callers or both."""
+
+import sys
+import types
+
+import pytest
+
+import raftplug
+from raftplug import errors
+from raftplug.classes import calls
+from raftplug.classes.ledger.marks import marks_of
+from raftplug.testing import VirtualCluster
+from support.carts import Driven
+
+SOURCE = """
+import enum, uuid
+from dataclasses import dataclass, field
+import pydantic, raftplug
+
+@dataclass
+class Payment:
+    amount: int
+    currency: str = "eur"
+    # field
+
+class Patch(pydantic.BaseModel):
+    name: str | None = None
+    # attribute
+
+class Mood(enum.Enum):
+    GOOD = 1
+
+@dataclass(slots=True)
+class Slip:
+    count: int
+    mood: Mood
+
+class App(raftplug.Replicated):
+    count = 0
+
+    @raftplug.replicated
+    def pay(self, what: list[Payment] | Patch, fee=1, note=""):
+        self.count += 1
+        return Slip(self.count, Mood.GOOD)
+
+    @raftplug.replicated
+    def divide(self, by):
+        if by < 0:
+            raise ValueError(self.count)
+        return 6 // by
+"""
+EDITS = {
+    "new field": ("# field", "memo: str = ''"),
+    "new factory": ("# field", "tags: list = field(default_factory=list)"),
+    "new id": ("# field", "id: uuid.UUID = field(default_factory=raftplug.logged.uuid4)"),
+    "new attribute": ("# attribute", "age: int = 0"),
+    "default of a field": ('"eur"', '"usd"'),
+    "order of fields": ('amount: int\n    currency: str = "eur"', 'currency: str = "eur"\n    amount: int = 0'),
+    "new parameter": ("fee=1", "urgent=False, fee=1"),
+    "default of a parameter": ("fee=1", "fee=2"),
+    "order of parameters": ('fee=1, note=""', '*, note="", fee=1'),
+    "renamed parameter": ("what:", "subject:"),
+}
+
+
+@pytest.fixture
+def edition(monkeypatch):
+    def make(old="", new=""):
+        module = types.ModuleType("app")
+        monkeypatch.setitem(sys.modules, "app", module)
+        exec(SOURCE.replace(old, new), vars(module))  # noqa: S102
+        module.App()  # Its annotations are resolved now.
+        return module
+
+    return make
+
+
+def payments(app, amount=5, **fields):
+    return [app.Payment(amount=amount, **fields), app.Payment(amount=6, currency="chf")]
+
+
+def send(node, app, key, *args, is_marked=True, **kwargs):
+    group = raftplug.classes.proxies.Calls(app.App, raftplug.Client.__new__(raftplug.Client), 1, "linearizable", None)
+    request = group.request("pay", args, kwargs)
+    marks = {calls.MARKS: marks_of(request, group.definition)} if is_marked else {}
+    outcome = node.outcome("apply", {calls.ONCE: [key, 60, request], **marks})
+    return outcome[0] if type(outcome) is tuple else outcome["~object"][1]["count"]
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("edited", ["nodes", "callers", "both", "first caller"])
+def test_only_the_same_call_gets_the_first_result_after_an_edit(edition, edit, edited):
+    old, new = edition(), edition(*EDITS[edit])
+    first, again = {"nodes": (old, old), "first caller": (new, old)}.get(edited, (old, new))
+    node = Driven(first.App)
+    assert [send(node, first, "a", payments(first), note="x"), send(node, first, "b", first.Patch())] == [1, 2]
+    if edited in ("nodes", "both"):
+        node.restart(old.App if edit == "new id" else new.App)  # On nodes, that field needs a migration.
+    assert [send(node, again, "a", payments(again), note="x"), send(node, again, "b", again.Patch())] == [1, 2]
+    others = [
+        send(node, again, "a", payments(again, 6), note="x"),
+        send(node, again, "a", payments(again, currency="gbp"), note="x"),
+        send(node, again, "a", payments(again)[::-1], note="x"),
+        send(node, again, "a", payments(again), note="x", fee=3),
+        send(node, again, "a", payments(again)),
+        send(node, again, "b", again.Patch(name=None)),
+    ]
+    assert set(others) == {"IdempotencyConflict"}
+
+
+@pytest.mark.parametrize("protocol", [3, 4])
+@pytest.mark.parametrize("edit", ["new field", "new factory", "new attribute", "order of fields"])
+def test_receipts_and_callers_of_release_0_4_outlast_an_edit(edition, edit, protocol):
+    old, new = edition(), edition(*EDITS[edit])
+    node = Driven(old.App)
+    node.machine.effects_for(True, protocol)
+    for key, what in ("a", payments(old)), ("b", old.Patch(name="x")):
+        send(node, old, key, what, is_marked=False)
+    node.restart(new.App)
+    again = ("a", payments(new)), ("b", new.Patch(name="x")), ("a", payments(new, 7))
+    assert [send(node, new, *each, is_marked=False) for each in again] == [1, 2, "IdempotencyConflict"]
+
+
+def test_a_value_in_a_new_field_makes_another_call_and_a_call_that_does_not_fit_is_not_kept(edition):
+    old, new, wider = edition(), edition(*EDITS["new field"]), edition('note=""', 'note="", more=0')
+    node = Driven(old.App)
+    send(node, old, "a", payments(old))
+    assert send(node, new, "a", payments(new, memo="x")) == "IdempotencyConflict"
+    assert send(node, wider, "b", [], more=1) == "TypeError"
+    node.restart(wider.App)
+    assert send(node, wider, "b", [], more=1) == 2
+
+
+def test_a_kept_result_arrives_without_its_classes(edition):
+    old = edition()
+    edits = ("Slip", "Bill"), ("GOOD", "FINE"), ("mood: Mood", "feeling: Mood"), ("    mood: Mood\n", "")
+    with VirtualCluster(old.App) as cluster:
+        apps = [old, *(edition(*each) for each in edits)]
+        slips = [raftplug.idempotent(raftplug.proxy(each.App, cluster.client), "k").pay([]) for each in apps]
+    assert [each.count for each in slips] == [1] * 5
+    assert (slips[1].mood.name, slips[2].mood, slips[3].mood.name, type(slips[4])) == ("GOOD",) * 3 + (apps[4].Slip,)
+
+
+@pytest.mark.parametrize("keep_bugs", [True, False])
+def test_a_bug_may_stay_unkept_but_no_exception_that_was_raised_on_purpose(edition, keep_bugs):
+    app = edition()
+    with VirtualCluster(app.App) as cluster:
+        proxy = raftplug.proxy(app.App, cluster.client)
+        with pytest.raises(errors.TransitionFailed, match="ZeroDivisionError"):
+            raftplug.idempotent(proxy, "bug", keep_bugs=keep_bugs).divide(0)
+        with pytest.raises(errors.TransitionFailed) as caught:
+            raftplug.idempotent(proxy, "bug", keep_bugs=keep_bugs).divide(0)
+        assert (caught.value.place is None) == keep_bugs  # Only an execution has a place.
+        for _ in range(2):
+            with pytest.raises(ValueError, match=r"^0$"):
+                raftplug.idempotent(proxy, "refused", keep_bugs=keep_bugs).divide(-1)
+            proxy.pay([])

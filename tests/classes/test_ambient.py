@@ -1,0 +1,90 @@
+"""A class computes alike whatever context its thread has, and leaves that context alone."""
+
+import contextvars
+import decimal
+from decimal import Decimal
+
+import pytest
+
+import raftplug
+from raftplug import logged
+from raftplug.testing import VirtualCluster, advance
+from support.carts import Driven
+
+USER = contextvars.ContextVar("user", default="nobody")
+
+
+def cents():
+    return str(Decimal("0.125").quantize(Decimal("0.01")))
+
+
+@raftplug.unchecked
+def round_up():
+    decimal.getcontext().rounding = decimal.ROUND_UP
+    return USER.get()
+
+
+class Till(raftplug.Replicated):
+    def __init__(self):
+        self.seen = [cents()]
+
+    @raftplug.replicated
+    def charge(self):
+        self.seen.append(cents())
+        logged.call_later(1, self._note)
+        return round_up()
+
+    def _note(self):
+        self.seen.append(cents())
+
+    def all(self):
+        return [*self.seen, cents()]
+
+    @property
+    def price(self):
+        return cents()
+
+    def generous(self):
+        with decimal.localcontext(rounding=decimal.ROUND_UP):
+            return self.price
+
+
+class Till2(Till):
+    version = 2
+
+    def migrate(self, old_version):
+        self.seen.append(cents())
+
+
+@pytest.fixture(autouse=True)
+def caller():
+    token = USER.set("alice")
+    with decimal.localcontext(rounding=decimal.ROUND_HALF_UP) as context:
+        yield
+        assert decimal.getcontext() is context and context.rounding == decimal.ROUND_HALF_UP
+    USER.reset(token)
+
+
+def results(till, sleep):
+    users = [till.charge(), till.charge()]
+    sleep(2)
+    return {*users, *till.all(), till.price}, till.generous()
+
+
+@pytest.mark.parametrize(("default", "price"), [(decimal.ROUND_HALF_EVEN, "0.12"), (decimal.ROUND_CEILING, "0.13")])
+def test_a_unit_test_and_a_node_begin_each_call_with_the_default_context(monkeypatch, default, price):
+    monkeypatch.setattr(decimal.DefaultContext, "rounding", default)
+    till = Till()
+    assert results(till, lambda seconds: advance(till, seconds)) == ({"nobody", price}, "0.13")
+    with VirtualCluster(Till) as cluster:
+        assert results(raftplug.proxy(Till, cluster.client), cluster.sleep) == ({"nobody", price}, "0.13")
+
+
+def test_a_migration_has_it_too_and_entries_before_protocol_4_keep_that_of_their_thread():
+    till = Driven(Till)
+    till.restart(Till2)
+    till.upgrade()
+    till.machine.effects_for(True, 3)
+    with decimal.localcontext():
+        till.call("", "charge")
+    assert till.read("", "all") == ["0.12", "0.12", "0.13", "0.12"]
