@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftplug._base.constants import LINEARIZABLE
+from raftplug.classes.calls import DELETE
 from raftplug.core import Future
 from raftplug.testing.simulation.deployments.editions import Kind
 from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
@@ -33,13 +34,14 @@ class Twins:
         """Play all steps, and compare some objects before each: a read loads an object into the cache."""
         stage = self._stage
         self._keyed.start()
+        self._use()  # Without an object, no migration could fail.
         for step in range(_STEPS):
             end = stage.now + _STEP_MS * MS
             for key in self._singles:
                 if self._choice((False, True)) or step == _STEPS - 1:
                     self._compare(key)
             for _ in range(self._choice((1, 1, 2))):
-                self._choice((self._use, self._deploy))()
+                self._choice([self._use, self._deploy] * 4 + [self._delete])()
             stage.wait((end - stage.now) // MS)
 
     def _result(self, host: Host, future: Future) -> Any:
@@ -65,6 +67,13 @@ class Twins:
         number = stage.random.randrange(100)
         for host in (self._singles[key], self._keyed):
             self._write(host, key, "use", number)
+
+    def _delete(self) -> None:
+        if len(self._singles) > 1:
+            self._singles.pop(key := self._choice([*self._singles])).kill()
+            self._earliest = {place: due for place, due in self._earliest.items() if place[0] != key}
+            self._stage.note("deletes", key)
+            self._result(self._keyed, self._keyed.ask("write", {DELETE: key}))
 
     def _note_timers(self, key: str, edition: str) -> None:
         for name, delay in self._editions[edition].delays().items():
