@@ -54,8 +54,6 @@ def _execute(rows: Rows, behavior: int, token: int, call: str, shows: str) -> An
     elif call == "order":
         outcome = outcome[behavior:] + outcome[:behavior]
     rows.append([token, str(outcome), crc32(f"{token} {outcome}".encode(), _head(rows)[1])])
-    if call == "refusal" and token % 2:
-        return None  # Only the exception tells such an outcome from that of another edition.
     return [None if shows == "nothing" else outcome, _head(rows) if shows == "head" else None]
 
 
@@ -76,6 +74,11 @@ _METHODS: Final = """
     @replicated
     def idle(self):
         pass
+
+    @replicated
+    def check(self, number):
+        if number == {behavior}:
+            raise ValueError("refused")
 
     def _ring(self, token):
         editions._execute(self.rows, {behavior}, -token, "amount", "nothing")

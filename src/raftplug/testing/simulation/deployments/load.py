@@ -8,7 +8,7 @@ from typing import Any
 
 from raftplug import codec
 from raftplug._base.constants import LEASE, LINEARIZABLE
-from raftplug.classes.calls import ONCE, WAIT
+from raftplug.classes.calls import ATOMICALLY, ONCE, WAIT
 from raftplug.client.loop import ClientLoop
 from raftplug.core import Future
 from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired, TransitionFailed
@@ -61,11 +61,20 @@ class Load:
             token, call = choice([*enumerate(self._stage.setup.calls)])
             self.send(caller, how, {ONCE: [str(token), 2, ["write", token, call, "head"]]}, choice("az"))
         elif how == "write" and "use" in self._stage.setup.calls and choice((True, False, False)):
-            self.send(caller, how, [choice(("method_1", "method_2"))], choice("az"))  # The edition may lack it.
+            self._change_others(caller)
         elif how == "write":
             self.write(caller, choice(self._stage.setup.calls))
         else:
             self.read(caller, how)
+
+    def _change_others(self, caller: Host | Client) -> None:
+        """Call a method that the edition may lack, or several of which the last may fail."""
+        choice = self._stage.random.choice
+        if self._stage.setup.kind is Kind.KEYED and choice((False, True)):
+            calls = [{"key": choice("ayz"), "call": [name, choice(range(3))]} for name in ("use", "use", "check")]
+            self.send(caller, "write", {ATOMICALLY: calls}, None)
+        else:
+            self.send(caller, "write", [choice(("method_1", "method_2"))], choice("az"))
 
     def create_objects(self) -> None:
         """Change the object "cold", which no later call changes if it is keyed."""
@@ -89,9 +98,9 @@ class Load:
         future.add_done_callback(partial(self._end, f"{caller.id} {how}", len(self.history.answers), None))
         return future
 
-    def send(self, caller: Host | Client, how: str, request: Any, key: str = "book") -> Future:
+    def send(self, caller: Host | Client, how: str, request: Any, key: str | None = "book") -> Future:
         """Make a call without recording its answer."""
-        if self._stage.setup.kind is Kind.KEYED:
+        if self._stage.setup.kind is Kind.KEYED and key is not None:
             request = {"key": key, "call": request}
         if isinstance(caller, Host):
             return caller.ask(how, request)
@@ -110,8 +119,8 @@ class Load:
             stage.report.unknown += 1
         elif error is None:
             stage.report.acknowledged += 1
-            if told is not None or token is not None:
-                outcome, head = (None, told) if token is None or told is None else told
+            if told is not None:
+                outcome, head = (None, told) if token is None else told
                 self.history.add(Answer(text, after, token, outcome=outcome, head=head))
         elif not isinstance(error, ClusterError) and (token is None or told not in ("ValueError", "EntrySkipped")):
             stage.raise_soon(Violation(f"unexpected error: {text}: {error}"))

@@ -139,11 +139,19 @@ class Operator:
         self.compare()
         return [states.get(each.id) for each in self.replicas]
 
+    def compare_refusals(self) -> None:
+        """Compare the replicas after calls that change nothing, and that only some editions refuse."""
+        self.compare()
+        futures = [self._load.send(self._load.clients[1], "write", ["check", number]) for number in range(3)]
+        self._stage.wait(TIMEOUT_MS, lambda: all(each.done() for each in futures))
+        self.compare()
+
     def compare(self) -> None:
         """Read the whole state of each running replica of a class, and compare those at equal indexes."""
 
         def read(host: Host, machine: Any) -> tuple[Any, ...]:
-            return host.id, host.edition, host.driver().applier.applied, states_of(machine, kind is Kind.KEYED)
+            applier = host.driver().applier
+            return host.id, host.edition, applier.applied, states_of(machine, kind is Kind.KEYED, applier.sessions)
 
         kind = self._stage.setup.kind
         for future in [

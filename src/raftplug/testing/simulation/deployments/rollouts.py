@@ -59,6 +59,7 @@ class Rollouts:
         host = self._choice(self._operator.replicas)
         self._stage.fault("canary", host.id, edition)
         self._restart(host, edition)
+        self._operator.compare_refusals()
         self._load.burst(6)
         self._stage.wait(self._choice((20, 20, 700)))
         if self._choice((False, False, True)):

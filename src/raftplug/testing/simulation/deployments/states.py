@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import is_dataclass
 from typing import Any
 
+from raftplug._base.constants import OK
 from raftplug._machine.adapters import driven
 from raftplug.classes.calls import KEYS, MOST_KEYS
 from raftplug.testing.simulation.report import Violation
@@ -36,10 +37,15 @@ def state_of(machine: Any, key: str | None) -> State:
     return found | {"timers": sorted(state.timers.pending()), "version": state.version, "shown": shown}
 
 
-def states_of(machine: Any, is_keyed: bool) -> dict[str | None, State]:
-    """Within a read: return the state of each object."""
+def states_of(machine: Any, is_keyed: bool, sessions: Any) -> dict[str | None, State]:
+    """Within a read: return the state of each object, and the results that retries would get, without error texts."""
     keys = driven(machine).query({KEYS: ["", "", MOST_KEYS]}) if is_keyed else [None]
-    return {key: state_of(machine, key) for key in keys}
+    results = {
+        f"result {sequence} of session {session}": data if code == OK else "an exception"
+        for session, *_, kept in sessions.snapshot()[1]
+        for sequence, code, data, *_ in kept
+    }
+    return {"sessions": results} | {key: state_of(machine, key) for key in keys}
 
 
 def require_equal(what: str, one: State, other: State, is_same_code: bool = True) -> None:
