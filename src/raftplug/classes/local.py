@@ -19,6 +19,11 @@ def call(machine: ReplicatedMachine, name: str, args: tuple[Any, ...], kwargs: d
     return fresh().run(lambda: machine.types.decode(machine.apply_at(request, _next_entry(machine, 0))))
 
 
+def apply(machine: ReplicatedMachine, transition: Any) -> Any:
+    """Execute plain data as the next entry."""
+    return fresh().run(machine.apply_at, transition, _next_entry(machine, 0))
+
+
 def advance(machine: ReplicatedMachine, microseconds: int) -> None:
     """Let logged time pass, and call each timer at its time."""
     end = _next_entry(machine, 0).time_us + microseconds

@@ -5,6 +5,7 @@ virtual.py          `VirtualCluster`: the same on a virtual clock
 clock.py            that clock, and the threads that run on it
 processes.py        `NodeProcesses`: a cluster whose nodes are processes
 timers.py           `with_key`, `advance` and `emitted`: for a `Replicated` object in a unit test
+keyed.py            `objects`: keyed objects in a unit test
 fixtures.py         pytest fixtures: a cluster on fakeredis
 kits/               what the state machine, transport or service of a plugin must hold
 simulation/         the simulator
@@ -17,6 +18,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from raftplug.testing.keyed import objects as objects
     from raftplug.testing.nodes import ThreeNodes as ThreeNodes
     from raftplug.testing.processes import NodeProcesses as NodeProcesses
     from raftplug.testing.processes import Process as Process
@@ -25,7 +27,7 @@ if TYPE_CHECKING:
     from raftplug.testing.timers import with_key as with_key
     from raftplug.testing.virtual import VirtualCluster as VirtualCluster
 
-__all__ = ["NodeProcesses", "Process", "ThreeNodes", "VirtualCluster", "advance", "emitted", "with_key"]
+__all__ = ["NodeProcesses", "Process", "ThreeNodes", "VirtualCluster", "advance", "emitted", "objects", "with_key"]
 _HOMES = {
     "NodeProcesses": "processes",
     "Process": "processes",
@@ -33,6 +35,7 @@ _HOMES = {
     "VirtualCluster": "virtual",
     "advance": "timers",
     "emitted": "timers",
+    "objects": "keyed",
     "with_key": "timers",
 }
 

@@ -9,7 +9,9 @@ from raftplug._machine.adapters import driven
 from raftplug._util.foreign import short
 from raftplug.classes import calls, local, local_keys
 from raftplug.classes.base import Replicated
+from raftplug.classes.keyed.proxies import Objects
 from raftplug.errors import InvalidArgument
+from raftplug.testing.keyed import LocalClient
 
 R = TypeVar("R", bound=Replicated)
 
@@ -20,25 +22,30 @@ def with_key(subject: R, key: str) -> R:
     return subject
 
 
-def advance(subject: Replicated, delay: float | timedelta) -> None:
+def advance(subject: Replicated | Objects[Any], delay: float | timedelta) -> None:
     """Advance logged time for an object in a unit test, and run the timers that become due.
 
-    The exception of a timer is raised here.
+    The exception of a single object's timer is raised here.
 
     Args:
-        subject: an instance of a `Replicated` class that no node runs.
+        subject: an instance of a `Replicated` class that no node runs, or the result of `objects`.
         delay: seconds, or a timedelta.
     """
-    machine = _unattached(subject)
+    machine = _machine_of(subject)
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
     local.advance(machine, round(seconds * 1e6))
 
 
-def emitted(subject: Replicated) -> list[Any]:
+def emitted(subject: Replicated | Objects[Any]) -> list[Any]:
     """Remove and return the messages that an object in a unit test has given to `logged.emit`, the oldest first."""
-    machine = _unattached(subject)
+    machine = _machine_of(subject)
     backlog = machine.ledger.backlog
     return [machine.types.decode(body) for id, body in backlog.bodies() if backlog.acknowledge(id)]
+
+
+def _machine_of(subject: Any) -> Any:
+    client = subject._calls.target if isinstance(subject, Objects) else None
+    return client.machine if isinstance(client, LocalClient) else _unattached(subject)
 
 
 def _unattached(subject: Replicated) -> Any:

@@ -1,6 +1,7 @@
 """Calls to several keyed objects in one entry take effect together, or not at all."""
 
 import copy
+from contextlib import nullcontext
 from dataclasses import dataclass
 from random import Random
 from unittest.mock import patch
@@ -8,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 import raftplug
-from raftplug import Call, errors, logged
+from raftplug import Call, errors, logged, testing
 from raftplug.classes import calls
 from raftplug.testing import VirtualCluster
 from support.carts import Cart, Cart2, Driven
@@ -148,9 +149,22 @@ def test_a_transfer_returns_each_result_or_raises_the_exception_of_its_call():
         assert (caught.value.failed_call, alone.value.failed_call, wallets.atomically()) == (0, None, ())
 
 
-def test_one_idempotency_key_stands_for_all_the_calls():
-    with VirtualCluster(raftplug.keyed(Wallet)) as cluster:
-        wallets = raftplug.objects(Wallet, cluster.client)
+def test_a_unit_test_has_the_same_calls_timers_and_messages():
+    wallets = testing.objects(Wallet)
+    wallets["alice"].add(10)
+    with pytest.raises(Overdrawn) as caught:
+        wallets.atomically(Call("bob", Wallet.add, 11, 5), Call("alice", Wallet.add, -11))
+    assert (caught.value.failed_call, caught.value.balance, list(wallets)) == (1, 10, ["alice"])
+    assert wallets.atomically(Call("bob", Wallet.add, 4, 5), Call("alice", Wallet.add, -4)) == (4, 6)
+    testing.advance(wallets, 5)
+    assert (wallets["bob"].get(), raftplug.wait(wallets["carol"].get)) == (5, 0)
+    assert testing.emitted(wallets) == [["alice", 10], ["bob", 4], ["alice", -4]]
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_one_idempotency_key_stands_for_all_the_calls(is_local):
+    with nullcontext() if is_local else VirtualCluster(raftplug.keyed(Wallet)) as cluster:
+        wallets = testing.objects(Wallet) if is_local else raftplug.objects(Wallet, cluster.client)
         for _ in range(2):
             with pytest.raises(Overdrawn) as caught:
                 raftplug.idempotent(wallets, "early").atomically(*transfer(5))
