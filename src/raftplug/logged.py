@@ -20,6 +20,7 @@ from raftplug.classes import local_keys
 from raftplug.classes.calls import NEEDS_SHAPES
 from raftplug.classes.definition import signature_in
 from raftplug.classes.tracking.current import here
+from raftplug.classes.tracking.nested import as_timer
 from raftplug.errors import InvalidArgument, ReadOnlyState, UpgradePending
 
 __all__ = [
@@ -116,6 +117,7 @@ def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: 
     limit = delay.total_seconds() if isinstance(delay, timedelta) else delay
     if not isinstance(limit, int | float) or math.isnan(limit) or limit > _LONGEST_S:
         raise InvalidArgument(f"the delay must be a timedelta or seconds, up to 100 years, not {short(delay)}")
+    method, args = as_timer(state, method, args, kwargs)
     name = _name_of(state, method, args, kwargs)
     began_us = 0 if state.is_initializing else _entry("call_later").time_us
     id: int = state.timers.add(began_us + max(1, round(max(0, limit) * 1e6)), name, args, kwargs)
@@ -135,6 +137,7 @@ def call_at(when: datetime, method: Callable[P, object], /, *args: P.args, **kwa
     state = _state("call_at")
     if not isinstance(when, datetime) or when.utcoffset() is None:
         raise InvalidArgument(f"the time must be a datetime with a time zone, such as tzinfo=UTC, not {short(when)}")
+    method, args = as_timer(state, method, args, kwargs)
     name = _name_of(state, method, args, kwargs)
     if not (state.is_initializing or state.rules.has_alarms):
         raise UpgradePending(f"logged.call_at works {NEEDS_SHAPES}")

@@ -37,6 +37,8 @@ class _Rules030(Rules):
 _RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
 _RULES_040: Final = replace(
     PRESENT,
+    nests=False,
+    checks_bases=False,
     has_transactions=False,
     has_own_types=False,
     has_shapes=False,

@@ -5,9 +5,11 @@ from __future__ import annotations
 import inspect
 from abc import ABCMeta
 from collections.abc import Callable
+from copy import deepcopy
 from functools import wraps
 from typing import Any, ClassVar, TypeVar
 
+from raftplug._compat.nested import APART
 from raftplug._machine.adapters import HOOK
 from raftplug.classes import definition, local
 from raftplug.classes.ambient import isolated_read
@@ -15,9 +17,11 @@ from raftplug.classes.calls import MARK
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.scan import safety
 from raftplug.classes.scan.scan import UNCHECKED
+from raftplug.classes.tracking import nested
 from raftplug.classes.tracking.commit import MACHINE_TAG
 from raftplug.classes.tracking.current import Tracked, here, may_change
-from raftplug.errors import InvalidArgument, ReadOnlyState
+from raftplug.errors import InvalidArgument, InvalidTransition, ReadOnlyState
+from raftplug.typed.types import STANDS_FOR
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -51,7 +55,16 @@ class _Meta(ABCMeta):
         safety.check(cls, [*definition.marked(cls), definition.MIGRATE])
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        return ReplicatedMachine.around(cls, args, kwargs).subject
+        kind, outer = STANDS_FOR.get(cls, cls), here.state
+        if outer is not None and nested.nests(outer.rules, outer.is_initializing) and outer.types.name_of(kind):
+            inner: Any = object.__new__(kind)
+            vars(inner).update(deepcopy(definition.definition_of(kind).defaults))
+            inner.__init__(*args, **kwargs)
+            return inner
+        machine = ReplicatedMachine.around(kind, args, kwargs)
+        if outer is not None:
+            machine.nesting.follow(APART)
+        return machine.subject
 
     @property
     def __signature__(cls) -> inspect.Signature:
@@ -59,7 +72,7 @@ class _Meta(ABCMeta):
         return definition.signature_in(cls, "__init__") if cls.__init__ is not object.__init__ else inspect.Signature()  # type: ignore[misc]
 
     def __setattr__(cls, name: str, value: Any) -> None:
-        if may_change() and not name.startswith("__"):
+        if may_change() and not name.startswith(("__", "_abc_impl")):
             raise ReadOnlyState(f"{cls.__name__}.{name} belongs to the class, not to the state: assign to self.{name}")
         super().__setattr__(name, value)
 
@@ -78,7 +91,11 @@ def _guarded(owner: str, name: str, method: Callable[..., Any]) -> Callable[...,
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         if here.state is not None and here.state.subject is self:
             return method(self, *args, **kwargs)
-        machine = self._raftplug_machine
+        machine = getattr(self, nested.MACHINE, None)
+        if machine is None:
+            return method(self, *args, **kwargs)
+        if here.state is not None and not here.state.is_initializing:
+            here.state.commit.has_called_apart = True
         if machine.is_attached:
             raise ReadOnlyState(
                 f"{owner}.{name} is replicated, and a node runs this object: call it through raftplug.proxy, or from "
@@ -135,6 +152,15 @@ class Replicated(Tracked, metaclass=_Meta):
             del self.__dict__[name]
         else:
             object.__delattr__(self, name)
+
+    def _content_(self) -> Any:
+        if not here.joins_apart:
+            raise InvalidTransition(f"no snapshot can hold this {type(self).__name__}, which has its own machine")
+        return dict(vars(self))
+
+    def _raftplug_nested(self, inner: Any, name: str, /, *args: Any, **kwargs: Any) -> None:
+        """The method of a timer that a nested object has set."""
+        getattr(type(inner), name).__get__(inner)(*args, **kwargs)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         raise InvalidArgument(f"a {type(self).__name__} cannot be copied or pickled: copy its attributes")

@@ -81,7 +81,7 @@ class Definition:
             self.reads.update({name: signature_in(kind, name) for name in operators})
             scan = Scan(kind, [*self.writes, *self.reads, MIGRATE], given.given())
         self.types = given.extended(named, [*scan.later, *filter(is_implied, annotated(kind))])
-        if further := scan.further_classes():
+        if further := [*scan.further_classes(), *_nested([*scan.named, *annotated(kind)])]:
             self.types = self.types.widened(further)
         scan = Scan(kind, [*self.writes, MIGRATE], earlier_types(self.types).classes().values())
         require_safe(kind, scan, self.types.classes().values())
@@ -112,6 +112,16 @@ class Definition:
             "required": {name: each.required for name, each in shapes.items() if each.required},
             "private": {name: list(each.private) for name, each in shapes.items() if each.private},
         }
+
+
+def _nested(classes: list[type]) -> list[type]:
+    """The `Replicated` classes among these, and the classes that those declare."""
+    found = [each for each in dict.fromkeys(classes) if _OWN in vars(each)]
+    for kind in filter(lambda each: _OWN in vars(each), found):  # It grows meanwhile.
+        given = (getattr(kind, DECLARED, None) or Types()).given()
+        inner = [each for each in annotated(kind) if _OWN in vars(each)]
+        found += [each for each in dict.fromkeys([*given, *inner]) if each not in found]
+    return found
 
 
 def reserve(kind: type) -> None:

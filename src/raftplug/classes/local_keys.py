@@ -9,6 +9,7 @@ from typing import Final
 
 from raftplug._machine.adapters import HOOK
 from raftplug.classes.tracking.current import here
+from raftplug.classes.tracking.records import Record
 
 _keys: Final[dict[int, str]] = {}
 
@@ -24,6 +25,7 @@ def current() -> str:
     if here.state is not None:
         return _keys.get(id(here.state.subject), "")
     for frame, _ in traceback.walk_stack(sys._getframe()) if _keys else ():
-        if frame.f_code.co_argcount and hasattr(type(first := frame.f_locals.get(frame.f_code.co_varnames[0])), HOOK):
+        first = frame.f_locals.get(frame.f_code.co_varnames[0]) if frame.f_code.co_argcount else None
+        if hasattr(type(first), HOOK) and not isinstance(first, Record):  # A nested object has the outer one's key.
             return _keys.get(id(first), "")
     return ""

@@ -19,6 +19,7 @@ from raftplug._base.constants import LARGEST_RESULT
 from raftplug._base.protocol import SUPPORTED
 from raftplug._compat.bare_state import BareState
 from raftplug._compat.class_rules import rules_of_log
+from raftplug._compat.nested import Nesting
 from raftplug._machine.adapters import Adapter, MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
@@ -81,7 +82,8 @@ class ReplicatedMachine(Adapter):
     def start(self, initialize: Callable[[], None]) -> None:
         """Make the initial state."""
         self.is_attached = False
-        self.state = State(self.subject, initialize)
+        self.nesting = Nesting(self.subject, initialize)
+        self.state = self.nesting.state
         self.state.admit = self._admit
         self._quota = 0  # That of the present call; 0 if no limit applies, as to raftplug's own changes.
         self.version = self.state.definition.version + 1
@@ -183,7 +185,8 @@ class ReplicatedMachine(Adapter):
 
     def _emit(self, message: Any) -> str:
         assert self.state.at is not None
-        return self.ledger.backlog.emit(here.key or "", self.types.encode(message), self.state.at)
+        plain = self.state.rules.accepted(self.types).encode(message)
+        return self.ledger.backlog.emit(here.key or "", plain, self.state.at)
 
     def _apply(self, transition: Any, at: ApplyContext) -> Any:
         state = self.state
@@ -369,7 +372,7 @@ class ReplicatedMachine(Adapter):
 
     def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
         """Follow the rules of a group with or without seals at this version, and return its checksum of changes."""
-        self.state.follow(rules_of_log(is_sealed, protocol))
+        self.nesting.follow(rules_of_log(is_sealed, protocol))
         return self.take_changes if is_sealed else self.take_effects
 
     def take_effects(self) -> int:

@@ -24,7 +24,9 @@ class Rules:
     checks_classes: bool = True  # Before an upgrade, a call cannot store a class that the earlier version lacks.
     keeps_frozen: bool = True  # A call stores a frozen value itself, not a copy.
     opens_dict: bool = True  # A record's own `__setattr__` may write to its `__dict__`.
-    refuses_nested: bool = True  # A `Replicated` object cannot be stored in another.
+    nests: bool = True  # A `Replicated` object inside another is a record.
+    refuses_nested: bool = True  # A call cannot store one that is no record.
+    checks_bases: bool = True  # A dataclass with a built-in base is an InvalidTransition, not a TypeError.
     has_transactions: bool = True  # One entry may call several keyed objects.
     has_own_types: bool = True  # All of the user's own code declares types, also that in other installed packages.
     has_shapes: bool = True  # Only an entry adds attributes, fields and timers to a state.

@@ -90,7 +90,7 @@ class State:
         self._has_untracked = False
         self._frozen = frozen_constants(type(subject), self.types)
         self._factories = Factories(self.types, {})
-        self._commit = Commit(subject, self.types, lambda factory: self._factories.accepts(factory))
+        self.commit = self._commit = Commit(subject, self.types, lambda factory: self._factories.accepts(factory))
         self.enter, self.rules = self._commit.enter, self._commit.rules
         self._noted = 0
         self._migrated: set[Any] = set()  # What it changed: names of attributes, and keys of `Aside.places`.
@@ -160,6 +160,8 @@ class State:
         self.version, self.chain, self._aside = version, 0, Aside({})
         self._expose({})
         self._assign(attributes, {})
+        if timers and self.commit.has_nested and self.rules.nests:  # The timers of nested objects refer to them.
+            self.commit.substitute(counterparts(attributes, vars(self.subject)))
         self._store_initial(self.timers.table, timers)
         self.timers = Timers(self.timers.table)
 

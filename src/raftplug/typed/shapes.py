@@ -126,7 +126,7 @@ class Shape:
         members = [each for base in kind.__mro__ for each in vars(base).copy().values()]
         self._slots: dict[str, Any] = {}
         for each in members:
-            if type(each) is MemberDescriptorType:
+            if type(each) is MemberDescriptorType and each.__name__ != "_raftplug_machine":
                 self._slots.setdefault(each.__name__, each)
         described = [vars(base).get("__dict__") for base in kind.__mro__]
         self._attributes = next((each.__get__ for each in described if each is not None), None)

@@ -22,6 +22,7 @@ from raftplug._util.sources import loaded
 from raftplug.classes.scan import hazards
 from raftplug.classes.scan.bytecode import CONSTRUCTORS, CONTAINERS, Code
 from raftplug.classes.scan.steps import UNKNOWN
+from raftplug.classes.tracking.nested import MACHINE
 from raftplug.errors import RaftplugError
 from raftplug.typed.shapes import annotated, is_value_class, shape_of
 from raftplug.typed.types import is_implied
@@ -62,6 +63,7 @@ class Scan:
         findings: the hazards.
         classes: the value classes and exceptions that the code or its annotations name.
         later: those, and the ones that release 0.3.0 did not declare.
+        named: all classes that it names, other than the machine's own and its bases.
         containers: by id, the name and the value of each container outside the state that the code uses.
         assigned: the names of the attributes that it assigns.
         is_partial: whether it has passed over some of the user's own code.
@@ -83,6 +85,7 @@ class Scan:
         self.findings: dict[Finding, None] = {}
         self.classes: dict[type, None] = {}
         self.later: dict[type, None] = {}
+        self.named: dict[type, None] = {}
         self.containers: dict[int, tuple[str, Any]] = {}
         self.assigned: set[str] = set()
         self.machine = machine
@@ -137,7 +140,7 @@ class Scan:
         for owner in self._owners:
             member = vars(owner).get(name)
             if isinstance(member, CONTAINERS) and not name.startswith("__"):
-                is_copied = owner in self.machine.__mro__ and not name.isupper()
+                is_copied = (owner in self.machine.__mro__ or hasattr(owner, MACHINE)) and not name.isupper()
                 constructor = getattr(getattr(owner, "__init__", None), "__code__", None)
                 if not is_copied and name not in getattr(constructor, "co_names", ()):
                     return member
@@ -211,6 +214,8 @@ class Scan:
             self._add_owner(kind)
         is_error = issubclass(kind, Exception) and not issubclass(kind, RaftplugError)
         is_base = _package(kind) in ("enum", "pydantic") or kind is Exception or kind in self.machine.__mro__
+        if not is_base:
+            self.named[kind] = None
         if (is_error or is_value_class(kind)) and not is_base:
             self.classes[kind] = None
         if not is_base and (is_error or is_implied(kind)):

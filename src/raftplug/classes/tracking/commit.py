@@ -12,9 +12,11 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import is_dataclass
 from datetime import datetime, time
 from functools import cache
 from operator import is_
+from types import BuiltinFunctionType
 from typing import Any, Final
 from zlib import crc32
 
@@ -24,6 +26,7 @@ from raftplug import codec
 from raftplug._compat.earlier_types import earlier_types
 from raftplug._util.foreign import short, type_name
 from raftplug.classes.rules import LOCAL
+from raftplug.classes.tracking import nested
 from raftplug.classes.tracking.carried import CarriedValue
 from raftplug.classes.tracking.containers import TRACKED, Keyed, Spliced, TrackedDefaultDict, TrackedDeque, option_of
 from raftplug.classes.tracking.current import GONE, Entry, Tracked
@@ -77,6 +80,14 @@ def _has_finalizer(kind: Any) -> bool:
     return hasattr(kind, "__del__")
 
 
+@cache
+def _has_built_in_base(kind: Any) -> bool:
+    """Whether it is a dataclass whose instances cannot be made from their fields."""
+    has_base = any(type(vars(each).get("__new__")) is BuiltinFunctionType for each in kind.__mro__[:-1])
+    is_other = issubclass(kind, enum.Enum | Exception) or hasattr(kind, "_fields")
+    return has_base and not is_other and is_dataclass(kind)
+
+
 class Commit:
     """Ends the calls of one machine.
 
@@ -94,6 +105,8 @@ class Commit:
         detail: that of the last call.
         rules: those of the present entry.
         is_initial: whether the present values are those of `__init__`, which no entry could refuse.
+        has_nested, holds_apart, has_called_apart: whether it has met a `Replicated` object, the last `attributes` in
+            which one kept its machine, and whether a call has used such a machine.
     """
 
     def __init__(self, subject: Any, types: Types, accepts: Callable[[Any], bool]) -> None:
@@ -101,7 +114,8 @@ class Commit:
         self.hidden_attributes: frozenset[str] = frozenset()
         self.count = self.detail = 0
         self.types, self.rules = types, LOCAL
-        self.is_initial = False
+        self.is_initial = self.has_nested = self.has_called_apart = False
+        self.holds_apart: Any = None
         self._subject, self._accepts = subject, accepts
         self._origin = 0
         self._twins: dict[int, int] = {}  # By tag, the number of new objects in this entry.
@@ -250,14 +264,23 @@ class Commit:
             return fields
         hidden, copies = self.types.hidden.get(kind, ()), {}
         for key, value in fields.items():
-            if type(value) not in _AS_THEY_ARE and not isinstance(value, Tracked):
+            if type(value) not in _AS_THEY_ARE and not self._is_tracked(value):
                 copies[key] = self._track(value, None if key in hidden else self._tag(tag, key), depth)
         return {**fields, **copies} if copies else fields
+
+    def _is_tracked(self, value: Any) -> bool:
+        """Whether the state holds this mutable object itself."""
+        if not isinstance(value, Tracked):
+            return False
+        if value._tag_ != MACHINE_TAG or type(value) in STANDS_FOR or value is self._subject:
+            return True
+        self.has_nested = True
+        return not (nested.nests(self.rules, self.is_initial) and self.types.name_of(type(value)))
 
     def _track(self, value: Any, tag: int | None, depth: int = codec.DEPTH) -> Any:
         """Return what the state holds in place of a value.  A mutable copy is filled later, which permits cycles."""
         kind: Any = type(value)
-        if kind in _AS_THEY_ARE or isinstance(value, Tracked):
+        if kind in _AS_THEY_ARE or self._is_tracked(value):
             return value
         known = self._copies.get(id(value))
         if known is not None:
@@ -272,6 +295,11 @@ class Commit:
                 )
             made = TRACKED[kind].empty(self._with_origin(tag), option)
             self._unfilled.append((made, value))
+        elif _has_built_in_base(kind) and self.rules.checks_bases and not self.types.stored_name(kind):
+            raise InvalidTransition(
+                f"{type_name(value)} cannot be stored, since it is a dataclass that derives from a built-in type: keep "
+                "its items in a field instead"
+            )
         elif self.rules.accepted(self.types, self.is_initial)._is_record(kind) or (
             self.is_initial and earlier_types(self.types)._is_record(kind)  # All releases make one initial state.
         ):
@@ -407,16 +435,10 @@ class Commit:
     def _form(self, value: Any) -> Any:
         if isinstance(value, Tracked):
             tag = value._tag_
-            if (
-                tag == MACHINE_TAG
-                and value is not self._subject
-                and type(value) not in STANDS_FOR
-                and self.rules.refuses_nested
-            ):
-                raise InvalidTransition(
-                    f"{type_name(value)} is Replicated, and cannot be stored in another such object: make it a "
-                    "dataclass, whose methods need no mark"
-                )
+            if tag == MACHINE_TAG and value is not self._subject and type(value) not in STANDS_FOR:
+                if self.rules.refuses_nested and not self.is_initial:
+                    raise nested.refusal(value, self.rules)
+                self.holds_apart = self.attributes
             if self._referred or (tag and tag > MASK):
                 self._referred = (1_000_003 * self._referred + ((tag or 0) >> 32)) & MASK
             return {0: tag and tag & MASK}

@@ -50,6 +50,8 @@ class _Here(threading.local):
     """The `State` whose call, constructor or migration runs."""
     key: str | None = None
     """That of the keyed object which is loaded, called or read."""
+    keeps_apart = joins_apart = False
+    """Whether `Replicated` objects inside another keep their own machines, or are just losing them."""
 
 
 here: Final = _Here()
