@@ -367,3 +367,39 @@ def test_a_transaction_that_another_tzdata_replays_differently_cannot_commit(mak
     new.reload()
     assert new.apply("commit", ticket=ticket)["error"] == "Ended" and new.values() == [1]
     assert new.apply("commit", ticket=new.begin()) == {}
+
+
+@pytest.mark.parametrize(
+    ("statements", "used"),
+    [
+        (["create table log(exp, power)", "insert into log(exp) values(sqrt(2) + length(date('now')))"], set()),
+        (["insert into t values(exp(1))"], {"math"}),
+        (["update t set a = a regexp 'b'"], {"python"}),
+        (["create table u(a check(a regexp 'b'))"], {"python"}),
+        (['create index i on t("POW"/**/(a, 0.5))'], {"math"}),
+        (["create table u(a default (ln(2)))"], {"math"}),
+        ([f"create table u(a, b as ({HOUR.format('a')}))"], {"python", "zones"}),
+        ([f"create trigger g after insert on t begin select {HOUR.format('new.a')}; end"], {"python", "zones"}),
+    ],
+)
+def test_a_database_depends_on_the_functions_of_its_writes_and_its_schema(make, statements, used):
+    db, copy = make(), make()
+    db.query(f"select sin(1), {HOUR.format('NULL')}")
+    assert not any(db.errors(*statements)) and db.machine.used_parts == used
+    copy.machine.load_snapshot(1, 1, list(db.machine.stream_snapshot(1, 1)))
+    assert copy.machine.used_parts == (used if statements[0].startswith("create") else set())
+
+
+def test_a_database_without_zones_returns_from_a_power_loss_with_another_tzdata(tmp_path, upgrade):
+    with Deployment(tmp_path, {"a": "sqlite"}) as d:
+        d.start().sleep(3)
+        d.client().propose(execute("create table t(a)", "insert into t values(exp(0))"), 20)
+        d.sleep(3)
+        d.client().propose(execute("insert into t values(2)"), 20)
+        for id in IDS:
+            d.kill(id)
+            (tmp_path / id / "outcomes").unlink()
+        for id in IDS:
+            upgrade(d, id)
+        d.sleep(10)
+        assert all(rows_at(d, id) == [[1], [2]] and not d.codes(id) for id in IDS)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 _MOST_READ: Final = 16 << 20
+_MANY_MODULES: Final = 1000
 _LICENSE: Final = re.compile(r"^(?:License[\w-]*:|Classifier: (?:License|Private) ::).*", re.MULTILINE)
 _NOT_PUBLIC: Final = re.compile(r"[:/-] ?(?:Private|Proprietary|UNKNOWN|UNLICENSED)\b", re.IGNORECASE)
 _BY_INSTALLER: Final = re.compile(r"^\.\./|^bin/|\.(?:dist|egg)-info/|__pycache__/")
@@ -27,23 +28,26 @@ class Distribution:
     Attributes:
         release: its name and its version.
         path: of its metadata.
-        is_published: whether that names a license, and does not call it proprietary or private.
     """
 
     release: str
     path: str = field(compare=False)
-    is_published: bool = field(compare=False)
+    _text: str = field(compare=False, repr=False)
 
     @classmethod
     def at(cls, path: str) -> Distribution | None:
         """The one with this metadata; None if that lacks a name or a version."""
         text = (read(f"{path}/METADATA") or read(f"{path}/PKG-INFO") or read(path)).decode(errors="replace")
         name, version = (re.search(rf"^{each}: *(\S+)", text, re.MULTILINE) for each in ("Name", "Version"))
-        if not (name and version):
-            return None
-        terms = "\n".join(_LICENSE.findall(text))
-        is_published = bool(terms) and not _NOT_PUBLIC.search(terms)
-        return cls(f"{re.sub(r'[-_.]+', '-', name[1]).lower()} {version[1]}", path, is_published)
+        return cls(f"{re.sub(r'[-_.]+', '-', name[1]).lower()} {version[1]}", path, text) if name and version else None
+
+    @cached_property
+    def is_published(self) -> bool:
+        """Whether it has a public license and was not installed from a source tree, or else is too large to read."""
+        terms, origin = "\n".join(_LICENSE.findall(self._text)), read(f"{self.path}/direct_url.json")
+        is_from_source = re.search(b'"(dir|vcs)_info"', origin) and read(f"{self.path}/INSTALLER").strip() != b"conda"
+        is_public = bool(terms) and not _NOT_PUBLIC.search(terms) and not is_from_source
+        return is_public or read(f"{self.path}/RECORD").count(b".py,") >= _MANY_MODULES
 
     @cached_property
     def contents(self) -> str:

@@ -1,7 +1,7 @@
 """The one definition of the user's own code, for the scan, the types, the fingerprint and the places in errors.
 
 All code is the user's, wherever it lies, except Python's, raftplug's, and *libraries*: installed distributions that
-were published under a license.  The distributions of a machine's class and of its bases are never libraries.
+seem to be published.  The distributions of a machine's class and of its bases are never libraries.
 """
 
 from __future__ import annotations

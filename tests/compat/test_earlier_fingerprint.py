@@ -1,0 +1,144 @@
+"""Processes of release 0.4.0 and of this one take unchanged code for the same, although their fingerprints differ."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftplug
+from raftplug.errors import TransitionFailed
+from support.earlier_releases import PYTHON_CORE
+from support.servers import valkey_server as valkey_server
+from support.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.process]
+IDS = ("n1", "n2", "n3")
+FILES = {
+    "shop.py": """
+import math, msgpack, raftplug, rules
+class Shop(raftplug.Replicated):
+    def __init__(self):
+        self.values = []
+    @raftplug.replicated
+    def grow(self, rate):
+        assert rate >= 0
+        self.values.append(math.exp(rate))
+        return len(self.values)
+    @raftplug.replicated
+    def order(self):
+        self.line = rules.line()
+""",
+    "rules.py": "import dataclasses\nLine = dataclasses.make_dataclass('Line', [])\ndef line(): return Line()\n",
+    "shop-1.dist-info/METADATA": "Name: shop\nVersion: 1\n",
+    "shop-1.dist-info/RECORD": "shop.py,,\nrules.py,,\n",
+}
+NODE = f"""
+import logging, sys, raftplug, shop
+logging.basicConfig(level=logging.INFO)
+id, url = sys.argv[1:]
+groups = {{"shop": shop.Shop(), "shops": raftplug.keyed(shop.Shop), "sql": "sqlite"}}
+with raftplug.Node(id, peers={IDS}, url=url, data_dir=id, groups=groups, bootstrap=True):
+    sys.stdin.read()
+"""
+
+
+class Cluster:
+    def __init__(self, root, url, old):
+        self.root, self.url, self.old, self.nodes, self.count = root, url, old, {}, 0
+        self.clients = {group: raftplug.Client(url, group) for group in ("shop", "shops", "sql")}
+
+    def start(self, is_old, *ids):
+        path = os.pathsep.join([str(self.root / "site-packages"), *(self.old if is_old else sys.path)])
+        environment = {**os.environ, **(PYTHON_CORE if is_old else {}), "PYTHONPATH": path}
+        for id in ids:
+            with (self.root / f"{id}.log").open("a") as log:
+                command = [sys.executable, "-c", NODE, id, self.url]
+                self.nodes[id] = subprocess.Popen(
+                    command, cwd=self.root, env=environment, stdin=subprocess.PIPE, stderr=log
+                )
+
+    def stop(self, *ids):
+        for id in ids:
+            self.nodes.pop(id).communicate(timeout=60)
+
+    def lose_power(self):
+        for node in self.nodes.values():
+            node.kill()
+        for id in list(self.nodes):
+            self.stop(id)
+            (self.root / id / "outcomes").unlink(missing_ok=True)
+
+    def write(self):
+        self.count += 1
+        for sql in ("create table if not exists t(a)", "insert into t values(exp(1))"):
+            (result,) = self.clients["sql"].propose({"op": "execute", "statements": [[sql, []]]}, timeout=60)
+        assert result["rowid"] == self.count
+        assert raftplug.objects(self.kind, self.clients["shops"], timeout=60)["a"].grow(1) == self.count
+        assert self.shop().grow(1) == self.count
+
+    def shop(self):
+        return raftplug.proxy(self.kind, self.clients["shop"], 60)
+
+    def is_calm(self):
+        """Whether all run, and none waits for seals."""
+        rows = [row for client in self.clients.values() for row in client.status()["nodes"]]
+        return len(rows) == 9 and all(row.get("replica") == "serving" and not row.get("notes") for row in rows)
+
+
+@pytest.fixture
+def cluster(tmp_path, valkey_server, monkeypatch):
+    pytest.importorskip("raftplug_sqlite")
+    command = ["git", "archive", "1df5301", "src", "plugins/raftplug-sqlite/src"]
+    archive = subprocess.run(command, cwd=Path(__file__).parent.parent.parent, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("the checkout lacks release 0.4.0")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    for name, text in FILES.items():
+        (file := tmp_path / "site-packages" / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    cluster = Cluster(tmp_path, valkey_server.url, [str(tmp_path / each) for each in command[3:]])
+    cluster.kind = __import__("shop").Shop
+    try:
+        cluster.start(True, *IDS)
+        cluster.write()
+        wait_until(cluster.is_calm, "the first grant")
+        cluster.write()
+        with pytest.raises(TransitionFailed, match="Line cannot be stored"):
+            cluster.shop().order()
+        yield cluster
+        logs = "".join((tmp_path / f"{id}.log").read_text() for id in IDS)
+        assert not [each for each in ("needs the code", "other code", "copied the state", "Traceback") if each in logs]
+    finally:
+        cluster.lose_power()
+        for client in cluster.clients.values():
+            client.close()
+        del sys.modules["shop"], sys.modules["rules"]
+
+
+def test_all_nodes_upgrade_after_a_power_loss(cluster):
+    cluster.write()
+    for _ in range(2):
+        cluster.lose_power()
+        cluster.start(False, *IDS)
+        cluster.write()
+        wait_until(cluster.is_calm, "the grant")
+    cluster.shop().order()
+
+
+def test_nodes_upgrade_and_roll_back_beside_the_earlier_release(cluster):
+    for is_old, id in ((False, "n1"), (False, "n2"), (True, "n1"), (False, "n1")):
+        cluster.stop(id)
+        cluster.start(is_old, id)
+        wait_until(cluster.is_calm, "the grant")
+        cluster.write()
+    with pytest.raises(TransitionFailed, match="Line cannot be stored"):
+        cluster.shop().order()
+    cluster.lose_power()
+    cluster.start(True, "n1", "n3")
+    cluster.write()
+    cluster.lose_power()
+    cluster.start(False, *IDS)
+    cluster.write()

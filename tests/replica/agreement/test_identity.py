@@ -1,0 +1,103 @@
+"""A part of a machine's code counts from its first use, and a name of release 0.4.0 stands for unchanged code."""
+
+from unittest import mock
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftplug._machine.fingerprint import identity_of
+from raftplug._machine.identity import Code, Identity
+from raftplug.replica.agreement.entries import Act
+from support.fleet import Digested, Fleet
+from support.world import IDS
+
+USING = 100
+
+
+class Converting(Digested):
+    """Only large amounts depend on the rate, and results do not show it."""
+
+    def __init__(self, rate=1):
+        super().__init__("rates")
+        self.code_parts, self.used_parts, self.factor = {"rate": str(rate)}, set(), rate
+
+    def apply_transition(self, amount):
+        if amount >= USING:
+            self.used_parts.add("rate")
+            amount *= self.factor
+        self.value += amount
+
+
+def other_rate():
+    return Converting(2)
+
+
+def is_granted(fleet):
+    return all(fleet.driver(id).agreement.verifier.trail.is_granted for id in fleet.nodes)
+
+
+def as_release_040():
+    """Replicas that start meanwhile know only the earlier id."""
+
+    def earlier(machine):
+        code = identity_of(machine).code
+        return Identity(Code(code.plain()[0], code.label))
+
+    return mock.patch("raftplug.replica.assembly.identity_of", earlier)
+
+
+def test_an_unused_part_costs_no_grant_and_is_not_asked_for(core):
+    fleet = Fleet(core, Converting)
+    fleet.deploy(other_rate, *fleet.followers)
+    fleet.add(1)
+    assert is_granted(fleet) and Act.REVOKE not in fleet.acts()
+    fleet.lose_power()
+    fleet.start(lambda: Converting(3), *IDS)
+    fleet.add(2)
+    assert fleet.values() == [3] * 3
+
+
+def test_the_first_use_of_a_part_is_sealed_before_any_replica_shows_it(core):
+    fleet = Fleet(core, Converting)
+    fleet.deploy(other_rate, *fleet.followers)
+    for _ in range(20):
+        fleet.add(0)
+    fleet.add(USING)
+    assert fleet.values() == [USING] * 3
+    fleet.run(1_000)
+    assert not is_granted(fleet)
+
+
+def test_a_used_part_is_granted_and_then_asked_for(core):
+    fleet = Fleet(core, Converting)
+    fleet.add(USING)
+    fleet.run(1_000)
+    for id in IDS:
+        fleet.deploy(Converting, id)
+    fleet.run(1_000)
+    assert is_granted(fleet)
+    fleet.add(USING)
+    fleet.lose_power()
+    fleet.start(other_rate, *IDS)
+    fleet.until(lambda: any("code_needed" in fleet.problems(id) for id in IDS), 60_000)
+    fleet.lose_power()
+    fleet.start(Converting, *IDS)
+    assert fleet.values() == [2 * USING] * 3
+
+
+def test_an_upgrade_after_a_power_loss_needs_no_code_and_renews_the_grant(core):
+    with as_release_040():
+        fleet = Fleet(core, Converting)
+    fleet.add(USING)
+    fleet.lose_power()
+    fleet.start(Converting, *IDS)
+    assert fleet.values() == [USING] * 3
+    fleet.run(1_000)
+    assert is_granted(fleet) and fleet.driver(fleet.elect()).agreement.verifier.seals.grant.code.parts == {"rate"}
+
+
+@given(st.binary(min_size=8, max_size=8), st.text() | st.from_regex(r"x #[0-9a-f]{16}( rate| other)*", fullmatch=True))
+def test_any_stored_name_is_passed_on_unchanged(id, label):
+    identity = identity_of(Converting())
+    assert identity.read(id, label).plain() == (id, label) and identity.used <= {"rate"}
+    assert identity.read(*identity.code.plain()) == identity.code
