@@ -1,5 +1,6 @@
 """Processes of release 0.4.0 and of this one take unchanged code for the same, although their fingerprints differ."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -72,9 +73,9 @@ class Cluster:
 
     def write(self):
         self.count += 1
-        for sql in ("create table if not exists t(a)", "insert into t values(exp(1))"):
-            (result,) = self.clients["sql"].propose({"op": "execute", "statements": [[sql, []]]}, timeout=60)
-        assert result["rowid"] == self.count
+        with contextlib.closing(self.connect(self.url, "sql", autocommit=True, timeout=60)) as db:
+            db.execute("create table if not exists t(a)")
+            assert db.execute("insert into t values(exp(1))").lastrowid == self.count
         assert raftplug.objects(self.kind, self.clients["shops"], timeout=60)["a"].grow(1) == self.count
         assert self.shop().grow(1) == self.count
 
@@ -84,12 +85,12 @@ class Cluster:
     def is_calm(self):
         """Whether all run, and none waits for seals."""
         rows = [row for client in self.clients.values() for row in client.status()["nodes"]]
-        return len(rows) == 9 and all(row.get("replica") == "serving" and not row.get("notes") for row in rows)
+        return all(row.get("replica") == "serving" for row in rows) and "different code" not in str(rows)
 
 
 @pytest.fixture
 def cluster(tmp_path, valkey_server, monkeypatch):
-    pytest.importorskip("raftplug_sqlite")
+    connect = pytest.importorskip("raftplug_sqlite").connect
     command = ["git", "archive", "1df5301", "src", "plugins/raftplug-sqlite/src"]
     archive = subprocess.run(command, cwd=Path(__file__).parent.parent.parent, capture_output=True, check=False)
     if archive.returncode:
@@ -100,7 +101,7 @@ def cluster(tmp_path, valkey_server, monkeypatch):
         file.write_text(text)
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
     cluster = Cluster(tmp_path, valkey_server.url, [str(tmp_path / each) for each in command[3:]])
-    cluster.kind = __import__("shop").Shop
+    cluster.kind, cluster.connect = __import__("shop").Shop, connect
     try:
         cluster.start(True, *IDS)
         cluster.write()

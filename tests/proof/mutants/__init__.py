@@ -6,6 +6,7 @@ A bug is added as one `Mutant` at the end of its file; when a function moves, on
 from mutants import (
     agreement,
     checkpoints,
+    code,
     compiled,
     description,
     directory,
@@ -28,6 +29,7 @@ from mutants.mutant import Mutant
 AREAS: dict[str, tuple[Mutant, ...]] = {
     "agreement": agreement.MUTANTS,
     "checkpoints": checkpoints.MUTANTS,
+    "code": code.MUTANTS,
     "replay": replay.MUTANTS,
     "rules": rules.MUTANTS,
     "joining": joining.MUTANTS,

@@ -63,7 +63,8 @@ def test_the_first_use_of_a_part_is_sealed_before_any_replica_shows_it(core):
     for _ in range(20):
         fleet.add(0)
     fleet.add(USING)
-    assert fleet.values() == [USING] * 3
+    trail = fleet.driver(fleet.first).agreement.verifier.trail
+    assert trail.verified >= trail.changed and fleet.values() == [USING] * 3
     fleet.run(1_000)
     assert not is_granted(fleet)
 
