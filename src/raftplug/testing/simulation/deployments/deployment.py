@@ -16,8 +16,6 @@ from raftplug.testing.simulation.deployments.stage import Stage
 from raftplug.testing.simulation.deployments.twins import Twins
 from raftplug.testing.simulation.report import Report, Violation
 
-_FAULTS = 12
-
 
 class Deployment:
     """One seeded run in which nodes restart with edited code, under load and faults.
@@ -79,8 +77,8 @@ class Deployment:
 
     def _inject_faults(self) -> None:
         try:
-            for _ in range(_FAULTS):
-                self._faults.inject()
+            for name in self.setup.scenario.script:
+                self._faults.inject(name)
         except Stalled:
             if self.setup.scenario.promise is Promise.HEALS:
                 raise

@@ -173,6 +173,11 @@ class Editions(dict[str, Draft]):
         self._run.note(name, "is", draft)
         return name
 
+    def explains(self, error: BaseException) -> bool:
+        """Whether a faulty `migrate` has met a stored object after a corrected one raised the group's version."""
+        has_run = any(self[name].is_failing for name in self._classes)
+        return self._kind is Kind.KEYED and has_run and getattr(error, "kind", None) == "MigrationFailed"
+
     def source(self, name: str) -> str:
         """Return the text of an edition.  Its last line gives each edition a fingerprint of its own."""
         draft, kind = self[name], self._kind

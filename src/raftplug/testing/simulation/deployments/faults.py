@@ -54,8 +54,8 @@ class Faults:
         self._choice, self._scenario = stage.random.choice, stage.setup.scenario
         self._ends = [name for name in self._scenario.faults if name in _ENDS]
 
-    def inject(self) -> None:
-        """Wait a while, perhaps until just after an answer, and inject one fault."""
+    def inject(self, name: str | None) -> None:
+        """Wait a while, perhaps until just after an answer, and inject this fault or any."""
         stage, choice, answers = self._stage, self._choice, self._load.history.answers
         stage.wait(choice((0, 20, 300, 1_000)))
         if choice((False, True)):
@@ -63,8 +63,8 @@ class Faults:
             self._load.burst(6)
             stage.wait(1_500, lambda: len(answers) >= wanted)
         host = choice(choice((self._hosts, [*filter(Host.leads, self._hosts)] or self._hosts)))
-        others = [name for name in self._scenario.faults if name not in _ENDS]
-        name = choice(["restart"] * 7 + ["partition", "partition", "lose_replies", "transfer", *others])
+        others = [each for each in self._scenario.faults if each not in _ENDS]
+        name = name or choice(["restart"] * 7 + ["partition", "partition", "lose_replies", "transfer", *others])
         getattr(self, f"_{name}")(host)
 
     def end(self, host: Host) -> None:

@@ -115,6 +115,7 @@ class Load:
         told: Any = future.result(0) if error is None else getattr(error, "kind", type(error).__name__)
         stage.note(call, "->", told)
         text = f"{stage.now} {call} -> {told}"
+        is_refusal = token is not None and told in ("ValueError", "EntrySkipped")
         if isinstance(error, OutcomeUnknown | SessionExpired):
             stage.report.unknown += 1
         elif error is None:
@@ -122,7 +123,7 @@ class Load:
             if told is not None:
                 outcome, head = (None, told) if token is None else told
                 self.history.add(Answer(text, after, token, outcome=outcome, head=head))
-        elif not isinstance(error, ClusterError) and (token is None or told not in ("ValueError", "EntrySkipped")):
+        elif not (isinstance(error, ClusterError) or is_refusal or stage.editions.explains(error)):
             stage.raise_soon(Violation(f"unexpected error: {text}: {error}"))
         elif token is not None:
             stage.report.acknowledged += isinstance(error, TransitionFailed)

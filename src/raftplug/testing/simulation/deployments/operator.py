@@ -153,11 +153,11 @@ class Operator:
             applier = host.driver().applier
             return host.id, host.edition, applier.applied, states_of(machine, kind is Kind.KEYED, applier.sessions)
 
-        kind = self._stage.setup.kind
+        kind, explains = self._stage.setup.kind, self._stage.editions.explains
         for future in [
             each.ask(LINEARIZABLE, partial(read, each)) for each in self.replicas if each.node and kind.is_class
         ]:
             if self._succeeds(future):
                 self._states.add(*future.result(0))
-            elif future.done() and isinstance(error := future.exception(0), QueryFailed):
+            elif future.done() and isinstance(error := future.exception(0), QueryFailed) and not explains(error):
                 raise Violation(f"unexpected error: a read of the whole state: {error}")

@@ -36,6 +36,7 @@ class Scenario(NamedTuple):
     promise: Promise
     is_paced: bool = False
     replicas: int = 1
+    script: tuple[str | None, ...] = (None,) * 12  # Its faults in order; None lets the seed choose.
 
 
 _KEEPING_DISKS: Final = ("stop", "kill", "power_loss", "blackout", "outcome_write", "skip")
@@ -47,6 +48,7 @@ SCENARIOS: Final = {
     "harmless": Scenario(Code.HARMLESS, ("stop", "kill"), Promise.HEALS),
     "harmless-paced": Scenario(Code.HARMLESS, _ALL, Promise.HEALS, is_paced=True, replicas=2),
     "any": Scenario(Code.EDITED, (*_ALL, "lose_author", "stop_unsealed", "remove"), Promise.NAMES_CODE),
+    "removal": Scenario(Code.EDITED, ("stop", "kill", "remove"), Promise.NAMES_CODE, script=("remove", "restart")),
     "random-strict": Scenario(Code.RANDOM, _ALL, Promise.NOTHING),
     "edits": Scenario(Code.GENERATED, ("stop", "kill", "away", "remove", "stop_unsealed"), Promise.HEALS),
     "twins": Scenario(Code.GENERATED, ("stop",), Promise.HEALS),
