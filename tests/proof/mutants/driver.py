@@ -291,8 +291,8 @@ MUTANTS = (
         "snapshot without its index",
         APPLY,
         "Applier.load",
-        "self.sessions = reader.sessions\n        self.applied = index",
-        "self.sessions = reader.sessions",
+        "self.set_sealed(reader.agreement is not None)\n        self.applied = index",
+        "self.set_sealed(reader.agreement is not None)",
     ),
     Mutant(
         "what a follower puts off is put off for as long as appends come",
