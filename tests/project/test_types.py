@@ -41,6 +41,9 @@ async def keyed(client: Client) -> None:
     assert_type(stocks.keys("a", limit=1), list[str])
     assert_type(await later.keys("a"), list[str])
     await later.delete(1)  # wrong
+    both = raftplug.Call("a", Stock.add, "tea"), raftplug.Call.delete("b")
+    assert_type(await later.atomically(*both), tuple[int, bool])
+    raftplug.Call("a", Stock.add, 1)  # wrong
     assert_type(await later["a"](Stock.add, "tea"), int)
     await later["a"](Stock.add, 1)  # wrong
     assert_type(raftplug.idempotent(stocks["a"], "key").add("tea"), int)

@@ -494,7 +494,7 @@ def test_tuples_nest_as_deep_as_in_release_0_3_0(use, depth):
 
 def test_a_dataclass_with_a_built_in_base_reaches_no_snapshot(monkeypatch):
     subject = holder(monkeypatch, dataclasses.make_dataclass("Own", [], bases=(int,), frozen=True))
-    assert outcome(subject, "s.items = [Own()]") is TypeError
+    assert outcome(subject, "s.items = [Own()]") is errors.InvalidTransition
     subject.run("s.items = []")
     subject.run("list.append(s.items, Own())")
     with pytest.raises(errors.InvalidTransition):

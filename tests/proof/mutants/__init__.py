@@ -22,6 +22,7 @@ from mutants import (
     status,
     storage,
     time,
+    transactions,
     upgrades,
 )
 from mutants.mutant import Mutant
@@ -45,6 +46,7 @@ AREAS: dict[str, tuple[Mutant, ...]] = {
     "storage": storage.MUTANTS,
     "directory": directory.MUTANTS,
     "time": time.MUTANTS,
+    "transactions": transactions.MUTANTS,
     "upgrades": upgrades.MUTANTS,
 }
 MUTANTS = tuple(mutant for mutants in AREAS.values() for mutant in mutants)

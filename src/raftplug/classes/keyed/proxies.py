@@ -24,9 +24,11 @@ R = TypeVar("R")
 S = TypeVar("S")
 U = TypeVar("U")
 P = ParamSpec("P")
+T_contra = TypeVar("T_contra", contravariant=True)
+R_co = TypeVar("R_co", covariant=True)
 
 
-class Call(Generic[T, R]):
+class Call(Generic[T_contra, R_co]):
     """A call of a keyed object's replicated method, as an argument of `Objects.atomically`.
 
     Args:
@@ -35,11 +37,13 @@ class Call(Generic[T, R]):
         args, kwargs: its arguments.
     """
 
-    def __init__(self, key: str, method: Callable[Concatenate[T, P], R], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def __init__(
+        self, key: str, method: Callable[Concatenate[T_contra, P], R_co], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         self._key, self._method, self._args, self._kwargs = calls.checked_key(key), method, args, kwargs
 
     @staticmethod
-    def delete(key: str) -> Call[Any, bool]:
+    def delete(key: str) -> Call[object, bool]:
         """Return the deletion of an object; its result is whether the object existed."""
         return Call(key, cast("Any", calls.DELETE))
 

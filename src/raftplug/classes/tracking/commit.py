@@ -264,14 +264,12 @@ class Commit:
             return fields
         hidden, copies = self.types.hidden.get(kind, ()), {}
         for key, value in fields.items():
-            if type(value) not in _AS_THEY_ARE and not self._is_tracked(value):
+            if type(value) not in _AS_THEY_ARE and not (isinstance(value, Tracked) and self._keeps(value)):
                 copies[key] = self._track(value, None if key in hidden else self._tag(tag, key), depth)
         return {**fields, **copies} if copies else fields
 
-    def _is_tracked(self, value: Any) -> bool:
-        """Whether the state holds this mutable object itself."""
-        if not isinstance(value, Tracked):
-            return False
+    def _keeps(self, value: Tracked) -> bool:
+        """Whether the state holds this object itself: a `Replicated` one may become a record."""
         if value._tag_ != MACHINE_TAG or type(value) in STANDS_FOR or value is self._subject:
             return True
         self.has_nested = True
@@ -280,7 +278,7 @@ class Commit:
     def _track(self, value: Any, tag: int | None, depth: int = codec.DEPTH) -> Any:
         """Return what the state holds in place of a value.  A mutable copy is filled later, which permits cycles."""
         kind: Any = type(value)
-        if kind in _AS_THEY_ARE or self._is_tracked(value):
+        if kind in _AS_THEY_ARE or (isinstance(value, Tracked) and self._keeps(value)):
             return value
         known = self._copies.get(id(value))
         if known is not None:
