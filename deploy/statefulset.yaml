@@ -61,7 +61,7 @@ spec:
     metadata:
       labels: {app: raftplug}
     spec:
-      terminationGracePeriodSeconds: 30  # A stopping node takes up to 10 seconds for its snapshots.
+      terminationGracePeriodSeconds: 300  # A stopping node saves its state, which may be large.
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:

@@ -158,6 +158,11 @@ class Store:
         self.run("COMMIT")
         self.run("BEGIN")
 
+    def sync(self) -> None:
+        """Make the last commit survive a power loss.  Call it last: each later commit waits for the disk too."""
+        for statement in ("COMMIT", "PRAGMA synchronous=FULL", "PRAGMA user_version=0", "BEGIN"):
+            self.run(statement)
+
     def saved(self) -> tuple[bytes | None, bytes | None]:
         """Before the first use: the head and the note of the file's last commit, if they are intact."""
         if self._path is not None and "_db" not in vars(self) and self._path.exists():

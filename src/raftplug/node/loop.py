@@ -44,6 +44,7 @@ from raftplug.node.peers.balance import Balance
 from raftplug.node.registry.registry import Declared
 from raftplug.node.trust.incarnations import incarnations_item
 from raftplug.problems import Problem
+from raftplug.replica.agreement.departure import Phase
 from raftplug.replica.driver import Driver
 from raftplug.replica.environment import ignore
 from raftplug.replica.members.cluster_identity import greeting
@@ -345,7 +346,7 @@ class NodeLoop:
         return deadline <= now  # It may have something else to do, such as to answer what has waited too long.
 
     def _may_campaign(self, driver: Driver, now: int) -> bool:
-        if self.is_stopping:
+        if self.is_stopping and driver.agreement.departure.phase is not Phase.LEAVING:
             return False
         return self._commit.state != WAITING_FOR_SPACE and self._campaigns.may_begin(driver, now)
 

@@ -392,9 +392,9 @@ class Node(forks.OfOneProcess):
     def stop(self) -> None:
         """Stop: end the services, transfer leadership, snapshot each group, and close the storage and transport.
 
-        Pending futures end with OutcomeUnknown.  It waits at most 5 seconds for the services, 10 seconds for the
-        snapshots, until the node has stopped, then at most 5 seconds for observers and callbacks of futures, unless
-        one of these calls it.  In a state machine or a query it returns at once.
+        Pending futures end with OutcomeUnknown.  It waits at most 5 seconds for the services, for the snapshots while
+        they make progress, until the node has stopped, then at most 5 seconds for observers and callbacks of futures,
+        unless one of these calls it.  In a state machine or a query it returns at once.
         """
         self._require_own_process()
         thread, loop = self._thread, self._loop
@@ -451,6 +451,7 @@ class Node(forks.OfOneProcess):
         done, until = self._clock.event(), self._clock.monotonic() + LIMIT_US / 1e6 + 1
 
         def step() -> None:
+            nonlocal until
             if done.is_set() or loop.calls.closed:
                 done.set()
                 return
@@ -458,6 +459,7 @@ class Node(forks.OfOneProcess):
                 self._shutdown = Shutdown(loop)
             if self._shutdown.step():
                 done.set()
+            until = self._clock.monotonic() + self._shutdown.patience_us / 1e6 + 1  # In case the loop itself hangs.
 
         pause_s = 0.002 + 0.00002 * len(self._machines)  # A step looks at every group.
         while self._clock.monotonic() < until and self.failure is None and not self._stopping and not thread.join(0):

@@ -1,20 +1,24 @@
-"""The last work of a node that stops cleanly: apply what is committed, and leave a snapshot of each group.
+"""The last work of a node that stops cleanly: leave each group, apply what is committed, and save the state.
 
-The next start then replays no entry, so it may run edited code.
+The next start then replays no entry, so it may run edited code.  A stop takes as long as it makes progress.
 """
 
 from __future__ import annotations
 
+from itertools import starmap
 from typing import Final
 
 from raftplug._base.constants import LEADER, NEVER
 from raftplug._base.statuses import Status
 from raftplug._machine.fingerprint import STABLE
 from raftplug.node.loop import NodeLoop
+from raftplug.replica.agreement.departure import Phase
 from raftplug.replica.driver import Driver
 
 LIMIT_US: Final = 10_000_000
-"""The time for all groups together."""
+"""The stop is given up once no group has made progress for so long."""
+CAPTURE_US: Final = 60_000_000
+"""Likewise while a state machine is in one call for a snapshot; a second more for each MB of its last snapshot."""
 STUCK_US: Final = 5_000_000
 """A state machine that spends so long on one job, other than a snapshot, is given up."""
 
@@ -28,19 +32,27 @@ class Shutdown:
     Attributes:
         unsaved: the groups that were given up, with the reason.
         is_stuck: whether a state machine was among the reasons.
+        patience_us: for how long the stop may make no progress now.
     """
 
     def __init__(self, loop: NodeLoop) -> None:
         self.unsaved: dict[str, str] = {}
         self.is_stuck = False
+        self.patience_us = LIMIT_US
         self._loop = loop
-        self._began = loop.now
+        self._began = self._advanced_at = loop.now
+        self._leaving = list(loop.drivers.values())
         # The last entry of each group that is still at work: a caller may have its result from another node already.
-        self._open = {driver: driver.raft.log.last_index for driver in loop.drivers.values()}
+        self._open: dict[Driver, int] = {}
+        self._progress: list[object] = []
         loop.is_stopping = True
 
     def step(self) -> bool:
         """Go on as far as possible; returns whether the node may stop now.  Call it again after a few milliseconds."""
+        self._leaving = [driver for driver in self._leaving if not self._has_left(driver)]
+        if self._progress != (progress := [*starmap(_progress_of, self._open.items())]):
+            self._progress, self._advanced_at = progress, self._loop.now
+        self.patience_us = max(map(_patience_of, self._open), default=LIMIT_US)
         for driver, last in list(self._open.items()):
             if self._is_saved(driver, last):
                 del self._open[driver]
@@ -55,7 +67,17 @@ class Shutdown:
             ):
                 self._loop.mark_ready(driver)
                 driver.raft.resign()
-        return not self._open
+        return not (self._open or self._leaving)
+
+    def _has_left(self, driver: Driver) -> bool:
+        if driver.group in self._loop.drivers:
+            self._loop.mark_ready(driver)
+            phase = driver.agreement.departure.step(self._loop.now)
+            if phase is Phase.LEAVING:
+                return False
+            driver.execution.drains = phase is Phase.DRAINING
+            self._open[driver] = driver.raft.log.last_index
+        return True
 
     def _is_saved(self, driver: Driver, last: int) -> bool:
         raft, execution, able = driver.raft, driver.execution, driver.abilities
@@ -82,7 +104,7 @@ class Shutdown:
                 driver.standing.change(Status.STOPPING, True)
                 return True
             execution.freeze()
-        return driver.job.since is None and raft.snapshot_index >= driver.applied
+        return driver.job.since is None and driver.compaction.is_saved(driver.applied)
 
     @staticmethod
     def _needs_no_snapshot(driver: Driver) -> bool:
@@ -111,7 +133,20 @@ class Shutdown:
         if installer.is_stalled(self._loop.now) or (installer.coming is not None and driver.raft.leader is None):
             return "a newer one was on its way from a leader"
         since = driver.job.since
-        if since is not None and since <= self._loop.now - STUCK_US and not driver.compaction.is_capturing:
+        if since is not None and since <= self._loop.now - STUCK_US and not driver.compaction.is_saving():
             self.is_stuck = took >= STUCK_US
             return "the state machine does not return" if self.is_stuck else None
-        return f"it takes more than {LIMIT_US // 1_000_000} seconds" if took >= LIMIT_US else None
+        is_idle = self._loop.now - self._advanced_at >= self.patience_us
+        return f"it has made no progress for {self.patience_us // 1_000_000} seconds" if is_idle else None
+
+
+def _progress_of(driver: Driver, last: int) -> object:
+    """A value that changes while a group gets nearer to its last snapshot."""
+    making, coming, download = driver.snapshots.making, driver.installer.coming, driver.installer.download
+    made = making and (making.taken, len(making.ready))
+    return min(driver.applied, last), made, coming and coming.stage, download and download.have
+
+
+def _patience_of(driver: Driver) -> int:
+    current = driver.snapshots.current
+    return CAPTURE_US + (current.size if current else 0) if driver.compaction.is_saving() else LIMIT_US

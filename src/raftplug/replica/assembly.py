@@ -214,4 +214,5 @@ def make_driver(
             raise
         execution.rewind()  # The first job loads it again, when the node knows whether another group works.
         sealer.start()
+    verifier.secure(checkpoints.index)
     return driver

@@ -64,11 +64,13 @@ class Execution:
         applied: index of the last entry that was applied.
         put_off_at: since when entries that could be executed are left for a later turn, µs; 0 if none are.
         has_query: whether the state machine answers queries.
+        drains: whether this replica stops, and stores no more entries of another leader: see `Departure`.
     """
 
     applied: int = cython.declare(cython.longlong, visibility="readonly")
     put_off_at: int = cython.declare(cython.longlong, visibility="readonly")
     has_query: bool = cython.declare(cython.bint, visibility="readonly")
+    drains: bool = cython.declare(cython.bint, visibility="public")
     _healing: Healing
     _failure: Failure
     _new_sessions: Any
@@ -124,7 +126,7 @@ class Execution:
     ) -> None:
         self.applied = 0
         self.put_off_at = 0
-        self._only_records = False
+        self._only_records = self.drains = False
         self._scanned = self._sealed = 0
         self.has_query = applier.abilities.has_query
         self._has_time = applier.abilities.has_time
@@ -211,6 +213,8 @@ class Execution:
     def is_behind(self) -> cython.bint:
         """Whether the state machine is behind the commit index by as many bytes as it may be."""
         raft = self._raft
+        if self.drains and raft.role != LEADER:
+            return True
         if not self._standing.may_apply and self._waits_for_log():
             return False
         if raft.commit <= self.applied or self._standing.is_witness is not False:

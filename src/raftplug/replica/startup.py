@@ -86,14 +86,16 @@ def recover(
 
 
 def resume(context: Context, checkpoints: Checkpoints, replay: Replay, membership: Membership) -> Reader | None:
-    """Return the checkpoint to load in place of the stored snapshot, if a replay would reach the same state."""
+    """Return the checkpoint to load in place of the stored snapshot, unless its state may be wrong."""
     reader, log = checkpoints.last(), context.raft.log
-    if reader is None or not replay.covers(index := reader.snapshot.index):
+    if reader is None or replay.record.diverged:
         return None
+    index = reader.snapshot.index
     decisions = decisions_in(log, log.base_index + 1, log.last_index)
     if any(verdict == SKIP and log.base_index < at <= index for _, verdict, at in decisions):
         return None
     membership.learn_whether_witness()
+    context.raft.resume(index)
     replay.resume()
     membership.learn_whether_witness()  # It may have joined after the snapshot.
     if context.standing.is_witness is not False:

@@ -3,21 +3,23 @@
 from mutants.mutant import Mutant
 
 LAST = "replica/snapshots/checkpoints.py", "Checkpoints.last"
-COVERS = "replica/apply/replay.py", "Replay.covers"
 RESUME = "replica/startup.py", "resume"
 COMPACTION, VERIFIER = "replica/snapshots/compaction.py", "replica/agreement/verifier.py"
 
 MUTANTS = tuple(
     Mutant(f"checkpoint: {name}", *fields, tests=("tests/replica/snapshots/test_checkpoints.py",))
     for name, *fields in (
-        ("of other code", *LAST, "code != self._code.id", "False"),
+        ("has the seals of other code as its own", *LAST, "reader.agreement[:_SHARED_FIELDS]", "reader.agreement"),
         ("of another log", *LAST, "self._raft.log.checksum_at(index) != checksum", "False"),
-        ("beyond the record", *COVERS, "index <= min(self.until, self._committed)", "True"),
-        ("of a diverged state", *COVERS, "not self.record.diverged", "True"),
+        ("of a diverged state", *RESUME, "replay.record.diverged", "False"),
         ("with a skipped entry", *RESUME, "verdict == SKIP", "False"),
         ("hides a later skip", "replica/skips.py", "Skips.scan", "max(loaded,", "max(applier.loaded,"),
-        ("beyond the commit index", *RESUME, "replay.resume()", "pass"),
+        ("beyond the commit index", *RESUME, "context.raft.resume(index)", "pass"),
         ("overtakes a snapshot", COMPACTION, "Compaction._may_checkpoint", "self._pinned_index", "0"),
+        ("at a stop, overtakes a snapshot", COMPACTION, "Compaction._ends_with_checkpoint", "self._pinned_index", "0"),
+        ("none at a stop", COMPACTION, "Compaction._ends_with_checkpoint", "self._steps.is_urgent", "False"),
+        ("the last is not durable", LAST[0], "Checkpoints.job", "applier.machine.store.sync()", "pass"),
+        ("no snapshot follows an edit", VERIFIER, "Verifier.secure", "self._compaction.want(index)", "pass"),
         ("none before a capture", COMPACTION, "Compaction.begin", "checkpoint is not None", "False"),
         ("none when idle", COMPACTION, "Compaction.turn", "self.due_from = 0", "pass"),
         ("forgets its own seal", VERIFIER, "Verifier.checkpoint", "self._own_seal", "0"),

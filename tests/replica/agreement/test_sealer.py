@@ -65,7 +65,9 @@ def test_a_group_without_seals_looks_again_unless_it_rests(facts, due):
         ("revoke", {}, {"proven": 1}, {Status.HELD: True}, "to c", 1),
         ("revoke", {}, {}, {}, "grant", NEVER),
         ("revoke", {}, None, {}, "", 0),
-        ("revoke", {}, None, {"lost": "c"}, "grant", NEVER),
+        ("revoke", {}, None, {"lost": "c"}, "execute", 1),
+        ("revoke", {}, None, {"lost": "c"} | WITNESS, "execute", 1),
+        ("grant", {}, {}, {"verifier.is_leaving": True}, "revoke", 1),
         ("revoke", {}, None, WITNESS, "grant", NEVER),
         ("revoke", {}, EDITED, {}, "execute", 1),
         ("revoke", {}, EDITED, {"sealer.is_blocked": True}, "execute", 0),
@@ -107,7 +109,7 @@ def test_a_follower_is_ready_to_take_proposals_only_under_its_grant(log, open_te
 def test_a_silent_member_is_asked_each_heartbeat_for_one_election_timeout():
     a = Replica("revoke").hear("b")
     turns = [(a.at(ms).lead(), *a.told(), (a.sealer.due - START) // 1000) for ms in (0, 99, 100, 500)]
-    assert turns == [("", "c", 100), ("", 100), ("", "c", 200), ("grant", 600)]
+    assert turns == [("", "c", 100), ("", 100), ("", "c", 200), ("execute", (NEVER - START) // 1000)]
 
 
 # -- yielding --------------------------------------------------------------------------------------------------------

@@ -162,7 +162,7 @@ def test_a_stop_gives_up_a_snapshot_that_the_disk_does_not_take(core: Any) -> No
     world.stuck["n1"] = []
     began = world.now
     assert list(stop_cleanly(world, "n1").unsaved) == ["counters"]
-    assert world.now - began <= 10_001_000
+    assert world.now - began <= 15_001_000  # The leader's disk also holds up the end of the grant, for five seconds.
 
 
 @pytest.mark.parametrize("machine", [Counter, WithoutSnapshots])

@@ -1,4 +1,4 @@
-"""Keyed objects start from a checkpoint only where a replay would do the same."""
+"""Keyed objects start from a checkpoint as from a snapshot, with any code."""
 
 import shutil
 
@@ -93,13 +93,61 @@ def test_a_kill_during_a_snapshot_resumes_from_its_state(fleet, reads_no_rows):
     assert fleet.resumes()
 
 
-def test_edited_code_reads_no_rows_after_a_clean_stop(fleet, reads_no_rows):
+@pytest.mark.parametrize("is_making", [False, True])
+def test_a_clean_stop_and_a_start_with_edited_code_read_no_rows(fleet, reads_no_rows, monkeypatch, is_making):
+    def endless(*_):
+        while True:
+            fleet.now += 1_000
+            yield b"."
+
+    monkeypatch.setattr(Store, "_stream", endless)
+    driver, snapshot = fleet.driver(fleet.one), fleet.raft(fleet.one).snapshot_index
+    if is_making:
+        driver.compaction.want(driver.applied)
+        driver.apply()
+    assert fleet.add(ADD) == 2
+    for id in IDS:
+        fleet.stop(id)
+    assert fleet.resumes(Doubling) and fleet.raft(fleet.one).snapshot_index == snapshot
+    fleet.start(Doubling, fleet.first)
+    assert fleet.add(ADD) == 4
+
+
+def test_the_last_checkpoint_waits_for_the_disk(fleet):
     fleet.stop(fleet.one)
-    assert not fleet.resumes(Doubling)
+    assert fleet.machines[fleet.one].store.run("PRAGMA synchronous") == [(2,)]
 
 
-def test_edited_code_replays_after_a_kill(fleet):
-    assert not fleet.resumes(Doubling)
+def test_edited_code_goes_on_from_the_checkpoints_of_killed_nodes(fleet, reads_no_rows):
+    fleet.start(Doubling, *IDS)
+    assert fleet.add(ADD) == 3
+
+
+@pytest.mark.parametrize(("kind", "snapshots"), [(Account, False), (Doubling, True)])
+def test_only_edited_code_makes_a_snapshot_after_its_start_and_then_survives_without_its_file(fleet, kind, snapshots):
+    before = fleet.raft(fleet.one).snapshot_index
+    fleet.start(kind, *IDS)
+    fleet.run(500)
+    assert (fleet.raft(fleet.one).snapshot_index > before) == snapshots
+    for id in IDS:
+        fleet.machines[id].close()
+        (fleet.root / id / FILE).unlink()
+    fleet.start(kind, *IDS)
+    assert fleet.add(ADD) == 1 + kind.RATE
+
+
+def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(fleet, reads_no_rows):
+    fleet.stop(fleet.one)
+    (other,), pending = set(fleet.followers) - {fleet.one}, fleet.propose(fleet.first, ADD)
+    fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
+    del fleet.nodes[other]
+    fleet.stop(fleet.first)
+    assert pending.exception(0)
+    fleet.start(Doubling, fleet.first)
+    assert fleet.has(Status.UNSEALED, fleet.first) and fleet.raft(fleet.first).snapshot_index < 5
+    fleet.start(Account, fleet.one)
+    fleet.until(lambda: fleet.driver(fleet.first).agreement.verifier.is_proven)
+    assert fleet.add(ADD, fleet.first) == 4
 
 
 def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
@@ -113,9 +161,12 @@ def test_a_checkpoint_of_another_log_is_ignored(fleet, core, tmp_path):
     assert not fleet.resumes()
 
 
-def test_a_checkpoint_beyond_the_record_of_outcomes_is_ignored(fleet):
-    fleet.rows[fleet.one].outcome_file = None
-    assert not fleet.resumes()
+def test_a_checkpoint_outlasts_the_record_of_outcomes(fleet):
+    for id in IDS:
+        fleet.rows[id].outcome_file = None
+    fleet.start(Doubling, *IDS)
+    assert fleet.raft(fleet.one).commit >= fleet.driver(fleet.one).applied > fleet.raft(fleet.one).snapshot_index
+    assert fleet.add(ADD) == 3
 
 
 def test_a_checkpoint_of_a_diverged_state_is_ignored(fleet):
@@ -143,6 +194,14 @@ def test_no_checkpoint_overtakes_a_snapshot_that_is_owed(fleet):
     fleet.add(ADD)
     fleet.run(1_000)
     assert fleet.resumes() and fleet.driver(fleet.one).applied == before
+
+
+def test_a_stop_makes_the_snapshot_that_is_owed(fleet):
+    driver = fleet.driver(fleet.one)
+    driver.compaction.pin(driver.applied)
+    driver.execution.freeze()
+    fleet.stop(fleet.one)
+    assert driver.raft.snapshot_index == driver.applied
 
 
 def test_the_state_of_a_checkpoint_is_kept_before_entries_of_other_code(fleet):

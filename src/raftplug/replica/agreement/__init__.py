@@ -8,6 +8,7 @@ verifier.py     compares them with this replica's trail: what it may execute, an
 reports.py      what members tell each other about their code and their state
 sealer.py       the leader's part: it seals, grants, releases and hands over
 healing.py      copies another member's state into a replica that differs
+departure.py    what a voter owes the others before it stops
 agreement.py    the driver's view of these
 divergences.py  the replicas that are known to differ
 """

@@ -12,6 +12,7 @@ from raftplug._base.statuses import Status
 from raftplug._compat.vote import Vote
 from raftplug.errors import Diverged, MachineFailed
 from raftplug.problems import Problem
+from raftplug.replica.agreement.departure import Departure
 from raftplug.replica.agreement.divergences import Divergences
 from raftplug.replica.agreement.healing import Healing
 from raftplug.replica.agreement.reports import Reports
@@ -53,6 +54,7 @@ class Agreement:
         stop: Callable[[BaseException], None],
     ) -> None:
         self.verifier, self.reports, self.sealer = verifier, reports, sealer
+        self.departure = Departure(context, verifier, reports)
         self.vote = Vote(context, divergences, verifier, replay, compaction)
         self.problem: Problem | None = None
         self._context, self._raft, self._standing = context, context.raft, context.standing
@@ -75,6 +77,8 @@ class Agreement:
         """Take a REPORT or DIGESTS item.  Raises MalformedMessage."""
         if kind == REPORT and self._is_active():
             self.verifier.update()
+            self.reports.receive(source, nonce, directory_id, body)
+        elif kind == REPORT and self.verifier.is_leaving and self._standing.is_witness:
             self.reports.receive(source, nonce, directory_id, body)
         elif kind != REPORT:
             self.vote.receive(source, body)
@@ -191,4 +195,7 @@ class Agreement:
             notes.append(f"{verifier.variation}: the state machine is not deterministic")
         if self._raft.role == LEADER and any(r.code != verifier.code.id for r in self.reports.current().values()):
             notes.append("the members run different code, so each answer waits for a second commit")
+        elif self._raft.role == LEADER and verifier.trail.verified and not verifier.seals.grant.is_open:
+            away = [id for id in self._raft.configuration.voters if self._context.node.is_lost(id)]
+            notes += [f"{id} is away, so each answer waits for a second commit" for id in away]
         return notes

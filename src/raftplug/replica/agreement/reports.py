@@ -13,6 +13,7 @@ from raftplug import codec
 from raftplug._base.constants import LEADER, LIMIT, REPORT
 from raftplug._base.ids import Id
 from raftplug._base.statuses import Status
+from raftplug._machine.fingerprint import STABLE
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.entries import Sums
@@ -30,7 +31,7 @@ class Report(NamedTuple):
         number: counts the reports of the sender's process.
         answers: the number of the question; 0 if this is one.
         code, label: the stored name of the sender's code; once received, `code` is its id.  Release 0.4.0 has no label.
-        is_cautious, is_wary, is_unordered, proven: see `Verifier`.
+        is_cautious, is_wary, is_unordered, proven: see `Verifier`.  A member that leaves calls itself cautious.
         accepts: whether it has the setting `accept_changed_outcomes`.
         may_lead: whether its state is right, as far as it knows, and it neither stops nor holds at an entry.
         is_stranded: whether it differs, and finds no state to copy.
@@ -106,6 +107,7 @@ class Reports:
         heard: the last report of each member.
         number: that of this replica's last one.
         answered: the number of the last question that each member has answered.
+        leaving: the process of each witness that has announced its stop, which is all that a witness reports.
         codes: the last known code of each other member, after a logical time that is at least the commit index at which
             it reported.  Members pass them on and keep the latest, so two leaders do not yield to each other.
     """
@@ -115,6 +117,7 @@ class Reports:
     ) -> None:
         self.heard: dict[Id, Heard] = {}
         self.answered: dict[Id, int] = {}
+        self.leaving: dict[Id, int] = {}
         self.codes: dict[Id, tuple[int, bytes]] = {}
         self.number = 0
         self._context, self._raft, self._verifier = context, context.raft, verifier
@@ -139,6 +142,11 @@ class Reports:
         """Take a REPORT, and answer it if it is a question.  Raises MalformedMessage."""
         raft, report, before = self._raft, Report.decode(body), self.heard.get(source)
         others = self.others()
+        if source in raft.configuration.witnesses and report.is_cautious:
+            if self._verifier.code.id != STABLE:
+                self.leaving[source] = nonce
+            if self._verifier.code.id == STABLE or self._verifier.is_settled():
+                self._send(source, report.number, 0)
         if source not in others or (before and before.nonce == nonce and before.report.number >= report.number):
             return
         report = report._replace(code=self._verifier.identity.read(report.code, report.label).id)
@@ -176,7 +184,7 @@ class Reports:
             number=self.number,
             answers=answers,
             code=verifier.code.plain()[0],
-            is_cautious=verifier.is_cautious(),
+            is_cautious=verifier.is_cautious() or verifier.is_leaving,
             is_wary=bool(verifier.wary_until),
             is_unordered=verifier.is_unordered,
             proven=proven,

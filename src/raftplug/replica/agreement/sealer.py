@@ -137,6 +137,8 @@ class Sealer:
         own = verifier.code.id
         # Guard: no grant while members differ.
         is_uniform = not verifier.is_cautious() and all(r.code == own and not r.is_cautious for r in reports.values())
+        # Leave: nor while a voter stops.  Its report lasts for this term, and its silence counts in later ones.
+        is_uniform = is_uniform and not verifier.is_leaving and not self._has_leaving_witness()
         is_current = verifier.identity.is_current(grant.code, self._upgrades.is_missing(HAS_SHAPES))
         if grant.is_open and not (is_uniform and grant.code.id == own and is_current):
             grant = self._append(Act.REVOKE)
@@ -162,7 +164,7 @@ class Sealer:
             self._hand_over(now, lambda each: each.proven >= trail.last)
         elif not seals.is_unordered and (verifier.is_unordered or any(r.is_unordered for r in reports.values())):
             self._append(Act.SEAL, is_unordered=True)
-        elif is_uniform and is_aware and not grant.is_open and verifier.is_proven and change > grant.end:
+        elif is_uniform and is_aware and verifier.is_proven and change > grant.end and self._are_all_here(reports):
             self._admit(self._append(Act.GRANT), True)
         elif majority and verifier.is_proven and not self._proposals.pending and change > grant.end:
             # Yield: what this code executed now, most members could not reproduce.
@@ -236,6 +238,18 @@ class Sealer:
             return True
         self._ask(now, missing)
         return False
+
+    def _are_all_here(self, reports: dict[Id, Report]) -> bool:
+        """Whether no voter can be away after a clean stop that another leader knew of."""
+        configuration, is_lost = self._raft.configuration, self._context.node.is_lost
+        others = {*configuration.voters, *configuration.outgoing} - {self._raft.id}
+        is_here = (not is_lost(id) if id in configuration.witnesses else id in reports for id in others)
+        return self._verifier.code.id == STABLE or all(is_here)
+
+    def _has_leaving_witness(self) -> bool:
+        """Whether the last known process of a witness has announced its stop."""
+        node, leaving = self._context.node, self._reports.leaving
+        return any(id in leaving and leaving[id] == node.nonce_of(id) for id in self._raft.configuration.witnesses)
 
     def _other_majority(self, now: int, reports: dict[Id, Report]) -> tuple[bytes, bool] | None:
         """The code of most voters, and whether they are wary, unless this leader is one of them or has waited in vain.

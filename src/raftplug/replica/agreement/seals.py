@@ -57,13 +57,14 @@ class Seals:
         self.pending: deque[Seal] = deque()
         self._log, self._read = log, read
 
-    def _between(self, after: int, last: int) -> Iterator[tuple[int, Seal]]:
+    def between(self, after: int, last: int) -> Iterator[tuple[int, Seal]]:
+        """As `seals_in`, with each code as this replica knows it."""
         for position, seal in seals_in(self._log, after, last):
             yield position, seal._replace(code=self._read(*seal.code.plain()))
 
     def scan(self, last: int, verified: int) -> None:
         """Read on up to the entry `last`, for a state that has matched the seal at the index `verified`."""
-        for position, seal in self._between(self.scanned, last):
+        for position, seal in self.between(self.scanned, last):
             self.first, self.code = self.first or position, seal.code
             if position > self.last:
                 self.last, self.grant = position, self.grant.after(position, seal)
@@ -79,7 +80,7 @@ class Seals:
     def newest_grant(self) -> Grant | None:
         """Return the grant as of the log's end, committed or not; None if the group has no SEAL entry."""
         grant = self.grant if self.last else None
-        for position, seal in self._between(max(self.scanned, self.last), self._log.last_index):
+        for position, seal in self.between(max(self.scanned, self.last), self._log.last_index):
             grant = (grant or Grant()).after(position, seal)
         return grant
 

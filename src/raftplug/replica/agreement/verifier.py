@@ -51,6 +51,7 @@ class Verifier:
         wary_until: when it trusts grants again, after equal code gave it another state; µs, or 0.
         is_unordered: whether equal code gave it the items of a result in another order.
         variation: says where equal code gave it other results, but no other state.
+        is_leaving: whether it stops, and asks the leader to grant nothing until it returns.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Verifier:
         self.is_proven = True
         self.needed: Code | None = None
         self.executes_in = self.continues_at = self.wary_until = 0
-        self.is_unordered = False
+        self.is_unordered = self.is_leaving = False
         self.variation: str | None = None
         self._context, self._raft, self._standing = context, context.raft, context.standing
         self._applier, self._replay, self._skips = applier, replay, skips
@@ -81,6 +82,7 @@ class Verifier:
         self._proven = 0  # The last index at which the state was, while it is not.
         self._own_seal = 0  # The last index that this code has both sealed and, in this process, executed.
         self._waived = 0
+        self._owed = 0  # At a stop, the entries up to there are executed although their seal is not committed.
         # An earlier process may have reported what it had shown when such an entry ended the grant.
         revoking = (at for at, seal in seals_in(log, 0, log.last_index) if seal.act is Act.REVOKE)
         self._revoked = [(at, log.term_at(at)) for at in revoking]
@@ -100,8 +102,8 @@ class Verifier:
         return [self.is_proven, *self.author(self.trail.changed).plain(), self.trail.plain(), self.seals.plain()]
 
     def checkpoint(self) -> list[Any] | None:
-        """As `plain`, with what a replay by this code would find out for Keep; None unless the state is proven."""
-        plain = self.plain() if self.is_proven else None
+        """As `plain`, with what a replay by this code would find out for Keep; None unless Save permits it."""
+        plain = self.plain() if self._standing.may_save else None
         codes = [[*each.plain()] for each in (self._inherited[1], self.seals.code)]
         return plain and [*plain, self._own_seal, self._inherited[0], *codes]
 
@@ -136,6 +138,14 @@ class Verifier:
         else:
             self._absolve()
 
+    def secure(self, index: int) -> None:
+        """After a start from the checkpoint at `index`: make a snapshot, unless this code can replay up to there."""
+        since = self._raft.snapshot_index
+        authors = [self.author(self.trail.changed), *(seal.code for _, seal in self.seals.between(since, index))]
+        is_foreign = any(code.id != self.code.id for code in authors)
+        if is_foreign and index > since and self._context.settings.snapshot_entries:
+            self._compaction.want(index)
+
     def author(self, index: int) -> Code:
         """Return the code that executed an unsealed entry of the state."""
         return self._inherited[1] if index <= self._inherited[0] else self.code
@@ -156,6 +166,23 @@ class Verifier:
     def is_cautious(self) -> bool:
         """Whether this replica shows no outcome before it is sealed, whatever is granted."""
         return bool(self._context.settings.strict_outcomes or self.wary_until or self._replay.record.is_failing)
+
+    def is_settled(self) -> bool:
+        """Whether the log has no open grant, and this code is not needed for an unsealed entry under the last one."""
+        grant, trail = self.seals.newest_grant(), self.trail
+        if grant is None:
+            return True
+        if grant.is_open or grant != self.seals.grant:
+            return False
+        if grant.code.id != self.code.id or self.needed is not None or self._standing.has(Status.HELD):
+            return True
+        return trail.last >= grant.end and trail.verified >= min(trail.changed, grant.end)
+
+    def drain(self) -> None:
+        """Drain: execute all that this code has sealed in the log.  The leader may have committed and shown it."""
+        stored = self.seals.between(self.seals.scanned, self._raft.log.last_index)
+        self._owed = max((seal.sums.index for _, seal in stored if seal.code.id == self.code.id), default=0)
+        self.update()
 
     def next_change(self) -> int:
         """Return the first entry that is not applied and needs a seal, or the first that is not committed."""
@@ -312,6 +339,8 @@ class Verifier:
             return change - 1
         if trail.is_granted:
             return NEVER
+        if change <= self._owed:
+            return self._owed
         may_go_on = trail.changed == trail.verified or trail.changed < seals.waived or trail.last == self.continues_at
         if raft.role != LEADER or self.executes_in != raft.term or not may_go_on or self.is_reserved(change):
             return change - 1

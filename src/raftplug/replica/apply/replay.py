@@ -95,10 +95,6 @@ class Replay:
         """Apply the recorded entries without waiting for a leader to say that they are committed."""
         self._raft.resume(self._committed)
 
-    def covers(self, index: int) -> bool:
-        """At a start: whether the entries up to `index` are recorded, and none is known to have had a wrong outcome."""
-        return index <= min(self.until, self._committed) and not self.record.diverged
-
     def deadline(self) -> int:
         """When `resume` is due if no read asks for it: µs."""
         return self._resume_at if self._raft.commit < self._committed else NEVER

@@ -1,7 +1,7 @@
 """Checkpoints: a machine of keyed objects keeps a recent state in its own file, so that a start replays little.
 
-A checkpoint only shortens a replay by the code that made it.  The snapshot, the log and the record of outcomes stay as
-they are, and any other start uses those.  The layout of its *note* is in docs/internals/formats.md.
+Any code starts from a checkpoint as from a snapshot, and a clean stop saves nothing else.  The log stays as it is, and
+other members still get the snapshot.  The layout of a checkpoint's *note* is in docs/internals/formats.md.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftplug.storage.interface import STREAM, StoredSnapshot
 from raftplug.storage.snapshot_format import Reader, contents
 
 _NOTE: Final = Struct("<QQI8s")  # Index, term, the log's checksum, and the id of the code.
+_SHARED_FIELDS: Final = 5  # Of the agreement: those of a snapshot.  The others hold only for the code that made it.
 _DELAY_US: Final = 250_000  # From an entry to its checkpoint.  A replay takes no longer, whatever the entries cost.
 _DELAY_SHARE: Final = 2  # The delay is at least so many times the duration of the last checkpoint …
 _NOTE_BYTES_PER_US: Final = 2  # … and keeps the writes of a large table of sessions below this rate.
@@ -34,32 +35,34 @@ class Checkpoints:
     Attributes:
         are_kept: whether the state machine has checkpoints.
         index: of the last state that it was asked to save, or has started from.
+        final: that of the one that a stop has made durable.
         due: when `turn` is, µs.
     """
 
     def __init__(self, context: Context, applier: Applier, code: Code, agreement: Callable[[], Any]) -> None:
         self.are_kept = applier.abilities.is_keyed
-        self.index, self.due = 0, NEVER
+        self.index, self.final, self.due = 0, 0, NEVER
         self._context, self._raft, self._applier = context, context.raft, applier
         self._code, self._agreement = code, agreement
         self._delay_us = _DELAY_US
         self._is_ripe = False
 
     def last(self) -> Reader | None:
-        """At a start: the machine's checkpoint, if this code made it of this log, after the stored snapshot."""
+        """At a start: the machine's checkpoint, if it was made of this log, after the stored snapshot."""
         found = self._applier.machine.last_checkpoint() if self.are_kept else None
         if found is None or len(found[0]) < _NOTE.size:
             return None
         index, term, checksum, code = _NOTE.unpack_from(found[0])
-        if code != self._code.id and code != self._code.plain()[0]:  # The latter is in a note of release 0.4.0.
-            return None
         if index <= self._raft.snapshot_index or self._raft.log.checksum_at(index) != checksum:
             return None
         data = found[0][_NOTE.size :] + found[1]
         try:
-            return Reader(StoredSnapshot(index, term, checksum, len(data), 1, b"", 0), lambda _: data)
+            reader = Reader(StoredSnapshot(index, term, checksum, len(data), 1, b"", 0), lambda _: data)
         except MalformedMessage:
             return None
+        if code not in (self._code.id, self._code.plain()[0]) and reader.agreement:  # The latter is release 0.4.0's.
+            reader.agreement = reader.agreement[:_SHARED_FIELDS]
+        return reader
 
     def due_index(self, applied: int) -> int:
         """`applied` if a checkpoint is due; else the index at which to ask again.  A new state begins the delay."""
@@ -81,8 +84,8 @@ class Checkpoints:
         self.due, self._is_ripe = NEVER, True
         return True
 
-    def job(self, index: int) -> Callable[[], None]:
-        """Return the state machine's job that saves the present state, which is that at `index`, if it is proven."""
+    def job(self, index: int, is_final: bool = False) -> Callable[[], None]:
+        """Return the state machine's job that saves the present state, which is that at `index`, if Save permits."""
         raft, applier, clock = self._raft, self._applier, self._context.environment.clock
         self.index, self.due, self._is_ripe = index, NEVER, False
         term, configuration, agreement = raft.log.term_at(index), raft.configuration_at(index), self._agreement()
@@ -94,5 +97,8 @@ class Checkpoints:
                 note = b"".join([place, *contents(configuration.plain(), sessions, STREAM, (), agreement)])
                 applier.machine.checkpoint(index, term, note)
                 self._delay_us = max(_DELAY_US, _DELAY_SHARE * (clock() - began), len(note) // _NOTE_BYTES_PER_US)
+            if is_final:
+                applier.machine.store.sync()
+                self.final = index
 
         return save

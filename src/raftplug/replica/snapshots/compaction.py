@@ -105,18 +105,32 @@ class Compaction:
 
     def is_due(self, applied: int) -> bool:
         """Whether `begin` has work."""
+        if self._ends_with_checkpoint():
+            self.due_from = 0
+            is_possible = self._standing.may_save and self._replay.until <= applied and self._installer.is_idle()
+            return is_possible and not self.is_saved(applied)
         if self._is_snapshot_due(applied):
             return True
         self.due_from = min(self.due_from, self._checkpoints.due_index(applied))
         return self._is_checkpoint_due(applied)
 
-    def _is_checkpoint_due(self, applied: int) -> bool:
-        return self._checkpoints.due_index(applied) <= applied and self._may_checkpoint(applied)
+    def is_saved(self, applied: int) -> bool:
+        """At a stop: whether the next start has the state at `applied`, also after a power loss."""
+        return max(self._raft.snapshot_index, self._checkpoints.final) >= applied
 
-    def _may_checkpoint(self, applied: int) -> bool:
+    def _ends_with_checkpoint(self) -> bool:
+        """Whether this replica stops, and its next start would load a checkpoint.  Then it makes no snapshot."""
+        if not (self._checkpoints.are_kept and self._steps.is_urgent) or self._replay.record.diverged:
+            return False
+        return self._raft.snapshot_index >= max(1, self._pinned_index) and self._applier.is_sealed
+
+    def _is_checkpoint_due(self, applied: int) -> bool:
+        return self._checkpoints.due_index(applied) <= applied and self._may_checkpoint(applied, self._kept_index)
+
+    def _may_checkpoint(self, applied: int, kept: int = 0) -> bool:
         if not self._checkpoints.are_kept or self._standing.is_witness is not False:
             return False
-        if max(self._kept_index, self._pinned_index) > self._raft.snapshot_index:
+        if max(kept, self._pinned_index) > self._raft.snapshot_index:
             return False  # After a crash, only the replay would ask for that snapshot again.
         return self._standing.may_save and self._replay.until <= applied and self._installer.is_idle()
 
@@ -211,6 +225,8 @@ class Compaction:
 
     def is_at_work(self) -> bool:
         """Whether a snapshot is about to become durable."""
+        if self._ends_with_checkpoint():
+            return False
         is_due = self._applier.abilities.snapshots and self._is_snapshot_due(self._applier.applied)
         self.due_from = 0
         return is_due or self.is_capturing or self._store.making is not None or self.is_writing()
@@ -227,8 +243,9 @@ class Compaction:
 
     def begin(self, index: int, is_witness: bool) -> None:
         """Have the state machine save or capture its state, that at `index`; or run a step of the captured one."""
-        if self._is_checkpoint_due(index):
-            self._job.run(self._checkpoints.job(index), lambda _: None)
+        if (is_final := self._ends_with_checkpoint()) or self._is_checkpoint_due(index):
+            self.is_capturing = is_final
+            self._job.run(self._checkpoints.job(index, is_final), self._end_checkpoint)
             return
         if (making := self._store.making) is not None:
             self._steps.run(making, index, lambda error: self._stepped(making, error))
@@ -265,6 +282,9 @@ class Compaction:
         self.is_capturing = True
         self._job.run(capture, captured)
 
+    def _end_checkpoint(self, _: None) -> None:
+        self.is_capturing = False
+
     def _stepped(self, making: SnapshotBuilder, error: BaseException | None) -> None:
         """A step has ended.
 
@@ -281,6 +301,10 @@ class Compaction:
             self._job.stop(results.stopping(self._group, self._applier.machine, error))
         else:
             self._fail(error)
+
+    def is_saving(self) -> bool:
+        """Whether the state machine is in a call for a snapshot or a checkpoint, which shows no progress."""
+        return self.is_capturing or self._steps.is_running
 
     def is_writing(self) -> bool:
         """Whether the write that is under way completes a snapshot."""

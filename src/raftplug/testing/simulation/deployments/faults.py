@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
@@ -25,6 +26,7 @@ FAULTS: Final = {
     "lose_disk": "a node rejoins with an empty disk",
     "lose_author": "the only node that has saved the state under two editions loses its disk",
     "stop_unsealed": "a leader is cut off before its seal is committed, and all nodes stop",
+    "stop_quorum": "a quorum stops cleanly under load and returns with another edition, while the others are away",
     "rollout": "all nodes get another edition",
     "canary": "one node gets a generated edit",
     "correction": "an edit is deployed again with other values",
@@ -209,6 +211,39 @@ class Faults:
             if self._scenario.promise is Promise.NAMES_CODE:
                 self._operator.supply_code()
             self._operator.expect(f"the removal of {host.id}", partial(self._operator.removes, host))
+
+    def _stop_quorum(self, host: Host) -> None:
+        stage, operator, choice = self._stage, self._operator, self._choice
+        if self._scenario.promise is not Promise.HEALS:
+            return
+        stage.fault("stop_quorum")
+        was_quiet, stage.quiet = stage.quiet, True
+        stage.network.cut_until.clear()
+        operator.roll_out(host.edition)
+        edition, voters = self._other_edition(host), [each for each in self._hosts if each.id in stage.setup.voters]
+        away = stage.random.sample(voters, (len(voters) - 1) // 2)
+        ends = {each: choice(("stop", "kill", "lose_power")) if each in away else "stop" for each in self._hosts}
+        self._load.is_on = True
+        if stage.setup.witnesses:  # A witness never leads, so the replica that stays must have all entries.
+            getattr(away[0], ends.pop(away[0]))()
+            operator.expect("a write with a member away", operator.serves)
+        steps = [self._ending(each, how, choice((0, 0, 4, 20, 100, 300))) for each, how in ends.items()]
+        while steps := [each for each in steps if next(each, False)]:
+            self._load.burst(choice((0, 0, 1)))
+            stage.wait(5)
+        for each in self._hosts:
+            if each not in away:
+                each.start(edition)
+        operator.expect("a write by a quorum that has stopped cleanly", operator.serves)
+        stage.quiet = was_quiet
+        self._start(*away)
+
+    def _ending(self, host: Host, how: str, pauses: int) -> Iterator[bool]:
+        yield from [True] * pauses
+        if how == "stop":
+            yield from (True for _ in host.stopping())
+        else:
+            getattr(host, how)()
 
     def _knows_disks(self, host: Host) -> bool:
         """Whether a node knows every voter by its present disk: only then does Raft survive the loss of one."""

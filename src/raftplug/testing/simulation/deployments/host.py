@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from random import Random
@@ -199,12 +199,18 @@ class Host(SimulatedHost):
 
     def stop(self) -> None:
         """Stop as `Node.stop` does, while the other events go on."""
+        for _ in self.stopping():
+            self._stage.wait(5)
+
+    def stopping(self) -> Iterator[None]:
+        """The steps of `stop`.  Let a few milliseconds pass after each."""
         stage, loop = self._stage, self.node
         stage.fault("stop", self.id)
         if self.leads() and len(self._setup.voters) > 1:
             self.transfer()
-            limit_ms = stage.plan.settings.election_timeout_ms
-            stage.wait(limit_ms, lambda: self.node is not loop or self.driver().leader not in (None, self.id))
+            end = stage.now + stage.plan.settings.election_timeout_ms * MS
+            while stage.now < end and self.node is loop and self.driver().leader in (None, self.id):
+                yield
         shutdown, is_saved = None, False
 
         def step(loop: NodeLoop) -> None:
@@ -220,7 +226,7 @@ class Host(SimulatedHost):
                 raise Violation(f"liveness: the shutdown of {self.id} does not end")
             loop.call(None, step, loop)
             self.wake()
-            stage.wait(5)
+            yield
         self._close()
 
     def _close(self) -> None:

@@ -47,6 +47,8 @@ SCENARIOS: Final = {
     "paced": Scenario(Code.EDITED, (*_KEEPING_DISKS, "rollout"), Promise.HEALS, is_paced=True, replicas=3),
     "harmless": Scenario(Code.HARMLESS, ("stop", "kill"), Promise.HEALS),
     "harmless-paced": Scenario(Code.HARMLESS, _ALL, Promise.HEALS, is_paced=True, replicas=2),
+    "away": Scenario(Code.EDITED, ("stop", "stop_quorum"), Promise.HEALS),
+    "harmless-away": Scenario(Code.HARMLESS, ("stop", "stop_quorum"), Promise.HEALS),
     "any": Scenario(Code.EDITED, (*_ALL, "lose_author", "stop_unsealed", "remove"), Promise.NAMES_CODE),
     "removal": Scenario(Code.EDITED, ("stop", "kill", "remove"), Promise.NAMES_CODE, script=("remove", "restart")),
     "random-strict": Scenario(Code.RANDOM, _ALL, Promise.NOTHING),

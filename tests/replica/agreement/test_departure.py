@@ -1,0 +1,175 @@
+"""After clean stops, a quorum serves with other code, whatever the remaining member does."""
+
+from itertools import count
+
+import pytest
+
+from raftplug._base.statuses import Status
+from raftplug.node.shutdown import CAPTURE_US, LIMIT_US, Shutdown
+from raftplug.replica.agreement.departure import Phase
+from raftplug.replica.agreement.entries import Act
+from support.fleet import Bank, Fleet, Plain, doubling
+from support.world import IDS
+
+
+def harmless():
+    return Plain("new")
+
+
+def stop_under_writes(fleet, *ids):
+    """Stop nodes at once while all propose; return the highest result."""
+    stops, futures = {id: Shutdown(fleet.nodes[id]) for id in ids}, []
+    while stops:
+        futures += [fleet.propose(id, 1) for id in fleet.nodes if not fleet.driver(id).is_witness]
+        fleet.run(1)
+        for id in [id for id, each in stops.items() if each.step()]:
+            assert not stops.pop(id).unsaved
+            fleet.nodes.pop(id).close()
+    return max((each.result(0) for each in futures if each.done() and not each.exception(0)), default=0)
+
+
+@pytest.mark.parametrize(("old", "new"), [(Bank, doubling), (Plain, harmless)])
+@pytest.mark.parametrize("order", [[[0], [1]], [[1], [0]], [[0, 1]]])
+@pytest.mark.parametrize("away", ["stopped", "crashed follower", "crashed leader"])
+def test_a_quorum_serves_with_new_code_after_clean_stops(core, old, new, order, away):
+    fleet = Fleet(core, old)
+    told, absent = fleet.add(1), fleet.first if away == "crashed leader" else fleet.followers[1]
+    if away == "stopped":
+        fleet.stop(absent)
+    fleet.nodes.pop(absent, None)
+    quorum = sorted(fleet.nodes, key=fleet.first.__ne__)
+    for places in order:
+        told = max(told, stop_under_writes(fleet, *(quorum[place] for place in places)))
+    fleet.start(new, *quorum)
+    assert (total := fleet.add(1)) > told
+    fleet.start(new, absent)
+    assert old is Plain or fleet.values() == [total] * 3
+
+
+class Streaming(Bank):
+    """Its snapshot is the `parts`, and each takes `part_us` of the `fleet`'s time."""
+
+    fleet, parts, part_us = None, (), 0
+
+    def stream_snapshot(self, index, term):
+        def stream(value):
+            for part in self.parts:
+                self.fleet.now += self.part_us
+                yield part
+            yield b"%d" % value
+
+        return stream(self.value)
+
+    def load_snapshot(self, index, term, pieces):
+        self.value = int(b"".join(pieces))
+
+
+def test_a_member_that_makes_its_last_snapshot_helps_to_commit_nothing(core):
+    fleet = Fleet(core)
+    one, two = fleet.followers
+    fleet.add(1)
+    stops = [Shutdown(fleet.nodes[id]) for id in (one, two)]
+    fleet.until(lambda: all([each.step() for each in stops]))  # noqa: C419
+    late = fleet.propose(fleet.first, 1, timeout_ms=300)
+    fleet.until(late.done)
+    assert late.exception(0)
+    fleet.nodes.clear()
+    fleet.start(doubling, one, two)
+    assert fleet.add(1) == 3
+
+
+def test_a_stop_executes_what_a_lost_leader_has_sealed(core):
+    fleet = Fleet(core)
+    one, two = fleet.followers
+    fleet.stop(one)
+    answer = fleet.propose(fleet.first, 5)
+    while not answer.done():
+        fleet.now += 1_000
+        for id in (two, fleet.first):
+            fleet.nodes[id].turn()
+    del fleet.nodes[fleet.first]
+    fleet.cut.add(two)
+    while fleet.nodes[two].cluster.receive_messages():
+        pass
+    assert answer.result(0) == 5 and fleet.machines[two].value == 0
+    fleet.stop(two)
+    fleet.cut.clear()
+    fleet.start(doubling, one, two)
+    assert fleet.add(1) == 7
+
+
+@pytest.mark.parametrize("witnesses", [(), ("n3",)])
+def test_no_leader_grants_until_the_stopped_voter_returns(core, witnesses):
+    fleet = Fleet(core, witnesses=witnesses)
+    away = witnesses[0] if witnesses else fleet.followers[0]
+    fleet.stop(away)
+    fleet.run(1_000)
+    fleet.deploy(Bank, fleet.first)
+    assert [fleet.add(1), fleet.add(1)] == [1, 2] and fleet.acts().count(Act.GRANT) <= 1
+    leader = fleet.driver(fleet.elect()).agreement
+    assert not leader.verifier.has_grant() and any(f"{away} is away" in each for each in leader.notes())
+    fleet.start(Bank, away)
+    fleet.run(1_000)
+    fleet.add(1)
+    fleet.until(fleet.driver(fleet.elect()).agreement.verifier.has_grant, 500)
+
+
+@pytest.mark.parametrize(("old", "new"), [(Bank, doubling), (Plain, harmless)])
+def test_a_replica_and_a_witness_serve_with_new_code_after_clean_stops(core, old, new):
+    fleet = Fleet(core, old, witnesses=["n3"])
+    fleet.add(1)
+    del fleet.nodes[next(id for id in fleet.followers if id != "n3")]
+    told = max(stop_under_writes(fleet, "n3"), stop_under_writes(fleet, fleet.first))
+    fleet.start(new, fleet.first, "n3")
+    assert fleet.add(1) > told
+
+
+def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):
+    class Stable(Bank):
+        stable_transitions = True
+
+    fleet = Fleet(core, lambda: Stable(""))
+    driver = fleet.driver(fleet.followers[0])
+    fleet.stop(driver.id)
+    assert driver.agreement.departure.phase is Phase.FREE and Act.REVOKE not in fleet.acts()
+    fleet = Fleet(core)
+    for id in fleet.followers:
+        del fleet.nodes[id]
+    began = fleet.now
+    fleet.stop(fleet.first)
+    assert fleet.now - began < 1_000_000
+
+
+@pytest.mark.parametrize(("parts", "is_saved"), [([b" "] * 30, True), ((b"" for _ in count()), False)])
+def test_a_last_snapshot_gets_time_while_it_makes_progress(core, monkeypatch, parts, is_saved):
+    fleet = Fleet(core, Streaming)
+    fleet.add(1)
+    for name, value in {"fleet": fleet, "parts": parts, "part_us": LIMIT_US // 10}.items():
+        monkeypatch.setattr(Streaming, name, value)
+    began, shutdown = fleet.now, Shutdown(fleet.nodes[fleet.first])
+    fleet.until(shutdown.step)
+    assert (not shutdown.unsaved) == is_saved
+    assert LIMIT_US < fleet.now - began < (4 if is_saved else 2) * LIMIT_US
+
+
+@pytest.mark.parametrize(("took_us", "is_saved"), [(CAPTURE_US // 2, True), (2 * CAPTURE_US, False)])
+def test_one_call_for_a_snapshot_gets_a_minute(core, took_us, is_saved):
+    def apply(job, done):
+        if fleet.driver("n1").compaction.is_capturing and fleet.has(Status.STOPPING, "n1"):
+            waiting.append(lambda: (job(), fleet.nodes["n1"].call(None, done, None)))
+        else:
+            job()
+            done(None)
+
+    fleet, waiting = Fleet(core), []
+    fleet.start(Bank, *IDS, apply=apply)
+    fleet.add(1)
+    shutdown = Shutdown(fleet.nodes["n1"])
+    fleet.until(lambda: shutdown.step() or waiting)
+    fleet.nodes = {"n1": fleet.nodes["n1"]}
+    fleet.now += took_us
+    fleet.run(1)
+    assert shutdown.step() != is_saved
+    waiting.pop()()
+    fleet.until(shutdown.step)
+    assert (not shutdown.unsaved) == is_saved
