@@ -84,7 +84,7 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
 
 
 def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
-    define, call = blocks((DOCS / "objects.md").read_text(), "python")
+    define, call, several = blocks((DOCS / "objects.md").read_text(), "python")
     retry, emit, work = blocks((DOCS / "side-effects.md").read_text(), "python")
 
     def send_mail(*mail, message_id):
@@ -93,7 +93,8 @@ def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
     names = {"send_mail": send_mail, "headers": {"Idempotency-Key": "k"}}
     exec(define.replace("    def count", f"{emit}\n    def count"), names)  # noqa: S102
     with VirtualCluster(names["raftplug_state_machines"]()["carts"]) as cluster:
-        exec(call + retry + retry, names := {**names, "client": cluster.client})  # noqa: S102
+        exec(call + several + retry + retry, names := {**names, "client": cluster.client})  # noqa: S102
+        assert names["moved"] == (-1, 1)
         names["carts"]["alice"].checkout()
         with pytest.raises(KeyboardInterrupt, match=r"'alice', {'tea': 2}"):
             exec(work, names)  # noqa: S102
