@@ -85,12 +85,25 @@ class Cart2(Cart):
 
 
 class Driven:
-    """The machine of keyed objects in a directory, or without one that of a single instance."""
+    """The machine of keyed objects in a directory, or without one that of a single instance.
 
-    def __init__(self, kind, directory=None, **options):
+    With `logs_shapes` it is a leader whose group has protocol 4: each start is followed by the shape of its class.
+    """
+
+    def __init__(self, kind, directory=None, logs_shapes=True, **options):
+        self.logs_shapes = logs_shapes
         self.directory, self.options, self.at = directory, options, ApplyContext()
         self.at.set_tick(Tick(0, 10**15, b"12345678", kind.version + 1))
         self.machine = self.make(kind)
+        self.lead()
+
+    def lead(self):
+        if self.logs_shapes and self.machine.lacks_shape():
+            self.reshape(self.machine.own_shape())
+
+    def reshape(self, shape):
+        self.machine.reshape(shape, self.at)
+        self.at.take_touched()
 
     def make(self, kind):
         if self.directory:
@@ -135,6 +148,7 @@ class Driven:
         self.machine.store.close()
         self.machine = self.make(kind or type(self.machine.subject))
         self.machine.load_snapshot(self.at.index, 1, iter(pieces))
+        self.lead()
 
     def upgrade(self):
         self.at.index, self.at.version = self.at.index + 1, self.machine.version

@@ -13,8 +13,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raftplug._util.foreign import type_name
+from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.rules import LOCAL, Rules
-from raftplug.classes.state import State
 from raftplug.classes.tracking.current import here
 from raftplug.errors import InvalidArgument, InvalidTransition
 
@@ -45,12 +45,12 @@ class Nesting:
     def __init__(self, subject: Any, initialize: Callable[[], None]) -> None:
         self._may_nest = True
         try:
-            self.state = State(subject, initialize)
+            self.state = EvolvingState(subject, initialize)
             if self._has_apart():
                 raise InvalidArgument("the class does not declare all of their classes")
         except InvalidArgument as error:
             with _setting("keeps_apart"):
-                self.state = State(subject, initialize)
+                self.state = EvolvingState(subject, initialize)
             self._give_up(error)
         self._note_initial()
 

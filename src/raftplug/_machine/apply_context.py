@@ -17,6 +17,7 @@ from raftplug.errors import InvalidArgument, MalformedMessage
 
 _TICK = Struct("<QQ8s")
 _VERSION = Struct("<I")
+_SHAPE_AT, _SHAPE_MARK, _CODE_BYTES = _TICK.size + _VERSION.size, b"class shape 1", 8
 
 Topic = str | bytes
 """A name for a part of the state: see `Wait`."""
@@ -41,6 +42,10 @@ class Tick(NamedTuple):
         """The payload of the entry."""
         return _TICK.pack(*self[:3]) + (_VERSION.pack(self.version) if self.version > 1 else b"")
 
+    def with_shape(self, code: bytes, shape: bytes) -> bytes:
+        """The payload of an entry that also has the shape of a `Replicated` class, and the id of its code."""
+        return _TICK.pack(*self[:3]) + _VERSION.pack(self.version) + _SHAPE_MARK + code + shape
+
     @classmethod
     def decode(cls, payload: bytes) -> Tick:
         """Read what `encode` wrote.
@@ -48,6 +53,8 @@ class Tick(NamedTuple):
         Raises:
             MalformedMessage: it is not such a payload.
         """
+        if len(payload) > _SHAPE_AT and shape_in(payload):
+            payload = payload[:_SHAPE_AT]
         if len(payload) not in (_TICK.size, _TICK.size + _VERSION.size):
             raise MalformedMessage("a tick with a wrong length")
         version = _VERSION.unpack_from(payload, _TICK.size) if len(payload) > _TICK.size else (1,)
@@ -55,6 +62,14 @@ class Tick(NamedTuple):
         if tick.time_us >= LIMIT or tick.wall_us >= LIMIT:
             raise MalformedMessage("a tick with a time out of range")
         return tick
+
+
+def shape_in(payload: bytes) -> tuple[bytes, bytes] | None:
+    """Return the arguments of `Tick.with_shape`; None for another TICK entry."""
+    if not payload.startswith(_SHAPE_MARK, _SHAPE_AT):
+        return None
+    rest = payload[_SHAPE_AT + len(_SHAPE_MARK) :]
+    return rest[:_CODE_BYTES], rest[_CODE_BYTES:]
 
 
 NO_TICK = Tick(0, 0, bytes(8))

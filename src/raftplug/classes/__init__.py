@@ -9,7 +9,8 @@ replicated_class.py  `replicated`
 base.py              `Replicated`
 bare.py              classes without the base class
 definition.py        what is known of a class: methods, types, version
-state.py             attributes and timers of one object: atomic calls, snapshots, versions
+state.py             attributes and timers of one object: atomic calls and snapshots
+shaper.py            changes a state by the logged shapes and versions of its class; evolving.py chooses when
 rules.py             what an entry does, as far as releases differ in it
 timers.py            calls at a later logged time
 snapshots.py         writes the objects of a state as a stream while calls go on, and reads them

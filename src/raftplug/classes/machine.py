@@ -31,9 +31,11 @@ from raftplug.classes import calls
 from raftplug.classes.ambient import fresh
 from raftplug.classes.calls import CALL, TYPED, call_in
 from raftplug.classes.definition import MIGRATE
+from raftplug.classes.evolution import provisional
+from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.evolving import EvolvingState
 from raftplug.classes.ledger.ledger import OTHER, Ledger
 from raftplug.classes.ledger.once import Once
-from raftplug.classes.state import State
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.tracking.current import Entry, here
 from raftplug.classes.tracking.sizes import UNLIMITED
@@ -49,6 +51,7 @@ _TIMERS_AT_ONCE: Final = 1_000
 _POSTPONED_US: Final = 10_000_000
 _SCALARS: Final = frozenset({*ATOMS, int})
 _LAZY: Final = (MappingView, Iterator)
+_LARGEST_SHAPE: Final = 1 << 20
 _MOST_ITEMS: Final = 1_000_000
 _SMALL: Final = (type(None), bool, int, float)
 
@@ -66,7 +69,8 @@ class ReplicatedMachine(Adapter):
 
     ALL: Final = "state"
     """The topic of all reads that wait."""
-    state: State
+    state: EvolvingState
+    _shape: ClassShape | None = None  # That of the present upgrade.
     _topic: str = ALL  # That of the present object.
     _holds_messages = False  # Whether the present call is one of several, whose messages are published together.
 
@@ -90,6 +94,7 @@ class ReplicatedMachine(Adapter):
         self.store = Store()
         self.ledger = Ledger(self.store, self._count)
         self.local: ApplyContext | None = None
+        self._last_shape: tuple[int, ClassShape | None] = 0, None  # With the index of its entry.
         self._bare: BareState | None = None  # It takes the requests until the base class is in effect.
 
     @property
@@ -276,6 +281,12 @@ class ReplicatedMachine(Adapter):
                 return Wait(*self._topics()) if digest == seen else [digest, answer]
         if self._bare:
             return self._bare.call(request, state.definition.reads, self._pending)
+        if state.commit.hidden_attributes and state.has_shape():
+            return provisional.answer(self.subject, state.commit.hidden_attributes, partial(self._answer, request))
+        return self._answer(request)
+
+    def _answer(self, request: Any) -> Any:
+        state = self.state
         try:
             name, args, kwargs = self._call_in(request, "reads")
             if name in state.definition.properties:
@@ -339,7 +350,56 @@ class ReplicatedMachine(Adapter):
             at.touch(self._topic)
         return most
 
+    def own_shape(self) -> bytes | None:
+        """The content of this code's shape entry, if it can have one; empty if it is too large for the log."""
+        if (shape := self.state.shaper.own) is None:
+            return None
+        return data if len(data := shape.encode()) <= _LARGEST_SHAPE else b""
+
+    def lacks_shape(self, has_values: bool = True) -> bool:
+        """Whether the state needs this code's shape; without `has_values`, whether its calls do."""
+        state = self.state
+        if self._bare or not state.rules.has_shapes or (own := state.shaper.own) is None:
+            return False
+        return not (
+            own.is_described_by(state.interface, state.version) if has_values else own.is_outlined_in(state.interface)
+        )
+
+    def has_shape(self) -> bool:
+        """Whether the group has had a shape."""
+        return self.state.has_shape()
+
+    def reshape(self, data: bytes, at: ApplyContext) -> None:
+        """Take the shape of an entry; without data, this code's own.
+
+        One that this code cannot hold changes nothing, so the checksums differ and this replica needs other code.
+        """
+        outside = sys.exception()
+        try:
+            if (shape := ClassShape.decode(data) if data else self.state.shaper.own) and not self._bare:
+                self._reshape(shape, at)
+        except Exception as raised:
+            if stops(raised, outside):
+                raise
+            _logger.warning("%s cannot take the shape of entry %d: %s", type_name(self), at.index, described(raised))
+        finally:
+            self._measure()
+        at.touch(self.ALL)
+
+    def _reshape(self, shape: ClassShape, at: ApplyContext) -> None:
+        if shape.version >= self.state.version:
+            with self.state.replacing():
+                self.state.shaper.reshape(shape, at.time_us, checks=True)
+            self.state.count(shape.checksum())
+            self._last_shape = at.index, shape
+
     def upgraded(self, at: ApplyContext) -> None:
+        """Raise the state to the group's version, with the shape in this entry, or else with this code's."""
+        index, shape = self._last_shape
+        self._shape = shape if index == at.index else self.state.shaper.own if self.state.has_shape() else None
+        self._upgrade(at)
+
+    def _upgrade(self, at: ApplyContext) -> None:
         """Raise the state to the group's version, through all steps or none.
 
         Raises:
@@ -351,7 +411,7 @@ class ReplicatedMachine(Adapter):
             with state.replacing():
                 if self._bare:
                     self._bare.leave()
-                with state.upgrading(at.time_us) if state.version < target else nullcontext():
+                with state.upgrading(self._shape, at.time_us) if state.version < target else nullcontext():
                     state.enter(at.index * state.rules.has_origins)
                     for old in range(state.version, target):
                         state.version = old + 1

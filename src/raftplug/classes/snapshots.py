@@ -16,16 +16,16 @@ import enum
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from copy import copy
 from datetime import datetime, time
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgpack
 
 from raftplug import codec
 from raftplug._compat.class_rules import restore_fields
-from raftplug.classes.evolution.additions import Additions, early_fields
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
 from raftplug.classes.tracking.carried import CarriedRecord, CarriedValue, carried_class, reached
@@ -33,10 +33,11 @@ from raftplug.classes.tracking.commit import immutable_form
 from raftplug.classes.tracking.containers import TRACKED, TrackedDict, TrackedList, option_of
 from raftplug.classes.tracking.current import Tracked
 from raftplug.classes.tracking.records import Record, new_record
+from raftplug.classes.tracking.sharing import counterparts
 from raftplug.errors import InvalidTransition, MalformedMessage
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed, is_parsed, reloads_zone
 from raftplug.typed.sets import SortedFrozenSet, in_order
-from raftplug.typed.shapes import shape_of
+from raftplug.typed.shapes import Shape, shape_of
 from raftplug.typed.types import STANDS_FOR, Types, Undeclared, member_name, member_of
 
 FORMAT: Final = 1
@@ -45,6 +46,8 @@ _CLASSES: Final = tuple(TRACKED.values())  # A snapshot has their positions: onl
 _POSITIONS: Final = {kind: position for position, kind in enumerate(TRACKED)}
 _PARSED: Final = "pydantic.TzInfo"  # In place of a class: the time that follows has such a zone.
 _UNTRACKED: Final = -1
+AS_STORED: Final = -2
+"""In place of a tag: each object gets its own."""
 _NATIVE: Final = frozenset({list, dict, bytearray, memoryview, msgpack.ExtType, msgpack.Timestamp})
 _PART_BYTES: Final = 16 << 10
 _BATCH: Final = 15  # Values that are packed as one list, whose header of one byte is dropped.
@@ -85,6 +88,8 @@ class Capture:
     Attributes:
         is_overtaken: whether a call has begun since the moment.
         has_untracked: whether it has met an object whose changes nothing preserves.
+        is_canonical: set it for bytes that are only compared.  They lack what equal states may differ in: the order of
+            attributes and fields, and which frozen objects are the same.
     """
 
     def __init__(
@@ -99,7 +104,7 @@ class Capture:
         is_small: bool,
     ) -> None:
         self._aside = aside
-        self.is_overtaken = self.has_untracked = False
+        self.is_overtaken = self.has_untracked = self.is_canonical = False
         self._types, self._factories, self._check_key = types, factories, partial(check_key, types=types)
         self._constants = {id(each): name for name, each in reversed(constants.items())}
         self._frozen: list[Any] = []
@@ -140,6 +145,8 @@ class Capture:
                 content = self._types.visible(content, target.__class__)
             if self._aside.names:
                 content = self._aside.whole(target, content)
+            if self.is_canonical and (target is self._table[1] or isinstance(target, Record)):
+                content = dict(sorted(content.items()))
             keys = content
             count = len(content)
             if type(content) is not list:
@@ -196,6 +203,8 @@ class Capture:
             self._frozen.append(value)
         fields, identity = types.visible(shape_of(kind).read(value), kind), self._constants.get(id(value), number)
         fields = self._aside.whole(value, fields)
+        if self.is_canonical:
+            fields, identity = dict(sorted(fields.items())), 0
         return {"~object": [self._name(value), list(fields), _boxed(list(fields.values())), identity]}
 
     def _name(self, value: Any) -> str:
@@ -227,6 +236,16 @@ def _content(untracked: Any) -> Any:
     return list(in_order(untracked)) if kind in TRACKED else shape_of(kind).read(untracked)
 
 
+class Completer(Protocol):
+    """Gives the objects of a load the fields that they lack."""
+
+    def completed(self, shape: Shape, fields: dict[str, Any], record: Record | None = None) -> dict[str, Any]:
+        """Add to the fields of a record, or of a frozen object."""
+
+    def loaded(self) -> None:
+        """All objects are filled."""
+
+
 class Loader:
     """Reads a snapshot.
 
@@ -234,38 +253,32 @@ class Loader:
         pieces: its bytes.
         types, factories, constants: as for `Capture`.
         version: the class's.
-        reveals: whether that version takes effect with this load.
-        migrates: whether `migrate` follows, which sees no values of early fields.
 
     Attributes:
         header: what `packed_header` was given.
-        has_newer_class: whether fields that the snapshot lacks are hidden; they get their defaults in any case.
-        additions: gives those defaults.
-        aside: the early fields that the objects do not get.
+        extend: adds to the stored fields of an object; it gets the name of its class, and the record if it is one.
+        aside: the stored fields that the objects do not get.
+        completers: add to the other fields.
+        shared: by number, the objects of a state that the last `part` holds in place of its own.
+        keeps_rest: whether snapshots keep the stored fields for which a record has no slot.
 
     Raises:
         MalformedMessage: it is not the snapshot of a `Replicated` class.
     """
 
     def __init__(
-        self,
-        pieces: Iterator[bytes],
-        types: Types,
-        factories: Factories,
-        constants: dict[str, Any],
-        version: int,
-        reveals: bool,
-        migrates: bool,
+        self, pieces: Iterator[bytes], types: Types, factories: Factories, constants: dict[str, Any], version: int
     ) -> None:
-        self._pieces, self._piece = pieces, b""
         self._types, self._factories, self._constants = types, factories, constants
+        self.extend: Callable[[str, dict[str, Any], Record | None], None] | None = None
+        self.aside, self.completers = Aside({}), list[Completer]()
         self._built: dict[int | str, Any] = {}
         self._table: list[Any] = []
+        self.shared: dict[int, Any] = {}
+        self._tag: int | None = AS_STORED
         self._carried: list[tuple[Any, str]] = []  # Each stand-in, and what this code lacks for it.
         self._names: dict[str, str] = {}
-        self._values = msgpack.Unpacker(
-            self, object_hook=self._value, strict_map_key=False, read_size=4 * _PART_BYTES, max_buffer_size=0
-        )
+        self._open(pieces)
         try:
             self.header = codec.decode(next(self._values))
             is_known = self.header["format"] == FORMAT
@@ -274,10 +287,13 @@ class Loader:
         if not is_known:
             raise MalformedMessage("the snapshot is not that of a Replicated class of this release")
         restore_fields(self.header["interface"], types)
-        self._may_be_rollback = self.header["version"] == version
-        self.has_newer_class = not self._may_be_rollback and not reveals
-        self.aside = Aside(early_fields(types, self.header["interface"], lacking=not migrates))
-        self.additions = Additions(types, self.header["interface"], self.has_newer_class, self._may_be_rollback)
+        self.keeps_rest = self._may_be_rollback = self.header["version"] == version
+
+    def _open(self, pieces: Iterator[bytes]) -> None:
+        self._pieces, self._piece = pieces, b""
+        self._values = msgpack.Unpacker(
+            self, object_hook=self._value, strict_map_key=False, read_size=4 * _PART_BYTES, max_buffer_size=0
+        )
 
     def read(self, count: int) -> bytes:
         """The source of the unpacker."""
@@ -291,6 +307,16 @@ class Loader:
 
     def load(self, subject: Tracked, roots: list[TrackedDict], grown: Callable[[int], object]) -> int:
         """Fill the empty roots, and return the number of objects; `grown` is told the number on the way."""
+        self._fill(subject, roots, grown)
+        self.finish()
+        return len(self._table)
+
+    def finish(self) -> None:
+        """Tell the `completers` that all objects are filled."""
+        for each in self.completers:
+            each.loaded()
+
+    def _fill(self, subject: Tracked, roots: list[TrackedDict], grown: Callable[[int], object]) -> None:
         self._table += [subject, *roots]
         for target in islice(self._table, 1, None):  # It grows meanwhile.
             left = total = self._values.unpack()
@@ -308,15 +334,40 @@ class Loader:
                     grown(len(self._table))
             if self.aside.names:
                 self._check_size(target, total // 2 if isinstance(target, dict) else total)
-        self.additions.loaded()
-        return len(self._table)
 
     def load_next(self, body: bytes, subject: Tracked, roots: list[TrackedDict]) -> bool:
         """Load what follows the same header in another snapshot.  Return whether this code has all of its classes."""
         self._piece, self._built, self._table, self._carried = body, {}, [], []
-        self.additions.clear()
         self.load(subject, roots, int)
         return not self._carried
+
+    def nested(self, is_whole: bool = False) -> Loader:
+        """Return a loader for `part`, also during a load.  It extends no object; with `is_whole` it changes none."""
+        other = copy(self)
+        other.extend = None
+        if is_whole:
+            other.aside, other.completers = Aside({}), []
+        other._open(iter(()))
+        return other
+
+    def part(
+        self, body: bytes, subject: Tracked, tag: int | None = AS_STORED, state: dict[str, Any] | None = None
+    ) -> list[TrackedDict]:
+        """Load the body of a snapshot into new roots; `finish` must follow, unless the outer load is under way.
+
+        Args:
+            body, subject: as for `load_next`.
+            tag: replaces that of each new object.
+            state: attributes whose objects take the place of those that the body has at the same paths.
+        """
+        shared = {}
+        if state is not None:
+            pairs = counterparts(self.part(body, subject)[0], state)
+            shared = {number: pairs[id(each)][1] for number, each in enumerate(self._table) if id(each) in pairs}
+        roots = [TrackedDict.empty(None), TrackedDict.empty(None)]
+        self._piece, self._built, self._table, self._tag, self.shared = body, {}, [], tag, shared
+        self._fill(subject, roots, int)
+        return roots
 
     def close(self) -> None:
         """Free the unpacker's buffer, which a cycle would keep."""
@@ -340,12 +391,19 @@ class Loader:
 
     def _fill_record(self, record: Record, fields: dict[str, Any]) -> None:
         shape = record._shape_
+        if self.extend is not None:
+            self.extend(self._types.name_of(shape.kind) or shape.kind.__name__, fields, record)
         self.aside.keep(record, fields)
-        fields = self.aside.shown(shape.kind, fields)
-        record._fill_(self.additions.completed(shape, fields, record))
-        if not shape.kind.__dictoffset__ and self._may_be_rollback:
+        record._fill_(fields := self._completed(shape, fields, record))
+        if not shape.kind.__dictoffset__ and self.keeps_rest:
             rest = {name: each for name, each in fields.items() if not hasattr(shape.kind, name)}
             object.__setattr__(record, "_rest_", rest or None)
+
+    def _completed(self, shape: Shape, stored: dict[str, Any], record: Record | None = None) -> dict[str, Any]:
+        fields = self.aside.shown(shape.kind, stored)
+        for each in self.completers:
+            fields = each.completed(shape, fields, record)
+        return fields
 
     def _fill_untracked(self, target: Any, count: int) -> None:
         if isinstance(target, dict):
@@ -357,8 +415,10 @@ class Loader:
             target.extend(self._items(count))
         else:
             shape, fields = shape_of(type(target)), self._pairs(count)
+            if self.extend is not None:
+                self.extend(self._types.name_of(shape.kind) or "", fields, None)
             self.aside.keep(target, fields)
-            shape.write(target, self.additions.completed(shape, self.aside.shown(shape.kind, fields)))
+            shape.write(target, self._completed(shape, fields))
 
     def _items(self, count: int) -> list[Any]:
         items = list(islice(self._values, count))
@@ -380,10 +440,12 @@ class Loader:
             return form
         ((tag, body),) = form.items()
         if tag == _SEEN:
-            return self._table[body]
+            return self.shared[body] if body in self.shared else self._table[body]
         if tag == _NEW:
+            if self._tag != AS_STORED and body[1] != _UNTRACKED:
+                body[1] = self._tag
             self._table.append(self._empty(*body))
-            return self._table[-1]
+            return self.shared.get(len(self._table) - 1, self._table[-1]) if self.shared else self._table[-1]
         if tag in READERS:
             return READERS[tag](body)
         if tag == "~tuple":
@@ -392,6 +454,9 @@ class Loader:
             return self._check_size(SortedFrozenSet(body), len(body))
         if tag not in ("~enum", "~object"):
             return form
+        if self.extend is not None and tag == "~object" and len(body) > 2 and (*body[3:], None)[0] not in self._built:
+            self.extend(body[0], fields := dict(zip(body[1], body[2], strict=True)), None)
+            body[1:3] = [*fields], [*fields.values()]
         try:
             if tag == "~object" and len(body) == 2:
                 return as_parsed(body[1]) if body[0] == _PARSED else self._types.decode(codec.decode(body[1]))
@@ -410,15 +475,18 @@ class Loader:
             return self._frozen(kind, fields, None)
         if body[3] not in self._built:
             self._built[body[3]] = self._frozen(kind, fields, self._constants.get(body[3]))
+            if type(body[3]) is str:  # Code that lacks the constant must pass its name on.
+                self._constants.setdefault(body[3], self._built[body[3]])
         return self._built[body[3]]
 
     def _frozen(self, kind: type, stored: dict[str, Any], constant: Any) -> Any:
         shape = shape_of(kind)
         if not shape.is_frozen:
             raise InvalidTransition(f"the state holds frozen instances of {kind.__name__}: it must stay frozen")
-        fields = self.additions.completed(shape, self.aside.shown(kind, stored))
+        fields = self._completed(shape, stored.copy())
         is_constant = type(constant) is kind and _with_types(shape.read(constant)) == _with_types(fields)
-        made = constant if is_constant else shape.build(fields)
+        # A constant stands for values that later calls store too, so it cannot have stored ones of its own.
+        made = constant if is_constant and not self.aside.has_provisional(kind, stored) else shape.build(fields)
         self.aside.keep(made, stored)
         return made
 

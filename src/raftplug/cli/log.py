@@ -89,7 +89,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
     from raftplug import codec
     from raftplug._base import constants
     from raftplug._base.protocol import FENCES, Protocol, StateLimits
-    from raftplug._machine.apply_context import Tick
+    from raftplug._machine.apply_context import Tick, shape_in
     from raftplug.core import decode_open, decode_transition
     from raftplug.replica.agreement.entries import Seal
     from raftplug.replica.skips import decision_in
@@ -107,7 +107,7 @@ def _shown(kind: int, payload: bytes) -> tuple[str, Any]:
             if (protocol := Protocol.in_tick(payload)) is not None:
                 return "protocol", protocol._asdict()
             tick = Tick.decode(payload)
-            return "tick", [tick.time_us, tick.wall_us]
+            return "shape" if shape_in(payload) else "tick", [tick.time_us, tick.wall_us]
         if kind == constants.CONFIGURATION and payload in FENCES:
             return "protocol", Protocol(FENCES[payload])._asdict()
         if kind == constants.SEAL:

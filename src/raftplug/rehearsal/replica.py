@@ -132,10 +132,11 @@ class LocalReplica:
         return at
 
     def upgrade(self) -> None:
-        """Let the machine's version take effect."""
-        applier = self.applier
-        if applier.sessions.tick.version < applier.abilities.version:
-            applier.apply(applier.applied + 1, [(TICK, self._backup.snapshot.term, self._tick().encode())], 1, False)
+        """Let the machine's shape and version take effect."""
+        applier, tick = self.applier, self._tick()
+        if applier.sessions.tick.version < applier.abilities.version or applier.lacks_shape:
+            payload = tick.encode() if applier.shape is None else tick.with_shape(applier.code, applier.shape)
+            applier.apply(applier.applied + 1, [(TICK, self._backup.snapshot.term, payload)], 1, False)
         if applier.failed_migration is not None:
             raise MigrationFailed(applier.failed_migration)
 

@@ -16,6 +16,7 @@ from raftplug._base.constants import (
 from raftplug._base.ids import Name
 from raftplug._base.settings import Settings
 from raftplug._base.statuses import Status
+from raftplug._machine.fingerprint import STABLE
 from raftplug.core import _cy as cython
 from raftplug.errors import Corrupt, MachineFailed, MalformedMessage
 from raftplug.storage.interface import WITNESS
@@ -143,6 +144,7 @@ class Execution:
         self._membership = membership
         self._agreement, self._trail, self._held, self._was_granted = agreement, agreement.verifier.trail, [], True
         agreement.verifier.on_proven = self._deliver_held
+        applier.code = agreement.verifier.code.id
         self._states = states
         self._proposals = proposals
         self._reads, self._waiting_reads, self._ready_reads = reads, reads.waiting, reads.ready
@@ -365,6 +367,8 @@ class Execution:
             return
         self._was_granted = self._trail.is_granted
         self._applier.is_checked = self._applier.is_sealed and (not self._was_granted or end > self._trail.limit)
+        if self._applier.shape is not None:
+            self._applier.author = self._author(first)
         tell: cython.bint = self._states.are_wanted()
         wanted: cython.bint = len(self._proposals.pending) > 0
         decoded = None
@@ -377,6 +381,13 @@ class Execution:
             lambda: self._applier.apply(first, entries, until, tell, wanted, decoded),
             lambda outcomes: self._answer(first, entries, outcomes),
         )
+
+    @cython.cfunc
+    def _author(self, first: cython.longlong) -> Any:
+        """See `Applier.author`: entries without a seal are executed only by the code that decides them."""
+        seals = self._agreement.verifier.seals
+        author = seals.pending[0].code.id if seals.pending else self._applier.code
+        return b"" if author == STABLE or first < seals.waived else author
 
     @cython.cfunc
     def _limit(self, first: cython.longlong, end: cython.longlong) -> cython.longlong:
@@ -410,6 +421,9 @@ class Execution:
             self._take_digests()
         if applier.used_parts:
             self._agreement.verifier.check_use()
+        if applier.first_shape:  # Edited code would add to an earlier snapshot, and fail the comparison at that entry.
+            self._compaction.want(applier.first_shape)
+            applier.first_shape = 0
         is_granted: cython.bint = self._was_granted and trail.is_granted
         if is_granted and self.applied < trail.limit:
             self._deliver(first, entries, outcomes, applier.checksums)

@@ -20,7 +20,7 @@ PRIVATE: Final = "~private"
 VALUE: Final = "~value"
 """Holds the text of a subclass of str, or the form of a `StoredAs` class."""
 _HASH: Final = "_attrs_cached_hash"
-_UNSET: Final = "~unset"  # The fields that were not set, and the extra ones that were.
+UNSET: Final = "~unset"  # The fields that were not set, and the extra ones that were.
 _PYTHON_CLASS: Final = 1 << 9  # Py_TPFLAGS_HEAPTYPE
 _CONSTANT: Final = frozenset(
     {"bool", "int", "float", "str", "bytes", "list", "tuple", "dict", "set", "frozenset", "Decimal", "timedelta"}
@@ -290,7 +290,7 @@ class _Model(Shape):
     def read(self, instance: Any) -> dict[str, Any]:
         fields = dict(instance.__dict__)
         if unset := tuple(sorted(fields.keys() ^ instance.__pydantic_fields_set__)):
-            fields[_UNSET] = unset
+            fields[UNSET] = unset
         for key, held in ((EXTRA, instance.__pydantic_extra__), (PRIVATE, instance.__pydantic_private__)):
             if held is not None:
                 fields[key] = held
@@ -298,7 +298,7 @@ class _Model(Shape):
 
     def write(self, instance: Any, fields: dict[str, Any]) -> None:
         fields = dict(fields)
-        unset, extra = fields.pop(_UNSET, ()), fields.pop(EXTRA, None)
+        unset, extra = fields.pop(UNSET, ()), fields.pop(EXTRA, None)
         if extra is None and self.has_extra:
             extra = {}
         _set(instance, "__pydantic_extra__", extra)
@@ -309,7 +309,7 @@ class _Model(Shape):
     def defaults(self, fields: dict[str, Any], skipped: Container[str] = (), accepts: Any = None) -> dict[str, Any]:
         found = super().defaults(fields, skipped, accepts)
         found.update({name: found[name].get_default() for name in found if name in self._defaults})  # Copies.
-        return {**found, _UNSET: (*fields.get(_UNSET, ()), *found)} if found else found
+        return {**found, UNSET: (*fields.get(UNSET, ()), *found)} if found else found
 
     def to_message(self, fields: dict[str, Any]) -> dict[str, Any]:
         return {name: value for name, value in fields.items() if name in self.names or name[0] == "~"}
@@ -321,8 +321,8 @@ class _Model(Shape):
 def without(fields: dict[str, Any], names: frozenset[str]) -> dict[str, Any]:
     """What `Shape.read` would return if the class lacked these fields."""
     fields = {name: value for name, value in fields.items() if name not in names}
-    if unset := tuple(each for each in fields.pop(_UNSET, ()) if each not in names):
-        fields[_UNSET] = unset
+    if unset := tuple(each for each in fields.pop(UNSET, ()) if each not in names):
+        fields[UNSET] = unset
     return fields
 
 
@@ -330,8 +330,8 @@ def rejoined(fields: dict[str, Any], whole: dict[str, Any], names: frozenset[str
     """The inverse of `without`: these names get the values and the positions that they have in `whole`."""
     names = names.intersection(whole)
     fields = without(fields, names)
-    if unset := names.intersection(whole.get(_UNSET, ())):
-        fields[_UNSET] = tuple(sorted(unset.union(fields.get(_UNSET, ()))))
+    if unset := names.intersection(whole.get(UNSET, ())):
+        fields[UNSET] = tuple(sorted(unset.union(fields.get(UNSET, ()))))
     return {name: value for name, value in whole.items() if name in names or name in fields} | fields
 
 

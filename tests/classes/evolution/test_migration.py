@@ -19,7 +19,36 @@ from raftplug._machine.state_machine import Snapshot
 from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.tracking.carried import reached
 from raftplug.testing import advance
-from support.plain_classes import CLASSES, Color, Item, Plain, Point, graph, restored, snapshot_of
+from support import plain_classes
+from support.plain_classes import CLASSES, Color, Item, Plain, Point, graph
+
+EARLIER = pytest.mark.parametrize("rules", ["filling"], indirect=True)
+"""For what only a state without shapes does."""
+_logs_shapes = [False]
+
+
+@pytest.fixture(autouse=True, params=["shapes", "filling"])
+def rules(request):
+    _logs_shapes[0] = request.param == "shapes"
+
+
+def leading(subject):
+    if _logs_shapes[0]:
+        driven(subject).reshape(driven(subject).own_shape(), ApplyContext())
+    return subject
+
+
+def snapshot_of(subject):
+    return plain_classes.snapshot_of(subject if driven(subject).has_shape() else leading(subject))
+
+
+def body_of(subject):
+    """A rollback changes the checksum of a state with shapes, since it is an entry."""
+    return driven(subject).state.dump() if _logs_shapes[0] else snapshot_of(subject)
+
+
+def restored(kind, data):
+    return leading(plain_classes.restored(kind, data))
 
 
 def upgrade(subject, seconds=0):
@@ -255,6 +284,7 @@ def test_a_used_machine_loads_a_snapshot_as_a_fresh_one_does(held, loaded):
     if not held:
         driven(used).set_snapshot(Snapshot(1, 1, {"rows": [1]}))
     driven(used).load_snapshot(1, 1, iter([snapshots[loaded]]))
+    leading(used)
     fresh = restored(kind, snapshots[loaded])
     for step in (lambda each: each.run("s.rows.append(Row(3, [])); s.since.append(1)"), upgrade):
         step(used), step(fresh)
@@ -277,7 +307,7 @@ def test_calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves
     subject.run("s.seq += 2; s.seen['a'].append(1)")
     copies = [upgrade(each) for each in (sealed(sealed(subject, edition()), new), subject)]
     assert [(each.seq, each.seen["a"]) for each in copies] == [expected] * 2
-    assert snapshot_of(copies[0]) == snapshot_of(copies[1])
+    assert body_of(copies[0]) == body_of(copies[1])
 
 
 @pytest.mark.parametrize("number", [1, 2])
@@ -325,7 +355,7 @@ def test_new_fields_outlast_a_rollback_and_the_upgrade_and_results_lack_them_unt
     for each in copies:
         each.run("s.rows[0].seq.append(1)")
         assert [row.seq for row in upgrade(each).rows] == [[kind.A, 1], 0]
-    assert snapshot_of(copies[0]) == snapshot_of(copies[1])
+    assert body_of(copies[0]) == body_of(copies[1])
     back.run("s.rows.append(Row(id=3))")
     assert [row.seq for row in upgrade(sealed(back, new)).rows] == [[kind.A], 0, 0]
 
@@ -344,8 +374,9 @@ def test_calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alo
     row = make_dataclass("Row", ["id", ("seq", int, 0), ("seen", list, field(default_factory=list))])
     new = edition("", row, number=2, migration=migration)
     subject = sealed(with_row(row_class("eq")), new)
-    driven(subject).effects_for(False)
-    subject.run("s.rows[0].seq = 50")  # Without seals, replicas differ in it.
+    if not _logs_shapes[0]:
+        driven(subject).effects_for(False)
+        subject.run("s.rows[0].seq = 50")  # Without seals, replicas differ in it.
     changes = driven(subject).effects_for(True)
     for code in ("each.seq += 2", "each.seen.append(1)"):
         subject.run(f"for each in s.rows: {code}")
@@ -396,6 +427,7 @@ def test_a_later_version_cannot_drop_the_method_of_a_pending_timer():
 
 @pytest.mark.parametrize("has_seals", [False, True])
 @pytest.mark.parametrize("by_timer", [False, True])
+@EARLIER
 def test_a_change_of_a_new_attribute_outlasts_the_upgrade_only_with_seals(has_seals, by_timer):
     (old := edition()()).run("logged.call_later(1, s.run, 's.seq += 1')")
     driven(subject := sealed(old, edition("s.seq = 0", number=2))).effects_for(has_seals)
@@ -500,6 +532,7 @@ def test_a_timer_that_the_constructor_gains_after_it_lost_another_one_is_set():
 
 
 @pytest.mark.parametrize(("number", "rows"), [(1, []), (2, ["a"])])
+@EARLIER
 def test_a_state_of_release_0_3_0_gets_the_timers_of_the_constructor_only_by_an_upgrade(number, rows):
     del driven(old := edition()()).state.interface["timers"]
     advance(subject := deployed(old, edition("logged.call_later(1, s.a)", methods="a", number=number)), 9)
@@ -507,6 +540,7 @@ def test_a_state_of_release_0_3_0_gets_the_timers_of_the_constructor_only_by_an_
 
 
 @pytest.mark.parametrize("has_seals", [False, True])
+@EARLIER
 def test_without_seals_a_snapshot_names_no_fields_of_an_attrs_class(has_seals):
     row = attrs.make_class("Row", {"named": attrs.field(default=0)}, frozen=True)
     driven(subject := edition("", row)()).effects_for(has_seals)
@@ -572,6 +606,7 @@ def test_an_upgrade_passes_over_new_attributes_and_fields_that_are_gone_again():
     assert upgrade(sealed(subject, edition("s.a = 0", number=2, migration="s.rows += [s.a]"))).rows == [0]
 
 
+@EARLIER
 def test_without_seals_replicas_of_two_versions_compare_the_fields_that_both_have():
     old, sums = with_row(row_class("eq")), []
     for subject in (sealed(old, edition("", row_class("eq", "seq"), number=2)), sealed(old, type(old))):
@@ -596,12 +631,14 @@ def test_a_deleted_field_stays_deleted_when_its_class_gains_another():
 
 
 @pytest.mark.parametrize(("form", "migration"), [("frozen", ""), ("eq", None)])
+@EARLIER
 def test_a_state_of_release_0_3_0_gets_the_defaults_that_no_migration_can_assign(form, migration):
     del driven(old := with_row(row_class(form))).state.interface["timers"]
     row = make_dataclass("Row", ["id", ("more", object, field(default_factory=lambda: Color.RED))], **{form: True})
     assert restored(edition("", row, number=2, migration=migration), snapshot_of(old)).rows[0].more is Color.RED
 
 
+@EARLIER
 def test_a_state_of_release_0_3_0_gets_private_attributes_at_an_upgrade():
     interface = driven(old := with_row(row_class("ignore"))).state.interface
     del interface["timers"], interface["private"]
@@ -609,6 +646,7 @@ def test_a_state_of_release_0_3_0_gets_private_attributes_at_an_upgrade():
     assert upgrade(sealed(old, edition("", row, number=2))).rows[0]._a == 1
 
 
+@EARLIER
 def test_without_seals_the_constructor_may_store_a_class_that_calls_may_not():
     del driven(old := edition()()).state.interface["timers"]
     assert deployed(old, edition("s.share = Fraction(1, 2)", Fraction)).share == 0.5
@@ -632,6 +670,7 @@ def test_a_failed_migration_names_the_line_in_another_package_of_the_application
         deployed(edition()(), kind)
 
 
+@EARLIER
 def test_a_restart_from_a_state_of_release_0_3_0_reports_no_timer_that_has_run(caplog):
     advance(old := edition("logged.call_later(1, s.a)", methods="a")(), 2)
     del driven(old).state.interface["timers"]

@@ -20,6 +20,7 @@ from raftplug.classes import calls
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
 from raftplug.classes.keyed.inspected import InspectedMachine
+from raftplug.classes.keyed.steps import Steps
 from raftplug.classes.store import FILE, damage_of
 from raftplug.testing import VirtualCluster
 from support.carts import Cart, Cart2, Driven, Empty
@@ -42,9 +43,9 @@ STEPS = st.one_of(
 LOCAL = st.sampled_from([(), (), (), ("snapshot",), ("restart",), ("read", "a", "whole"), ("read", "b", "whole")])
 
 
-@pytest.fixture
-def carts(tmp_path):
-    return Driven(Cart, tmp_path)
+@pytest.fixture(params=["shapes", "protocol 3"])
+def carts(tmp_path, request):
+    return Driven(Cart, tmp_path, request.param == "shapes")
 
 
 @given(st.lists(st.tuples(STEPS, LOCAL), min_size=15, max_size=50), st.sampled_from([0, 1_200]))
@@ -580,7 +581,7 @@ def test_a_tick_loads_no_object_beyond_its_last_timer(carts, monkeypatch):
 
 def test_a_failure_of_the_host_at_a_start_is_not_blamed_on_the_code(carts, monkeypatch):
     carts.call("a", "add", "tea")
-    monkeypatch.setattr("raftplug.classes.state.State.load", Mock(side_effect=MemoryError))
+    monkeypatch.setattr("raftplug.classes.evolving.EvolvingState.load", Mock(side_effect=MemoryError))
     with pytest.raises(MemoryError):
         carts.restart(type("Cart", (Cart,), {"code_version": "edited"}))
 
@@ -626,7 +627,7 @@ def test_a_rehearsal_refuses_earlier_code_even_without_objects(carts, tmp_path):
 def test_an_object_with_an_unknown_class_is_never_loaded_by_the_quick_reader():
     writer, reader = Driven(Cart), Driven(type("Cart", (raftplug.Replicated,), {"__init__": Cart.__init__}))
     writer.call("", "add", "tea")
-    editions = Editions(reader.machine.state)
+    editions = Editions(reader.machine.state, Steps())
     editions.load(edition := editions.current(), 0, empty := editions.dump())
     assert editions.load(edition, 0, empty) == edition
     with pytest.raises(errors.RaftplugError, match="no class"):

@@ -8,7 +8,7 @@ CLOSE = (_TESTS + "a_closed_session_is_dropped_everywhere_unless_it_has_a_name",
 RESTORE = (_TESTS + "serial_numbers_grow_over_each_restore_of_one_backup",)
 DEADLINE = (_TESTS + "a_deadline_passes_though_leaders_change_and_never_early",)
 _AGREEMENT = "tests/replica/agreement/test_agreement.py::test_"
-ROLLOUT = (_AGREEMENT + "a_rollout_of_a_version_hands_out_no_number_twice",)
+_MIGRATION = "tests/classes/evolution/test_migration.py::test_"
 UNLOADED = (_AGREEMENT + "a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_code",)
 
 MUTANTS = (
@@ -83,19 +83,19 @@ MUTANTS = (
     ),
     Mutant(
         "rollout: new attributes stay hidden",
-        "classes/state.py",
-        "State.keep_early",
-        'hidden or "is_ahead" not in self.interface',
+        "_compat/filling.py",
+        "Filling.keep_early",
+        'hidden or "is_ahead" not in state.interface',
         "False",
-        tests=ROLLOUT,
+        tests=(_MIGRATION + "calls_before_the_upgrade_stay_in_the_new_attributes_that_migrate_leaves_alone",),
     ),
     Mutant(
         "rollout: new fields stay hidden",
-        "classes/state.py",
-        "State.keep_early",
-        "if self._commit.types.hidden and",
+        "_compat/filling.py",
+        "Filling.keep_early",
+        "if state.commit.types.hidden and",
         "if False and",
-        tests=ROLLOUT,
+        tests=(_MIGRATION + "calls_before_the_upgrade_stay_in_the_new_fields_that_migrate_leaves_alone",),
     ),
     Mutant(
         "rollout: a refused state counts as loaded",

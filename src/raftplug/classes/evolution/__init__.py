@@ -1,6 +1,9 @@
 """Takes a stored state to an edited class.
 
-edits.py      refuses an edit that would lose stored data
-additions.py  gives stored objects the fields that their classes have gained
-aside.py      stored fields of a later version that code must not see
+edits.py        refuses an edit that would lose stored data
+shapes.py       the data of a class that a log entry carries
+fills.py        gives stored objects the defaults in such an entry
+provisional.py  keeps calls and reads from depending on what only this code has
+additions.py    gives stored objects the defaults of this code, in an upgrade or without shapes
+aside.py        stored fields that code must not see, or must not change
 """

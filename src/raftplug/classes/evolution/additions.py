@@ -78,6 +78,10 @@ class Additions:
         """Forget the objects, before those of another snapshot with the same interface."""
         self._private, self._extended, self._incomplete = [], [], []
 
+    def has_incomplete(self) -> bool:
+        """Whether `migrated` may add something."""
+        return bool(self._incomplete or self._private)
+
     def migrated(self) -> None:
         """Within the call that ends an upgrade: add the defaults that need `logged`, unless `migrate` gave a value."""
         lacking: set[str] = set()

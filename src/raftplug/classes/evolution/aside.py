@@ -7,26 +7,36 @@ from typing import Any
 from raftplug.classes.tracking.carried import reached
 from raftplug.typed.shapes import rejoined, shape_of, without
 
+Names = dict[type, frozenset[str]]
+
 
 class Aside:
     """The fields that one load has taken from its objects.  It keeps these objects until the next load.
 
     Args:
         names: of those fields, by class.
+        provisional: fields that the objects get, and for which snapshots have the stored values, or none.
     """
 
-    def __init__(self, names: dict[type, frozenset[str]]) -> None:
-        self.names = {kind: each for kind, each in names.items() if each}
+    def __init__(self, names: Names, provisional: Names | None = None) -> None:
+        self._taken = {kind: each for kind, each in names.items() if each}
+        self._provisional = provisional or {}
+        self.names = self._taken | {kind: each.union(names.get(kind, ())) for kind, each in self._provisional.items()}
         self._stored: dict[int, tuple[Any, dict[str, Any]]] = {}
 
     def shown(self, kind: type, stored: dict[str, Any]) -> dict[str, Any]:
         """Return the other fields."""
-        return without(stored, self.names[kind]) if kind in self.names else stored
+        return without(stored, self._taken[kind]) if kind in self._taken else stored
+
+    def has_provisional(self, kind: type, stored: dict[str, Any]) -> bool:
+        """Whether an object has a stored value for a provisional field, as after a rollback."""
+        return kind in self._provisional and not self._provisional[kind].isdisjoint(stored)
 
     def keep(self, made: Any, stored: dict[str, Any]) -> None:
         """Note all fields that the snapshot has for an object."""
-        if made.__class__ in self.names:
-            self._stored[id(made)] = made, stored
+        kind = made.__class__
+        if kind in self._taken or self.has_provisional(kind, stored):
+            self._stored[id(made)] = made, stored.copy()
 
     def whole(self, value: Any, content: Any) -> Any:
         """Return the content of an object with what was taken from it."""
@@ -39,8 +49,8 @@ class Aside:
         for key, (made, _) in self._stored.items():
             kind = made.__class__
             fields = shape_of(kind).read(made)
-            for name in self.names[kind]:
-                owner = next(base for base in reversed(kind.__mro__) if name in self.names.get(base, ()))
+            for name in self._taken.get(kind, ()):
+                owner = next(base for base in reversed(kind.__mro__) if name in self._taken.get(base, ()))
                 found.update(dict.fromkeys([(key, name), *reached([fields.get(name)], ())], (owner, name)))
         return found
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 from raftplug.classes.definition import Definition, signature_in
@@ -86,19 +86,24 @@ def new_timers(kind: type, keys: list[str], had: dict[str, bool] | None, timers:
     return []
 
 
-def withdraw_timers(kind: type, keys: list[str], had: dict[str, bool], table: dict[Any, Any]) -> None:
-    """After a rollback, remove the timers of an `__init__` whose methods are gone; its return sets them again."""
-    gone = {name for key in had if not hasattr(kind, name := key.split()[0])} if had.keys() >= {*keys} else set()
-    for id, timer in [(id, timer) for id, timer in table.items() if id and timer[1] in gone] if gone else ():
-        if not timer[2] and not timer[3]:  # Arguments would be lost.
-            warn("the timer %s.%s is cancelled, since this code lacks it", kind.__name__, timer[1])
-            dict.pop(table, id)
-            had.pop(f"{timer[1]} 1", None)
+def withdrawn(methods: Container[str], keys: Iterable[str], had: dict[str, bool], table: dict[Any, Any]) -> list[int]:
+    """After a rollback, return the ids of the timers of an `__init__` whose methods are gone."""
+    gone = {name for key in had if (name := key.split()[0]) not in methods} if had.keys() >= {*keys} else set()
+    # Arguments would be lost.
+    return [id for id, each in table.items() if id and each[1] in gone and not (each[2] or each[3])] if gone else []
 
 
-def held_timers(kind: type, stored: Any, timers: Timers, is_newer: bool) -> list[str]:
-    """Return the methods of pending timers that the class lacks because a later version has set them."""
-    lacking = {each[1] for each in timers.pending() if not hasattr(kind, each[1])}
+def withdraw_timers(kind: type, ids: list[int], had: dict[str, bool], table: dict[Any, Any]) -> None:
+    """Remove the `withdrawn` timers; the return of their `__init__` sets them again."""
+    for id in ids:
+        name = dict.pop(table, id)[1]
+        warn("the timer %s.%s is cancelled, since this code lacks it", kind.__name__, name)
+        had.pop(f"{name} 1", None)
+
+
+def held_timers(methods: Container[str], stored: Any, timers: Timers, is_newer: bool) -> list[str]:
+    """Return the methods of pending timers that a class lacks because a later version has set them."""
+    lacking = {each[1] for each in timers.pending() if each[1] not in methods}
     return sorted(lacking if stored.get("is_ahead") and not is_newer else lacking.intersection(stored.get("held", ())))
 
 

@@ -25,6 +25,9 @@ class InspectedMachine(KeyedMachine):
         outer, here.key = here.key, key
         try:
             self._load(key, self._table.get(key), 0)
+            if (shape := self.state.shaper.own) is not None and self.state.has_shape():
+                self.state.shaper.reshape(shape, at.time_us)
+                self._shape = shape
             self._migrate(key, at.index, at.epoch, at.time_us, at.wall_us, b"", self.version)
             yield
         finally:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import astuple, dataclass, field
 from enum import Enum
 from hashlib import blake2b
-from itertools import starmap
+from itertools import starmap, takewhile
 from pathlib import Path
 from struct import Struct
 from typing import Any, Final
@@ -26,8 +28,10 @@ from raftplug._util.foreign import described, short, type_name
 from raftplug.arguments import whole
 from raftplug.classes import calls
 from raftplug.classes.base import Replicated
+from raftplug.classes.evolution.shapes import ClassShape, interface_at
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
+from raftplug.classes.keyed.steps import Step, Steps
 from raftplug.classes.keyed.transactions import Transaction
 from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
@@ -64,8 +68,8 @@ class _Group:
         initial: the edition and the body from which each new object starts.
         chain: the checksum of all changes.
         due: no object has an earlier timer.
-        upgrades: the index, the epoch and the tick of each one that some rows may not have had.
-        migrates: whether the class had `migrate` at one of those.
+        upgrades: the index, the epoch and the tick of each one before the first shape that some rows may not have had.
+        migrates: whether the class had `migrate` at one of those, or at one in `Steps`.
         sweep_due, swept, failures: when the sweep that converts all rows goes on, its last key, and its failures.
         failure: the last failed migration of this sweep or the one before.
     """
@@ -100,7 +104,8 @@ class KeyedMachine(ReplicatedMachine):
     def _begin(self) -> None:
         self.store = Store(self._directory / FILE, self._reset)
         self.ledger, self._table = Ledger(self.store, self._count), Table(self.store, "objects")
-        self._editions, self._changes = Editions(self.state), 0
+        self._steps, self._changes = Steps(), 0
+        self._editions = Editions(self.state, self._steps)
         self._group = _Group(self.state.definition.version, self._code, self._initial())
         self._cache.clear()
 
@@ -212,15 +217,35 @@ class KeyedMachine(ReplicatedMachine):
     def _load(self, key: str, row: Row | None, time_us: int) -> Loaded:
         state, group = self.state, self._group
         due, edition, size, body = row or (None, group.initial[0], 0, group.initial[1])
-        (chain,) = _PREFIX.unpack_from(body)
-        known = self._editions.load(edition, chain, body[_PREFIX.size :])
+        known = self._read_body(edition, body)
         if row is None:
             state.timers.delay(time_us)
-        for upgrade in () if known else group.upgrades:
-            self._migrate(key, *upgrade)
+        if not known:
+            for upgrade in group.upgrades:
+                self._migrate(key, *upgrade)
+            self._catch_up(key, self._steps.after(self._editions.header(edition)["steps"]))
         if state.version < state.definition.version:
             state.keep_early()
         return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size)
+
+    def _read_body(self, edition: int, body: bytes) -> int | None:
+        """As `Editions.load`.  An upgrade from before the first shape has the rules of its time."""
+        group, by_shapes = self._group, self._steps.count > 0
+        if by_shapes and group.upgrades:
+            by_shapes = self._editions.header(edition)["version"] >= group.upgrades[-1][-1] - 1
+        return self._editions.load(edition, _PREFIX.unpack_from(body)[0], body[_PREFIX.size :], by_shapes)
+
+    def _catch_up(self, key: str, steps: list[Step]) -> None:
+        """Take the carrier's object through steps, as of their entries."""
+        for number, (shape, time_us, upgrade) in enumerate(steps):
+            # A corrected `migrate` may need what later shapes add.
+            for step in steps[number:] if upgrade else steps[number : number + 1]:
+                self.state.shaper.reshape(step.shape, time_us)
+            if upgrade:
+                self._shape = shape
+                self._migrate(key, *upgrade)
+        if steps:
+            self.state.shaper.describe(self._steps.common)
 
     def _migrate(self, key: str, index: int, epoch: int, time_us: int, wall_us: int, seed: bytes, version: int) -> None:
         """Upgrade the carrier's object as of the entry at which the group did, whenever it is loaded."""
@@ -228,7 +253,7 @@ class KeyedMachine(ReplicatedMachine):
             at = ApplyContext()
             at.index, at.epoch = index, epoch
             at.set_tick(Tick(time_us, wall_us, blake2b(seed + key.encode(), digest_size=8).digest(), version))
-            super().upgraded(at)
+            self._upgrade(at)
 
     def _changing(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> Any:
         """Call `work(self, argument, at)` with an object in the carrier, and keep what it has changed."""
@@ -270,11 +295,13 @@ class KeyedMachine(ReplicatedMachine):
         self._count(b"%d %d %b" % (state.chain, state.changes, key.encode()))
         group.objects += not size
         group.size += loaded.size - size
-        if state.timers.table and (first := state.timers.first()) is not None:
-            loaded.due = min(first[0], loaded.due or first[0])
-            group.due = min(first[0], group.due or first[0])
-        if state.timers.table and (first := state.timers.first_alarm()) is not None:
-            self.ledger.alarms.set(key, first[0])
+        if state.timers.table:
+            timers = state.logged_timers()
+            if (first := timers.first()) is not None:
+                loaded.due = min(first[0], loaded.due or first[0])
+                group.due = min(first[0], group.due or first[0])
+            if (first := timers.first_alarm()) is not None:
+                self.ledger.alarms.set(key, first[0])
         if size:
             self._cache.change(key, loaded, loaded.size - size)
             if loaded.due != due:
@@ -336,8 +363,10 @@ class KeyedMachine(ReplicatedMachine):
         return row.size
 
     def _sweep(self, at: ApplyContext) -> None:
-        """Store the next few objects at the group's version."""
-        group, size = self._group, _BYTES_AT_ONCE
+        """Store the next few objects at the group's version, and with its shape."""
+        group, steps, size = self._group, self._steps, _BYTES_AT_ONCE
+        if not group.swept:
+            steps.swept = steps.count
         group.sweep_due = at.time_us + _SWEEP_PAUSE_US
         keys = self._table.keys("", group.swept, _SWEPT_AT_ONCE)
         for group.swept in keys:
@@ -354,10 +383,81 @@ class KeyedMachine(ReplicatedMachine):
         if group.failures:
             group.swept, group.failures, group.sweep_due = "", 0, at.time_us + _SWEEP_AGAIN_US
         else:
-            group.upgrades, group.migrates, group.sweep_due, group.failure = [], False, None, None
+            group.upgrades, group.failure = [], None
+            if steps.end_sweep():
+                group.swept = ""
+            else:
+                group.sweep_due = None
+            group.migrates &= steps.has_upgrades()
+            self._editions.refresh()
 
     def _convert(self, _: None, at: ApplyContext) -> None:
         self._is_changed = True
+
+    def lacks_shape(self, has_values: bool = True) -> bool:
+        own, last = self.state.shaper.own, self._steps.shape
+        if own is None or last is None:
+            return own is not None and self.state.rules.has_shapes
+        is_same = own.is_described_by(last.interface, own.version) and own.checksum() == last.checksum()
+        return not (is_same if has_values else own.is_outlined_in(last.interface))
+
+    def has_shape(self) -> bool:
+        return self._steps.count > 0
+
+    def _reshape(self, shape: ClassShape, at: ApplyContext) -> None:
+        group, steps = self._group, self._steps
+        if shape.version < group.version:
+            return
+        with self._changing_group():
+            steps.base = steps.base or group.initial
+            if steps.changes_objects(shape):
+                self._add_step(Step(shape, at.time_us))
+            self._start_objects_with(shape)
+            self._check("")
+        self._count(b"%d %d" % (shape.checksum(), _PREFIX.unpack_from(self._group.initial[1])[0]))
+
+    @contextmanager
+    def _changing_group(self) -> Iterator[None]:
+        """No object stays in the cache.  If the block raises, the group and its steps are as before."""
+        self._cache.save_all()
+        self._cache.clear()
+        group, steps = deepcopy(self._group), self._steps.plain()
+        try:
+            yield
+        except BaseException:
+            self._group = group
+            self._steps.restore(steps)
+            raise
+        finally:
+            here.key = None
+            self._editions.refresh()
+
+    def _add_step(self, step: Step) -> None:
+        """A sweep that is under way goes on, so that frequent deployments cannot keep it from ending."""
+        group, steps, due = self._group, self._steps, step.time_us + _SWEEP_PAUSE_US
+        steps.add(step)
+        if group.objects or step.upgrade:
+            group.swept = "" if group.sweep_due is None else group.swept
+            group.sweep_due = min(due, group.sweep_due or due)
+        else:
+            steps.swept = steps.count
+            steps.end_sweep()
+
+    def _start_objects_with(self, shape: ClassShape) -> None:
+        """Set the state from which new objects start."""
+        state, group, steps = self.state, self._group, self._steps
+        fields = {"fields": steps.common.get("fields", {})}
+        if shape.version == group.version:
+            interface = interface_at(fields, shape, False)
+            body = _PREFIX.pack(shape.chain) + shape.initial
+            group.initial = steps.base = [self._editions.number(shape.version, interface), body]
+        else:
+            here.key = ""
+            self._read_body(*steps.base)
+            state.shaper.reshape(shape, 0)
+            interface = state.interface | {"fields": fields["fields"] | state.interface["fields"]}
+            group.initial = [self._editions.current(), _PREFIX.pack(state.chain) + self._editions.dump()]
+        steps.describe(shape, interface)
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the group's version, unless the migration fails for one of the first objects."""
@@ -365,26 +465,35 @@ class KeyedMachine(ReplicatedMachine):
         if group.version >= at.version - 1:
             return
         upgrade: list[Any] = [at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version]
-        self._cache.save_all()
-        self._cache.clear()
-        try:
+        shape = self._steps.shape
+        with self._changing_group():
             size = _BYTES_AT_ONCE
             for here.key in self._table.keys("", "", _SWEPT_AT_ONCE):
                 if size > 0:
                     size -= self._load(here.key, self._table.get(here.key), 0).size
+                    self._shape = shape
                     self._migrate(here.key, *upgrade)
-            if at.version == self.version:
-                group.initial = self._initial()
-            else:
+            is_last = at.version - 1 == (shape or state.definition).version
+            if not is_last:
                 here.key = ""
                 self._load("", None, 0)
+                self._shape = shape
                 self._migrate("", at.index, at.epoch, 0, *upgrade[3:])
+            group.version, group.migrates = at.version - 1, group.migrates or state.definition.migrates
+            if shape is None:
+                group.upgrades.append(upgrade)
+                group.sweep_due, group.swept, group.failures = at.time_us + _SWEEP_PAUSE_US, "", 0
+            else:
+                self._add_step(Step(shape, at.time_us, upgrade))
+            if not is_last:
                 group.initial = [self._editions.current(), _PREFIX.pack(state.chain) + self._editions.dump()]
-        finally:
-            here.key = None
-        group.version, group.migrates = at.version - 1, group.migrates or state.definition.migrates
-        group.upgrades.append(upgrade)
-        group.sweep_due, group.swept, group.failures = at.time_us + _SWEEP_PAUSE_US, "", 0
+                if shape is not None:
+                    self._steps.base = group.initial
+                    self._steps.describe(shape, state.interface)
+            elif shape is None:
+                group.initial = self._initial()
+            else:
+                self._start_objects_with(shape)
         at.touch(self.ALL)
 
     # Snapshots
@@ -392,7 +501,8 @@ class KeyedMachine(ReplicatedMachine):
     def _head(self, index: int, term: int) -> bytes:
         self._cache.save_all()
         parts = {"objects": [*astuple(self._group)], "editions": self._editions.plain(), "ledger": self.ledger.plain()}
-        return codec.encode({"place": [index, term], **parts})
+        steps = {"steps": self._steps.plain()} if self._steps.count else {}
+        return codec.encode({"place": [index, term], **parts, **steps})
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         return self.store.capture(self._head(index, term))
@@ -407,16 +517,17 @@ class KeyedMachine(ReplicatedMachine):
         return (note, opening(head)) if head and note else None
 
     def load_snapshot(self, index: int, term: int, pieces: Iterator[bytes]) -> None:
-        frames, before = Frames(pieces), (self._group, self._editions)
+        frames, before = Frames(pieces), (self._group, self._steps, self._editions)
         head = {} if frames.head is None else codec.decode(frames.head)
         if "objects" not in head:
             self.set_snapshot(Snapshot(index, term, None))
         try:
             with self.store.loading(frames):
-                self._group, self._editions = _Group(*head["objects"]), Editions(self.state, *head["editions"])
+                self._group, self._steps = _Group(*head["objects"]), Steps(head.get("steps"))
+                self._editions = Editions(self.state, self._steps, *head["editions"])
                 self._check_code()
         except BaseException:
-            self._group, self._editions = before
+            self._group, self._steps, self._editions = before
             raise
         self.ledger = Ledger(self.store, self._count, head["ledger"])
         self._cache.clear()
@@ -431,20 +542,29 @@ class KeyedMachine(ReplicatedMachine):
             raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
         if group.code != self._code:
             samples = self._table.samples()
-            self._editions.keep({*samples, group.initial[0]})
+            self._editions.keep({*samples, group.initial[0], *self._steps.base[:1]})
             if group.version != definition.version:
                 self._check("")
+            elif self._steps.count:
+                self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next shape.
             for key in self.keys() if self._editions.may_lack() else samples.values():
                 self._check(key)
             group.code = self._code
-        if group.version == definition.version:
+        if group.version == definition.version and not self._steps.count:
             group.initial = self._initial()
 
     def _check(self, key: str) -> None:
         row, here.key = self._table.get(key), key
         edition, body = self._group.initial if row is None else (row.tag, row.body)
         try:
-            self._editions.check(edition, body[_PREFIX.size :])
+            if self._steps.count:
+                self._read_body(edition, body)
+                steps = self._steps.after(self._editions.header(edition)["steps"])
+                for step in () if self._group.upgrades else takewhile(lambda each: not each.upgrade, steps):
+                    self.state.shaper.reshape(step.shape, step.time_us)
+                self.state.load(self.state.capture(), by_shapes=True)
+            else:
+                self._editions.check(edition, body[_PREFIX.size :])
         except Exception as raised:
             if stops(raised) or row is None:
                 raise
@@ -473,9 +593,8 @@ class KeyedMachine(ReplicatedMachine):
 
     def state_gauges(self) -> Iterator[Gauge]:
         yield Gauge("objects", self._group.objects, help="Keyed objects that exist.")
-        yield Gauge(
-            "objects_migrating", bool(self._group.upgrades), help="1 while objects may have an earlier version."
-        )
+        is_migrating = bool(self._group.upgrades) or self._steps.has_upgrades()
+        yield Gauge("objects_migrating", is_migrating, help="1 while objects may have an earlier version.")
         yield from self.ledger.gauges()
 
 

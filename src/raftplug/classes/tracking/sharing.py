@@ -60,7 +60,7 @@ def counterparts(initial: dict[str, Any], stored: dict[str, Any]) -> dict[int, t
     found: dict[int, tuple[Any, Any]] = {}
     pairs, seen = [(each, stored[name]) for name, each in initial.items() if name in stored], set()
     for new, old in pairs:  # It grows meanwhile.
-        kind = type(new)
+        kind = new.__class__
         if old.__class__.__name__ != kind.__name__ or id(new) in seen:
             continue
         seen.add(id(new))

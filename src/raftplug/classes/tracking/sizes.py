@@ -44,18 +44,13 @@ _set: Final = object.__setattr__
 _zeros: Final = count(1 << 32, 1 << 32)
 
 
-def _values(target: Any) -> list[Any]:
-    if isinstance(target, Record):
-        target = target._content_()
-    return [*target, *target.values()] if isinstance(target, dict) else [*target]
-
-
 class Size:
     """Measures a state, and follows its calls.  An earlier `Size` of the same objects becomes invalid.
 
     Args:
         roots: the tracked dicts that hold the state, first the attributes.
-        types: the declared classes.
+        types: the declared classes; their hidden fields do not count.
+        hidden: attributes that do not count.
 
     Attributes:
         total: the size after `settle`; otherwise at least the size.
@@ -65,6 +60,7 @@ class Size:
     __slots__ = (
         "_attributes",
         "_credit",
+        "_hidden",
         "_one",
         "_search",
         "_suspects",
@@ -75,8 +71,8 @@ class Size:
         "total",
     )
 
-    def __init__(self, roots: list[Any], types: Types) -> None:
-        self._types, self._attributes = types, roots[0]
+    def __init__(self, roots: list[Any], types: Types, hidden: frozenset[str] = frozenset()) -> None:
+        self._types, self._attributes, self._hidden = types, roots[0], hidden
         self._zero = next(_zeros)  # The counts in `_refs_` start here, so those of an earlier Size need no reset.
         self._one = self._zero + 1
         self._suspects: dict[int, Any] = {}  # By id, the objects that have lost a reference, but not their last.
@@ -182,7 +178,7 @@ class Size:
                 _set(each, "_refs_", each._refs_ + 1)
             else:
                 _set(each, "_refs_", self._one)
-                size += _OBJECT_BYTES + self._weigh(_values(each), objects)
+                size += _OBJECT_BYTES + self._weigh(self._values(each), objects)
                 self._credit += _STEPS_PER_OBJECT
         self._credit += size >> 8
         self.total += size
@@ -201,8 +197,15 @@ class Size:
             elif each._refs_ == self._one:
                 _set(each, "_refs_", 0)
                 self._suspects.pop(id(each), None)
-                size += _OBJECT_BYTES + self._weigh(_values(each), objects)
+                size += _OBJECT_BYTES + self._weigh(self._values(each), objects)
         self.total -= size
+
+    def _values(self, target: Any) -> list[Any]:
+        if isinstance(target, Record):
+            target = self._types.visible(target._content_(), target.__class__)
+        elif self._hidden and target is self._attributes:
+            target = {name: each for name, each in target.items() if name not in self._hidden}
+        return [*target, *target.values()] if isinstance(target, dict) else [*target]
 
     def _weigh(self, values: list[Any], objects: list[Any]) -> int:
         """Return the bytes of these values, without the mutable objects in them, which are appended to `objects`."""
@@ -237,7 +240,7 @@ class Size:
             return len(str(value)) & _COARSE
         if isinstance(value, Enum) or not (shape := shape_of(type(value))).is_frozen:
             return 0
-        fields = shape.read(value)
+        fields = self._types.visible(shape.read(value), type(value))
         return _OBJECT_BYTES + self._weigh([*fields, *fields.values()], objects)
 
     def settle(self) -> int:
@@ -269,7 +272,7 @@ class Size:
             each = pending.pop()
             if id(each) in found or id(each) in live or each._refs_ <= self._zero:
                 continue
-            values, (_, children) = _values(each), found.setdefault(id(each), (each, []))
+            values, (_, children) = self._values(each), found.setdefault(id(each), (each, []))
             for start in range(0, len(values) + 1, _VALUES_PER_STEP):
                 known = len(children)
                 self._weigh(values[start : start + _VALUES_PER_STEP], children)
@@ -297,7 +300,7 @@ class Size:
         if garbage._refs_ > self._zero:
             _set(garbage, "_refs_", 0)
             self.total -= _OBJECT_BYTES
-            self.release(_values(garbage))
+            self.release(self._values(garbage))
 
 
 def _stored(items: Iterable[Any], copies: dict[int, tuple[Any, Any]]) -> list[Any]:

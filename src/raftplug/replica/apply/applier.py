@@ -36,7 +36,7 @@ from raftplug._base.ids import Name
 from raftplug._base.protocol import FENCES, SUPPORTED, Protocol, StateLimits
 from raftplug._base.settings import Settings
 from raftplug._machine.adapters import MigrationFailed, attached
-from raftplug._machine.apply_context import ApplyContext, Tick, Topic
+from raftplug._machine.apply_context import ApplyContext, Tick, Topic, shape_in
 from raftplug._machine.state_machine import Abilities, Snapshot, TransitionState, abilities
 from raftplug._util.foreign import described, is_interrupt, log_raised, short, text_of, type_name
 from raftplug.core import _cy as cython
@@ -116,6 +116,11 @@ class Applier:
         failed_migration: why the machine's version has not taken effect; None unless its migration raised.
         loaded: index of the snapshot that was loaded last.
         skipped: index of an entry that fails without a call of the machine; it must be the only one of its job.
+        code, author: the ids of this replica's code, and of that which decides the next job's outcomes; the second is
+            empty if any code may.  Only the author's shape takes effect, at the latest before its first call.
+        shape: of a `Replicated` class, for `Tick.with_shape`; None if the machine has none.
+        lacks_shape: whether the state needs that entry.
+        first_shape: index of the group's first one, until the owner resets it.
     """
 
     machine: Any = cython.declare(object, visibility="readonly")
@@ -145,6 +150,12 @@ class Applier:
     used_parts: Any = cython.declare(object, visibility="public")
     is_checked: bool = cython.declare(cython.bint, visibility="public")
     failed_migration: str | None = cython.declare(object, visibility="readonly")
+    code: bytes = cython.declare(object, visibility="public")
+    author: bytes = cython.declare(object, visibility="public")
+    shape: bytes | None = cython.declare(object, visibility="readonly")
+    lacks_shape: bool = cython.declare(cython.bint, visibility="readonly")
+    first_shape: int = cython.declare(cython.longlong, visibility="public")
+    _needs_shape: cython.bint  # Whether this code's calls would miss something of it.
     _digest_at: cython.longlong  # When the next optional digest may be taken.
     _zero: Any
     _author: str
@@ -230,6 +241,9 @@ class Applier:
         self._transition = None  # The machine's method, during a job.
         self._run_first = self._run_end = 0  # The indexes of the present run are in [first, end); 0 between jobs.
         self._batch = None  # The first and the last index of the batch that the machine has.
+        self.code, self.author, self.first_shape = bytes(8), b"", 0
+        self.shape = self.machine.own_shape() if self._tracks else None
+        self.lacks_shape = self._needs_shape = False
         self.set_sealed(False)
 
     def set_sealed(self, is_sealed: bool) -> None:
@@ -238,6 +252,11 @@ class Applier:
         if self._tracks:
             self._take_effects = self.machine.effects_for(is_sealed, self.sessions.protocol.version)
             self._take_effects()  # Those of a load belong to no entry.
+            self._compare_shapes()
+
+    def _compare_shapes(self) -> None:
+        self.lacks_shape = self.machine.lacks_shape()
+        self._needs_shape = self.lacks_shape and self.machine.has_shape() and self.machine.lacks_shape(False)
 
     # ---------------------------------------------------------------- entries
 
@@ -452,11 +471,19 @@ class Applier:
         context, able = self._context, self.abilities
         version, epoch, second = context.version, context.epoch, context.time_us // 10**6
         self._note_tick(payload)
+        if self._tracks and (logged := shape_in(payload)) is not None and self.author in (b"", logged[0]):
+            self._reshape(index, logged[1])
         if context.version > version and "upgraded" in able.hears_of:
+            if self._needs_shape and self.author in (b"", self.code):
+                self._reshape(index, b"")
             self._upgrade(index, version)
+            if self._tracks:
+                self._compare_shapes()
         if context.epoch > epoch and "restored" in able.hears_of:
             self._call("restored", index)
         if able.has_deadlines and self._next_deadline() <= context.time_us:
+            if self._needs_shape and self.author == self.code:
+                self._reshape(index, b"")
             self._call("tick", index)
         # While there are writes, such replicas are compared every second: a majority is still right when one is edited.
         if self._votes_often() and (context.version, context.time_us // 10**6) != (version, second):
@@ -465,6 +492,16 @@ class Applier:
     @cython.cfunc
     def _votes_often(self) -> cython.bint:
         return self._tracks and self._digest_entries > 0 and not self.is_sealed
+
+    def _reshape(self, index: int, shape: bytes) -> None:
+        """Give the machine the shape in an entry; if that is empty, its own."""
+        had_shape, self._context.index = self.machine.has_shape(), index
+        with self._guarded("reshape"):
+            self.machine.reshape(shape, self._context)
+        self.checksums[index - self._first] ^= self._take_effects()  # In any order with `_keep_version`.
+        self._compare_shapes()
+        if self.machine.has_shape() and not had_shape:
+            self.first_shape = index
 
     def _upgrade(self, index: int, before: int) -> None:
         """Call `upgraded`.  A failed migration stops a member of release 0.3.0, so beside one it stops all."""
@@ -553,6 +590,8 @@ class Applier:
     def _apply_one(self, transition: Any, client: int = 0) -> Any:
         """Apply the transition of the entry whose outcome comes next."""
         at: cython.longlong = len(self._outcomes)
+        if self._needs_shape and self.author == self.code:  # The entry is older than this code's shape entry.
+            self._reshape(self._first + at, b"")
         try:
             if self._has_time:
                 context = self._context

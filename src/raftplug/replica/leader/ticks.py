@@ -4,6 +4,8 @@ A leader appends one after its no-op, one before the first proposal of a turn if
 `Settings.tick_ms`, and one when something expires in the state, by that time or the wall clock.
 While a deadline in logged time is pending it also logs its time now and then, since the next leader goes on from the
 last logged time.  An idle group without deadlines has none.
+
+Once in a term, a tick carries the shape of a `Replicated` class if the state lacks it; so does each that upgrades.
 """
 
 from collections.abc import Callable
@@ -12,6 +14,7 @@ from typing import Final
 
 from raftplug._base.constants import LEADER, NEVER, TICK
 from raftplug._base.ids import Name
+from raftplug._base.protocol import HAS_SHAPES
 from raftplug._machine.apply_context import Tick
 from raftplug.core import _cy as cython
 
@@ -59,6 +62,7 @@ class Ticks:
     _upgrades: Upgrades
     _term: cython.longlong
     _limits_term: cython.longlong
+    _shape_term: cython.longlong
     _index: cython.longlong
     _time_us: cython.longlong
     _led_us: cython.longlong
@@ -78,7 +82,7 @@ class Ticks:
         self._leadership = leadership
         self._versions = versions
         self._upgrades = upgrades
-        self._limits_term = 0
+        self._limits_term = self._shape_term = 0
         self._term = 0  # In which the last one was appended …
         self._index = 0  # … and where,
         self._time_us = 0  # … with this time,
@@ -89,8 +93,13 @@ class Ticks:
     @cython.ccall
     def begin_proposals(self) -> None:
         """Proposals follow: they need the present time."""
-        if self._raft.term != self._term or self._leadership.logged_us() - self._time_us >= self._every_us:
+        is_due = self._raft.term != self._term or self._leadership.logged_us() - self._time_us >= self._every_us
+        if is_due or self._owes_shape():
             self._append()
+
+    @cython.cfunc
+    def _owes_shape(self) -> cython.bint:
+        return self._applier.lacks_shape and self._shape_term != self._raft.term
 
     @cython.ccall
     def turn(self) -> None:
@@ -114,7 +123,7 @@ class Ticks:
         raft = self._raft
         if raft.role != LEADER or raft.transferee is not None or not self._leadership.may_acknowledge():
             return NEVER
-        if raft.term != self._term or self._versions.agreed() > self._version:
+        if raft.term != self._term or self._versions.agreed() > self._version or self._owes_shape():
             return 0
         seen, due = self._applier.deadline
         if seen < self._index:
@@ -151,7 +160,13 @@ class Ticks:
         if self._limits_term != raft.term and self._upgrades.log_limits():
             self._limits_term = raft.term
         self._led_us = raft.now - self._leadership.elected_us
-        self._version = max(self._versions.agreed(), self._applier.sessions.tick.version)
+        applier, logged = self._applier, self._version if self._term == raft.term else 0
+        self._version = max(self._versions.agreed(), applier.sessions.tick.version)
         tick = Tick(time_us, self._wall_us(), self._generator.randbytes(8), self._version)
-        self._index = raft.propose(TICK, tick.encode())
+        is_upgrade = self._version > max(logged, applier.sessions.tick.version)
+        has_shapes = applier.is_sealed and applier.sessions.protocol.version >= HAS_SHAPES
+        if applier.shape is not None and has_shapes and (is_upgrade or self._owes_shape()):
+            self._index, self._shape_term = raft.propose(TICK, tick.with_shape(applier.code, applier.shape)), raft.term
+        else:
+            self._index = raft.propose(TICK, tick.encode())
         self._term, self._time_us = raft.term, time_us

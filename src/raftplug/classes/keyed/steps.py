@@ -1,0 +1,91 @@
+"""`Steps`: the shapes and upgrades that a group of keyed objects has logged, and on which its rows catch up."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple
+
+from raftplug.classes.evolution.shapes import ClassShape, Interface
+
+_COMMON: Final = ("writes", "reads", "classes", "required", "private", "fields", "shape")
+
+
+class Step(NamedTuple):
+    """An entry that changes every object.
+
+    Attributes:
+        shape, time_us: those of the entry.
+        upgrade: if a version took effect there, the arguments of `KeyedMachine._migrate`.
+    """
+
+    shape: ClassShape
+    time_us: int
+    upgrade: list[Any] | None = None
+
+
+class Steps:
+    """A row's edition has the number of the steps that it has had.  A sweep takes all rows past them.
+
+    Args:
+        plain: the result of that method.
+
+    Attributes:
+        count: of all steps so far; 0 before the group's first shape.
+        swept: `count` at the beginning of the present sweep.
+        shape: the last one, which may have needed no step.
+        common: the parts of the interface that are equal for all objects.
+        base: the edition and the body of a new object, without what a later version adds.
+    """
+
+    count: int
+    swept: int
+    shape: ClassShape | None
+    common: Interface
+    base: list[Any]
+
+    def __init__(self, plain: list[Any] | None = None) -> None:
+        self.restore(plain or [0, 0, None, {}, [], []])
+
+    def restore(self, plain: list[Any]) -> None:
+        self.count, self.swept, shape, self.common, self.base, pending = plain
+        self.shape = shape and ClassShape(*shape)
+        self._pending = [Step(ClassShape(*each[0]), *each[1:]) for each in pending]
+
+    def plain(self) -> list[Any]:
+        pending = [[[*each.shape], *each[1:]] for each in self._pending]
+        return [self.count, self.swept, self.shape and [*self.shape], self.common, self.base, pending]
+
+    def changes_objects(self, shape: ClassShape) -> bool:
+        """Whether a shape needs a step.  New initial values, defaults, methods, classes and Enum members need none."""
+        if self.shape is None:
+            return True
+        old, new = self.shape.interface, shape.interface
+        had = self.common["fields"]
+        return (
+            (self.shape.version, {*old["given"]}, old["timers"]) != (shape.version, {*new["given"]}, new["timers"])
+            or any({*had[name]} != {*each} for name, each in new["fields"].items() if name in had)
+            or any(each != new["required"].get(name) for name, each in old["required"].items() if name in new["fields"])
+        )
+
+    def describe(self, shape: ClassShape, interface: Interface) -> None:
+        """Note the last shape, and the interface that a new object has with it."""
+        self.shape, self.common = shape, {key: interface[key] for key in _COMMON if key in interface}
+
+    def add(self, step: Step) -> None:
+        self._pending.append(step)
+        self.count += 1
+
+    def passed(self) -> int:
+        """Return the number of steps that every row has had."""
+        return self.count - len(self._pending)
+
+    def after(self, count: int) -> list[Step]:
+        """Return the steps that a row with this number has not had."""
+        return self._pending[max(0, count - self.passed()) :]
+
+    def end_sweep(self) -> bool:
+        """Forget the steps that all rows have had, and return whether others are left."""
+        self._pending = self.after(self.swept)
+        return bool(self._pending)
+
+    def has_upgrades(self) -> bool:
+        return any(each.upgrade for each in self._pending)
