@@ -214,3 +214,13 @@ def test_a_dataclass_with_a_built_in_base_gets_one_clear_error(base, frozen):
     if not frozen:
         (earlier := Driven(Holder)).machine.effects_for(True, 3)
         assert earlier.outcome("call", "", "store")[0] == "TypeError"
+
+
+def test_a_cluster_runs_a_class_whose_nested_objects_cannot_be_records():
+    with VirtualCluster(Named) as cluster:
+        named = raftplug.proxy(Named, cluster.client)
+        assert named.add() == 11
+        for id in ("n1", "n2", "n3"):
+            cluster.restart(id)
+        cluster.sleep(10)
+        assert named.add() == 12
