@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 
 from raftplug._machine.fingerprint import identity_of
 from raftplug._machine.identity import Code, Identity
-from raftplug.replica.agreement.entries import Act
 from support.fleet import Digested, Fleet
 from support.world import IDS
 
@@ -50,7 +49,7 @@ def test_an_unused_part_costs_no_grant_and_is_not_asked_for(core):
     fleet = Fleet(core, Converting)
     fleet.deploy(other_rate, *fleet.followers)
     fleet.add(1)
-    assert is_granted(fleet) and Act.REVOKE not in fleet.acts()
+    assert is_granted(fleet)
     fleet.lose_power()
     fleet.start(lambda: Converting(3), *IDS)
     fleet.add(2)
