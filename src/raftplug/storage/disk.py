@@ -64,7 +64,7 @@ class DirectoryStorage(RecordStorage):
         bootstrap: True requires a new directory, or a used one that has some but not all of `groups`.
         groups: groups that the node will run.
         begin: False writes nothing until `begin` or `commit` is called.
-        progress: see `opening.Progress`.
+        progress, is_quick: see `opening.Opened`.
 
     Raises:
         InvalidArgument: `data_dir` is not a path.
@@ -87,6 +87,7 @@ class DirectoryStorage(RecordStorage):
         groups: Iterable[str] = (),
         begin: bool = True,
         progress: Progress = lambda done, total: None,
+        is_quick: bool = False,
     ) -> None:
         self._directory = Directory(path_of(data_dir), FILE_NAME)
         self._outcomes = DirectoryOutcomeFile(self._directory)
@@ -96,7 +97,7 @@ class DirectoryStorage(RecordStorage):
         self._noted: tuple[str, ...] = ()  # The files whose state `_directory` knows.
         try:
             with os_errors(self._directory.path, "opened"):
-                rows = self._found(bootstrap, progress)
+                rows = self._found(bootstrap, progress, is_quick)
             super().__init__(Planned(rows), node, cluster=cluster, bootstrap=bootstrap, groups=groups)
             follow(self)
             if begin:
@@ -108,7 +109,7 @@ class DirectoryStorage(RecordStorage):
             self._directory.release()
             raise
 
-    def _found(self, bootstrap: bool, progress: Progress) -> Transactional:
+    def _found(self, bootstrap: bool, progress: Progress, is_quick: bool) -> Transactional:
         """Lock the directory and open the journal in it, if there is one; write nothing."""
         directory, path = self._directory, self._directory.file
         if directory.lock():
@@ -118,7 +119,9 @@ class DirectoryStorage(RecordStorage):
             found = directory.parts()
             if FILE_NAME in found:
                 directory.hold()
-                self._journal = Journal(Files(directory.descriptor), directory.path, progress=progress)
+                self._journal = Journal(
+                    Files(directory.descriptor), directory.path, progress=progress, is_quick=is_quick
+                )
                 return self._journal
             if found and not _is_unfinished(directory.path, names):
                 there = ", ".join(sorted(found))

@@ -45,6 +45,11 @@ class Files:
         """Return all names, in no particular order."""
         return os.listdir(self._directory)
 
+    def identity(self, name: str) -> list[int]:
+        """Return numbers that change whenever a file is written to or replaced."""
+        found = os.lstat(name, dir_fd=self._directory)
+        return [found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns]
+
     def read(self, name: str) -> bytes:
         """Return the content of a file."""
         descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._directory)

@@ -12,7 +12,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftplug.storage.blocks import Change
 from raftplug.storage.segment import TABLES, Record, changes, high_of
@@ -106,6 +106,20 @@ class Index:
         for rows in self._small.values():
             for row in rows.values():
                 self.digest ^= row.mark
+
+    def plain(self) -> list[Any]:
+        """Return all rows as plain data, for this host."""
+        large = [[*key, *map(bytes, (each.numbers, each.places, each.lengths))] for key, each in self._columns.items()]
+        return [self.live, large, [[*key, [*rows.items()]] for key, rows in self._small.items()]]
+
+    def load(self, data: list[Any]) -> None:
+        """Take over what `plain` returned, as the first rows."""
+        self.live, large, small = data
+        for table, name, *arrays in large:
+            column = self._columns[table, name] = Column()
+            column.numbers, column.places, column.lengths = map(array, "QQI", arrays)
+        self._small = {(table, name): {number: _small(row) for number, row in rows} for table, name, rows in small}
+        self.mark_all()
 
     def take(self, data: bytes, record: Record, pair: int, lane: int) -> None:
         """Apply the changes of a record in `data`, the content of a file."""

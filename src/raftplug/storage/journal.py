@@ -17,6 +17,7 @@ import errno
 import io
 import os
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -24,6 +25,7 @@ from typing import Any, Final
 
 from raftplug import core
 from raftplug.errors import DiskFull, StorageFailed
+from raftplug.storage.bookmark import write_bookmark
 from raftplug.storage.directory import os_error, os_errors
 from raftplug.storage.files import Files
 from raftplug.storage.index import Column, place_of, split_place
@@ -56,6 +58,8 @@ _MOVED_BYTES: Final = 128 << 10  # Of live rows, copied with each transaction; m
 _LOOKED_AT: Final = 1000  # Rows of the oldest pair, examined with each transaction.
 _REMOVED: Final = 2  # Pairs, removed with each transaction.
 _JOINED_BYTES: Final = 32 << 20  # glibc returns a block of this size to the system as soon as it is freed.
+_BOOKMARKED_BYTES: Final = 64 << 20  # A smaller journal is read and checked as a whole at every start.
+_FEW_ROWS: Final = 1000  # So many rows of a pair are read faster one by one than with their files.
 _LARGE: Final = ("piece", "log")
 _stamp = partial(tuple.__new__, Stamp)  # Quicker than `Stamp(...)`: each transaction needs one.
 _record = partial(tuple.__new__, Record)
@@ -74,7 +78,7 @@ class Journal(Transactional):
         files: of the directory; closed with this object.
         path: of the directory, for messages.
         entropy: returns the given number of random bytes.
-        progress: see `opening.Progress`.
+        progress, is_quick: see `opening.Opened`.
 
     Raises:
         Corrupt: the directory has another format, or is damaged and its newest state cannot be determined.
@@ -88,13 +92,14 @@ class Journal(Transactional):
         *,
         entropy: Callable[[int], bytes] = os.urandom,
         progress: Progress = lambda done, total: None,
+        is_quick: bool = False,
     ) -> None:
         self.where = os.path.join(path, FILE_NAME)
         self._files = files
         self._entropy = entropy
         try:
             with os_errors(self.where, "read"):
-                opened = Opened(files, path, progress)
+                opened = Opened(files, path, progress, is_quick)
         except BaseException:
             files.close()
             raise
@@ -244,10 +249,13 @@ class Journal(Transactional):
 
     def _read_rows(self, column: Column) -> Iterator[tuple[int, bytes]]:
         read: dict[tuple[int, int], bytes] = {}
+        counts = Counter(split_place(place)[0] for place in column.places)
         for number, place, length in zip(column.numbers, column.places, column.lengths, strict=True):
             pair, lane, offset = split_place(place)
             data = self._held.get((pair, lane)) or read.get((pair, lane))
-            if data is None:
+            if data is None and counts[pair] <= _FEW_ROWS:  # They may lie between the pieces of a large snapshot.
+                data, offset = self._files.read_at(name_of(pair, lane), offset, length), 0
+            elif data is None:
                 if (pair, 1 - lane) not in read:
                     read.clear()  # Keep one pair: rows have the same order in the files as in the log.
                 data = read[pair, lane] = self._files.read(name_of(pair, lane))
@@ -528,6 +536,17 @@ class Journal(Transactional):
         self.end_tail()
         if self._last.end - self._last.start > RECORD_BYTES:
             self._append((), 0)
+        if self._size >= _BOOKMARKED_BYTES and not self.lost:
+            self._leave_bookmark()
+
+    def _leave_bookmark(self) -> None:
+        """Keep what `Opened` would find.  Without it the next start only takes longer."""
+        stamp = self._last.stamp
+        headers = [each for each in self._headers.values() if stamp.oldest <= each.number <= stamp.newest]
+        begins = [each for each in self._begins.items() if each[0] >= stamp.oldest]
+        with self.read_lock, contextlib.suppress(OSError):
+            names = [name_of(each.number, each.lane) for each in headers]
+            write_bookmark(self._files, names, [self._last.checksum, begins, headers, self._index.plain()])
 
     def forked(self) -> None:
         """Close the descriptors in a forked child."""

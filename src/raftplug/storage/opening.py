@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from raftplug import core
 from raftplug.errors import Corrupt
+from raftplug.storage.bookmark import read_bookmark
 from raftplug.storage.files import Files
 from raftplug.storage.index import Index
 from raftplug.storage.rows import REPLACE
@@ -80,6 +81,7 @@ class Opened:
         files: of its directory.
         path: of the directory, for messages.
         progress: see `Progress`.
+        is_quick: whether to use a `bookmark`.
 
     Attributes:
         index: all rows.
@@ -97,7 +99,9 @@ class Opened:
         OSError: a file is not readable.
     """
 
-    def __init__(self, files: Files, path: str, progress: Progress = lambda done, total: None) -> None:
+    def __init__(
+        self, files: Files, path: str, progress: Progress = lambda done, total: None, is_quick: bool = False
+    ) -> None:
         self.index = Index()
         self.last = Record(0, Stamp(0, 0, 1, 1, 1, 0), 0, BLOCK, BLOCK)
         self.pair = 1
@@ -116,7 +120,26 @@ class Opened:
             raise Corrupt(f"{path} has format {int(named[1])}, this raftplug reads up to {VERSION}: upgrade raftplug")
         if found != FORMAT:
             raise self._corrupt(FILE_NAME, f"damaged: it does not record {FORMAT.decode().strip()!r}")
-        self._read_all(progress)
+        if not (is_quick and self._resume()):
+            self._read_all(progress)
+
+    def _resume(self) -> bool:
+        """Take the state from the bookmark, if there is one, and it is of the newest record.  Reads only one pair."""
+        if (state := read_bookmark(self._files)) is None:
+            return False
+        checksum, begins, headers, index = state
+        names, pair = pairs_of(self._files.names()), max(begins)[0]
+        found = self._read_pair(pair, names)
+        if len(found.data) < 2 or found.mended or not found.records or found.records[-1][2].checksum != checksum:
+            return False
+        if len(found.records) != found.records[-1][0] + 1 - max(begins)[1]:  # One is damaged, or left by a crash.
+            return False
+        self.begins, self.headers = dict(begins), {(each[0], each[1]): Header(*each) for each in headers}
+        self.index.load(index)
+        for _, lane, record in found.records:
+            self._reached(pair, lane, record)
+        self.held = {(pair, lane): self._with_clean_end(lane, data) for lane, data in found.data.items()}
+        return True
 
     def _read_all(self, progress: Progress) -> None:
         names = pairs_of(self._files.names())

@@ -68,10 +68,10 @@ class Founding:
         """Open the data directory; nothing is written there before `begin`."""
         declared, id, self.verdict = self.declared, self.declared.id, Restart()
         if not (declared.bootstrap or declared.join or declared.auto_join):
-            return DirectoryStorage(path, id, begin=False)
+            return DirectoryStorage(path, id, begin=False, is_quick=True)
         if not is_new(path):
             with contextlib.suppress(WrongDirectory):
-                return DirectoryStorage(path, id, begin=False)
+                return DirectoryStorage(path, id, begin=False, is_quick=True)
             DirectoryStorage(path, id, bootstrap=True, begin=False).close()  # Raises unless it holds no group.
         self.verdict, nodes = self._decide(Disk(Stage.NEW, NodeRecord(NO_CLUSTER, b"", b"", id, None, 0, -1)))
         assert not isinstance(self.verdict, Restart)
