@@ -448,10 +448,11 @@ class Node(forks.OfOneProcess):
         """Leave a snapshot of each group, so that the next start replays no entry: see `shutdown`."""
         if self._stopping or self.failure is not None:
             return
-        done, until = self._clock.event(), self._clock.monotonic() + LIMIT_US / 1e6 + 1
+        # In case the loop hangs.  Pauses are counted, since a snapshot's call may hold the GIL for longer than this.
+        done, left_s = self._clock.event(), LIMIT_US / 1e6 + 1
 
         def step() -> None:
-            nonlocal until
+            nonlocal left_s
             if done.is_set() or loop.calls.closed:
                 done.set()
                 return
@@ -459,10 +460,11 @@ class Node(forks.OfOneProcess):
                 self._shutdown = Shutdown(loop)
             if self._shutdown.step():
                 done.set()
-            until = self._clock.monotonic() + self._shutdown.patience_us / 1e6 + 1  # In case the loop itself hangs.
+            left_s = self._shutdown.patience_us / 1e6 + 1
 
         pause_s = 0.002 + 0.00002 * len(self._machines)  # A step looks at every group.
-        while self._clock.monotonic() < until and self.failure is None and not self._stopping and not thread.join(0):
+        while left_s > 0 and self.failure is None and not self._stopping and not thread.join(0):
+            left_s -= pause_s
             loop.call(None, step)
             if done.wait(pause_s):
                 break
