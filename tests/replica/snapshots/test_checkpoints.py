@@ -141,10 +141,11 @@ def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(fleet
     (other,), pending = set(fleet.followers) - {fleet.one}, fleet.propose(fleet.first, ADD)
     fleet.until(lambda: fleet.has(Status.UNSEALED, fleet.first))
     del fleet.nodes[other]
+    snapshot = fleet.raft(fleet.first).snapshot_index
     fleet.stop(fleet.first)
     assert pending.exception(0)
     fleet.start(Doubling, fleet.first)
-    assert fleet.has(Status.UNSEALED, fleet.first) and fleet.raft(fleet.first).snapshot_index < 5
+    assert fleet.has(Status.UNSEALED, fleet.first) and fleet.raft(fleet.first).snapshot_index == snapshot
     fleet.start(Account, fleet.one)
     fleet.until(lambda: fleet.driver(fleet.first).agreement.verifier.is_proven)
     assert fleet.add(ADD, fleet.first) == 4
