@@ -1,0 +1,79 @@
+"""Replicas that processes of release 0.4.0 have left different agree after the upgrade."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftplug
+from support.earlier_releases import PYTHON_CORE
+from support.servers import valkey_server as valkey_server
+from support.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.process]
+IDS = ("n1", "n2", "n3")
+APP = """
+import raftplug
+class App(raftplug.Replicated):
+    def __init__(self):
+        self.total = 0
+        {}
+    @raftplug.replicated
+    def add(self):
+        self.total += 1
+    def quote(self):
+        return self.fee
+"""
+NODE = f"""
+import sys, raftplug, app
+id, url = sys.argv[1:]
+groups = {{"one": app.App(), "many": raftplug.keyed(app.App)}}
+with raftplug.Node(id, peers={IDS}, url=url, data_dir="data", groups=groups, bootstrap=True):
+    sys.stdin.read()
+"""
+
+
+def test_the_values_of_a_corrected_canary_are_replaced(tmp_path, valkey_server):
+    archive = subprocess.run(
+        ["git", "archive", "1df5301", "src"], cwd=Path(__file__).parents[2], capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip("the checkout lacks release 0.4.0")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    nodes, old = {}, {**PYTHON_CORE, "PYTHONPATH": str(tmp_path / "src")}
+
+    def start(release, lines):
+        for id, line in zip(IDS, lines, strict=True):
+            if id in nodes:
+                nodes.pop(id).communicate(timeout=60)
+            (tmp_path / id).mkdir(exist_ok=True)
+            (tmp_path / id / "app.py").write_text(APP.format(line))
+            environment = {**os.environ, **release, "PYTHONDONTWRITEBYTECODE": "1"}
+            command = [sys.executable, "-c", NODE, id, valkey_server.url]
+            nodes[id] = subprocess.Popen(command, cwd=tmp_path / id, env=environment, stdin=subprocess.PIPE)
+            if len(nodes) == len(IDS):
+                ask("propose", "add")
+                ask("read", "raftplug.version", at=id)
+
+    def ask(how, method, **options):
+        call = {method: 1} if "." in method else [method]
+        requests = zip((one, many), (call, {"key": "a", "call": call}), strict=True)
+        return [getattr(client, how)(request, timeout=60, **options) for client, request in requests]
+
+    def fees():
+        return [len({*each}) for each in zip(*(ask("read", "quote", at=id) for id in IDS), strict=True)]
+
+    with raftplug.Client(valkey_server.url, "one") as one, raftplug.Client(valkey_server.url, "many") as many:
+        try:
+            start(old, [""] * 3)
+            start(old, ["self.fee = 5", "self.fee = 7", "self.fee = 7"])
+            start(old, ["self.fee = 7"] * 3)
+            assert fees() == [2, 2]
+            start({"PYTHONPATH": os.pathsep.join(sys.path)}, ["self.fee = 7"] * 3)
+            wait_until(lambda: fees() == [1, 1], "equal states")
+        finally:
+            for node in nodes.values():
+                node.kill()
+                node.communicate()

@@ -1,0 +1,29 @@
+"""A mutant for each rule on the shapes of `Replicated` classes."""
+
+from mutants.mutant import Mutant
+
+APPLIER, SHAPER, KEYED = "replica/apply/applier.py", "classes/shaper.py", "classes/keyed/machine.py"
+
+MUTANTS = tuple(
+    Mutant(f"shapes: {name}", *fields, tests=("tests/classes/evolution/test_shapes.py",))
+    for name, *fields in (
+        ("none is logged", "replica/leader/ticks.py", "Ticks._owes_shape", "self._applier.lacks_shape", "False"),
+        ("any code's takes effect", APPLIER, "Applier._take_tick", 'self.author in (b"", logged[0])', "True"),
+        ("none is implied", APPLIER, "Applier._apply_one", "self._needs_shape and", "False and"),
+        ("a canary implies its own", APPLIER, "Applier._apply_one", "self.author == self.code", "True"),
+        ("no snapshot follows the first", APPLIER, "Applier._reshape", "self.first_shape = index", "pass"),
+        ("whole states are not compared", SHAPER, "Shaper.reshape", '"shape" not in old', "False"),
+        ("timers count from zero", SHAPER, "Shaper._start", "time_us + timers", "timers"),
+        ("provisional attributes are stored", SHAPER, "Shaper._show", "|= {*names}", "|= set()"),
+        (
+            "calls change provisional values",
+            "classes/evolution/provisional.py",
+            "undo_changes",
+            "roll_back(undone)",
+            "",
+        ),
+        ("rows miss a step", "classes/keyed/steps.py", "Steps.after", "count - self.passed()", "count"),
+        ("every shape sweeps", KEYED, "KeyedMachine._reshape", "steps.changes_objects(shape)", "True"),
+        ("a step restarts the sweep", KEYED, "KeyedMachine._add_step", "if group.sweep_due is None", "if True"),
+    )
+)
