@@ -146,8 +146,10 @@ def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(fleet
     assert pending.exception(0)
     fleet.start(Doubling, fleet.first)
     assert fleet.has(Status.UNSEALED, fleet.first) and fleet.raft(fleet.first).snapshot_index == snapshot
+    verifier = fleet.driver(fleet.first).agreement.verifier
+    assert verifier.author(verifier.trail.changed).id != verifier.code.id
     fleet.start(Account, fleet.one)
-    fleet.until(lambda: fleet.driver(fleet.first).agreement.verifier.is_proven)
+    fleet.until(lambda: verifier.is_proven)
     assert fleet.add(ADD, fleet.first) == 4
 
 
