@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from raftplug.storage.blocks import Change
+from raftplug.storage.rows import Put
 from raftplug.storage.segment import TABLES, Record, changes, high_of
 
 _LARGE: Final = frozenset((TABLES.index("piece"), TABLES.index("log")))
@@ -208,6 +209,13 @@ class Index:
     def lowest_pair(self) -> int | None:
         """Return the oldest pair of files that contains a live row; None if there is no row."""
         return min((place >> _PAIR for place in self._lowest_places()), default=None)
+
+    def small_below(self, pair: int) -> tuple[int, list[Put]]:
+        """Return the oldest pair that contains a large row, at most `pair`, and the small rows in older ones."""
+        pair = min([pair, *(min(each.places) >> _PAIR for each in self._columns.values() if each.places)])
+        rows = ((key, number, row) for key, rows in self._small.items() for number, row in rows.items())
+        old = (each for each in rows if each[2].place >> _PAIR < pair)
+        return pair, [Put(TABLES[table], name.decode(), number, row.value) for (table, name), number, row in old]
 
     def _lowest_places(self) -> Iterator[int]:
         for column in self._columns.values():

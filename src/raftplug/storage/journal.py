@@ -57,6 +57,7 @@ _TAIL: Final = 3  # Pairs kept in addition to twice the size of the live rows.
 _MOVED_BYTES: Final = 128 << 10  # Of live rows, copied with each transaction; more with a large one.
 _LOOKED_AT: Final = 1000  # Rows of the oldest pair, examined with each transaction.
 _REMOVED: Final = 2  # Pairs, removed with each transaction.
+_SHED: Final = 4 << 20  # Pairs without a large row are removed early if they have more bytes.
 _JOINED_BYTES: Final = 32 << 20  # glibc returns a block of this size to the system as soon as it is freed.
 _BOOKMARKED_BYTES: Final = 64 << 20  # A smaller journal is read and checked as a whole at every start.
 _FEW_ROWS: Final = 1000  # So many rows of a pair are read faster one by one than with their files.
@@ -273,8 +274,20 @@ class Journal(Transactional):
             if any(isinstance(change, Put) and change.table in _LARGE for change in changes):
                 raise
             self._append(changes, _LINK)  # Terms and votes may use the reserve.
+        if any(map(_deletes_pieces, changes)):
+            with contextlib.suppress(DiskFull):
+                self._shed()
         if self._kept != self._last.stamp.oldest:
             self._remove_old()
+
+    def _shed(self) -> None:
+        """Give up the pairs that a deleted snapshot has left with only small rows.  That copies next to nothing."""
+        lowest, small = self._index.small_below(max(self._begins))
+        if sum(header.size for (pair, _), header in self._headers.items() if self._oldest <= pair < lowest) > _SHED:
+            self._append(small, _LINK + _RESERVE)
+            self._cleaning = None
+            self._pass_dead()
+            self._append((), _LINK)
 
     def _append(self, changes: Sequence[Put | Delete], reserve: int) -> None:
         """Write and sync a record, and leave `reserve` bytes free in its file.
