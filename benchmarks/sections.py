@@ -261,6 +261,21 @@ def objects(smoke: bool) -> Section:
     return Section(f"{table(['', 'measured', 'against', 'ratio'], rows)}\n\n{textwrap.fill(text, 120)}")
 
 
+def edits(smoke: bool) -> Section:
+    small, large = (1, 2) if smoke else (100, 1_000)
+    found = script("edits.py", small=small, large=large, rounds=1 if smoke else 5)
+    labels = {
+        "stop_s": "a clean stop, s",
+        "start_s": "the next start with edited code, until it answers a read, s",
+        "pause_s": "the longest pause of writes, s",
+        "copied_kb": "copied by all nodes together, kB",
+    }
+    pairs = {label: (found[name], found[f"{name}_base"]) for name, label in labels.items()}
+    rows = [[label, cell(one, 2), cell(base, 2), cell(ratios(one, base), 2)] for label, (one, base) in pairs.items()]
+    rows.append(["disk over data under deletion and creation", cell(found["disk"], 2), cell(found["disk_base"], 2), ""])
+    return Section(table(["", f"{large:,} MB", f"{small:,} MB", "ratio"], rows))
+
+
 SECTIONS: dict[str, Callable[[bool], Section]] = {
     "core": cores,
     "e2e": end_to_end,
@@ -269,6 +284,7 @@ SECTIONS: dict[str, Callable[[bool], Section]] = {
     "failover": failover,
     "peers": libraries,
     "objects": objects,
+    "edits": edits,
     "queue": work_queue,
     "sqlite": sql,
 }
