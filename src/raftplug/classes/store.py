@@ -20,6 +20,8 @@ from zlib import compress, crc32, decompressobj
 
 import msgpack
 
+from raftplug.classes import changes
+from raftplug.classes.changes import Changes
 from raftplug.errors import LocalFailure, MalformedMessage, OutOfSpace
 
 if TYPE_CHECKING:
@@ -36,12 +38,18 @@ _SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
     f"CREATE INDEX {each}_due ON {each}(due, key) WHERE due IS NOT NULL;"
     for each in _TABLES
 )
-_PRAGMAS: Final = (  # A changed row costs a whole page, twice, so pages are small.
-    "PRAGMA page_size=1024; PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA cache_size=-8000;"
+_ADDED: Final = f"{changes.SCHEMA} CREATE INDEX IF NOT EXISTS objects_tag ON objects(tag);"  # Older files lack them.
+_PRAGMAS: Final = (
+    "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA cache_size=-8000;"
     "PRAGMA wal_autocheckpoint=8000; PRAGMA journal_size_limit=67108864;"
 )
+# A changed row costs a whole page, twice, so pages are small.  Each commit gives up the pages that it has emptied.
+_LAYOUT: Final = "PRAGMA page_size=1024; PRAGMA auto_vacuum=FULL;"
+_SPARE_BYTES: Final = 4 << 20  # The files may exceed the pages in use by this, and by one part in so many:
+_SPARE_SHARE: Final = 16
 ROWS_AT_ONCE: Final = 32
 _FRAME_BYTES: Final = 32 << 10
+_SAMPLE_BYTES: Final = 1 << 10
 _LARGEST_FRAME: Final = 256 << 20
 _EARLIEST: Final = -(1 << 63)
 _FULL: Final = 13  # SQLite's result code.
@@ -80,6 +88,12 @@ class Frames:
         """The next frame."""
         return self._take(int.from_bytes(self._take(4)))
 
+    def rows(self) -> Iterator[tuple[str, list[Any]]]:
+        """The table and the rows of each further frame."""
+        while self.head is not None and (frame := self.next()):
+            number, rows = msgpack.unpackb(decompressobj().decompress(frame, _LARGEST_FRAME))
+            yield _TABLES[number], rows
+
     def rest(self) -> Iterator[bytes]:
         """The bytes that were not read yet."""
         return chain([bytes(self._buffer)], self._pieces)
@@ -105,27 +119,45 @@ class Store:
     Args:
         path: the file; None keeps the rows in memory.
         reset: for `OutOfSpace`.
+
+    Attributes:
+        changes: since the last commit, if the rows are in a file.
+        size: the bytes of its pages at that commit.
     """
 
     def __init__(self, path: Path | None = None, reset: Callable[[], bool] | None = None) -> None:
         self._path, self._reset = path, reset
         self._failure: LocalFailure | None = None
+        self.changes, self.size = Changes(), 0
 
     @cached_property
     def _db(self) -> Connection:
         self._discard()
-        db = self._connect()
-        db.executescript(f"BEGIN; {_SCHEMA} COMMIT; BEGIN;")
+        db = self._connect(_LAYOUT)
+        db.executescript(f"BEGIN; {_SCHEMA} {_ADDED} COMMIT; BEGIN;")
         return db
 
-    def _connect(self) -> Connection:
+    def _reopen(self) -> None:
+        """Go on with the file.  One of release 0.4.0 is rewritten once, so that it can shrink."""
+        db = self._db = self._connect()
+        if self.run("PRAGMA auto_vacuum") == [(0,)]:
+            try:
+                db.executescript(f"{_LAYOUT} VACUUM;")
+            except db.OperationalError as error:
+                _logger.warning("%s: %s; it cannot shrink until a start has room for a copy of it", self._path, error)
+        for statement in _ADDED.split(";"):
+            self.run(statement)
+        self._shrink()
+        self.run("BEGIN")
+
+    def _connect(self, layout: str = "") -> Connection:
         import sqlite3  # Some Pythons lack it, and most classes never need it.
 
         class Closing(sqlite3.Connection):
             __del__ = sqlite3.Connection.close
 
         db = Closing(self._path or ":memory:", isolation_level=None, check_same_thread=False)
-        db.executescript(_PRAGMAS)
+        db.executescript(layout + _PRAGMAS)
         return db
 
     def _discard(self) -> None:
@@ -155,13 +187,41 @@ class Store:
     def commit(self, head: bytes, note: bytes | None = None) -> None:
         """Make the present rows those of the file.  A power loss may return it to an earlier commit."""
         self.run("REPLACE INTO saved(rowid, head, note) VALUES (1, ?, ?)", _sealed(head), note and _sealed(note))
+        self.changes.record(self.run, head, self.size)
         self.run("COMMIT")
+        self.changes = Changes()
+        self._shrink()
         self.run("BEGIN")
 
     def sync(self) -> None:
         """Make the last commit survive a power loss.  Call it last: each later commit waits for the disk too."""
         for statement in ("COMMIT", "PRAGMA synchronous=FULL", "PRAGMA user_version=0", "BEGIN"):
             self.run(statement)
+
+    def _shrink(self) -> None:
+        """Between transactions: return spare bytes to the file system, as far as no reader needs them."""
+        self.size = self.run("PRAGMA page_count")[0][0] * self.run("PRAGMA page_size")[0][0]
+        files = (Path(f"{self._path}{suffix}") for suffix in (("", "-wal") if self._path else ()))
+        spare = sum(each.stat().st_size for each in files if each.exists()) - self.size
+        if spare > _SPARE_BYTES + self.size // _SPARE_SHARE:
+            for pragma in ("busy_timeout=0", "wal_checkpoint(TRUNCATE)", "busy_timeout=5000"):
+                self.run(f"PRAGMA {pragma}")
+
+    def undo(self) -> bytes:
+        """Return to the last commit, and return its head."""
+        self.run("ROLLBACK")
+        self.run("BEGIN")
+        self.changes = Changes()
+        return _saved(self._db)[0] or b""
+
+    def committed(self) -> tuple[Connection, bytes, bytes | None] | None:
+        """A reader of the last commit, with its head and its note; None unless the file is in use.  Any thread."""
+        if self._path is None or self._failure is not None or "_db" not in vars(self):
+            return None
+        reader = self._connect()
+        reader.execute("BEGIN")
+        head, note = _saved(reader)
+        return (reader, head, note) if head else None
 
     def saved(self) -> tuple[bytes | None, bytes | None]:
         """Before the first use: the head and the note of the file's last commit, if they are intact."""
@@ -188,19 +248,11 @@ class Store:
     def _stream(self, head: bytes, reader: Connection) -> Iterator[bytes]:
         yield opening(head)
         try:
-            for number, table in enumerate(_TABLES):
-                rows, size = [], 0
-                for row in _rows(reader, table):
-                    rows.append(row)
-                    if (size := size + len(row[0]) + len(row[5])) >= _FRAME_BYTES:
-                        yield _framed(compress(msgpack.packb([number, rows]), 1))
-                        rows, size = [], 0
-                yield _framed(compress(msgpack.packb([number, rows]), 1))
+            yield from frames_of(reader)
         except Exception as error:
             self.fail(error)
         finally:
             reader.close()
-        yield _framed(b"")
 
     @contextmanager
     def loading(self, frames: Frames) -> Iterator[None]:
@@ -208,8 +260,7 @@ class Store:
         if frames.head is None and "_db" not in vars(self):
             yield
         elif frames.head is not None and frames.head == self.saved()[0]:
-            self._db = self._connect()
-            self.run("BEGIN")
+            self._reopen()
             try:
                 yield
             except BaseException:
@@ -226,17 +277,28 @@ class Store:
                 self.run("ROLLBACK TO load")
                 self.run("RELEASE load")
                 raise
+            self.changes = Changes()
             self.commit(frames.head or b"")
 
     def _replace(self, frames: Frames) -> None:
-        for table in _TABLES:
+        for table in (*_TABLES, "changes"):
             self.run(f"DELETE FROM {table}")
-        while frames.head is not None and (frame := frames.next()):
-            number, rows = msgpack.unpackb(decompressobj().decompress(frame, _LARGEST_FRAME))
-            self.upsert(_TABLES[number], rows)
+        for table, rows in frames.rows():
+            self._write(table, rows)
 
     def upsert(self, table: str, rows: list[Any]) -> None:
-        """Store whole rows, many in one statement: each statement waits for the GIL."""
+        """Store whole rows."""
+        if self._path is not None:
+            self.changes.keys[table].update(row[0] for row in rows)
+        self._write(table, rows)
+
+    def delete(self, table: str, key: bytes) -> None:
+        if self._path is not None:
+            self.changes.keys[table].add(key)
+        self.run(f"DELETE FROM {table} WHERE key = ?", key)
+
+    def _write(self, table: str, rows: list[Any]) -> None:
+        """Many rows go into one statement: each statement waits for the GIL."""
         for first in range(0, len(rows), ROWS_AT_ONCE):
             some = rows[first : first + ROWS_AT_ONCE]
             self.run(_upsert(table, len(some)), *chain.from_iterable(some))
@@ -253,7 +315,7 @@ class Table:
     def __init__(self, store: Store, name: str) -> None:
         self._run, self._fail, self._name = store.run, store.fail, name
         self._select = f"SELECT due, tag, size, body, crc FROM {name} WHERE key = ?"
-        self._upsert = store.upsert
+        self._upsert, self._delete = store.upsert, store.delete
 
     def get(self, key: str) -> Row | None:
         name = key.encode()
@@ -273,7 +335,7 @@ class Table:
         self._upsert(self._name, whole)
 
     def delete(self, key: str) -> None:
-        self._run(f"DELETE FROM {self._name} WHERE key = ?", key.encode())
+        self._delete(self._name, key.encode())
 
     def keys(self, prefix: str, after: str, limit: int) -> list[str]:
         """The first keys with a prefix that follow `after`."""
@@ -296,10 +358,11 @@ class Table:
 
     def samples(self) -> dict[int, str]:
         """By each tag in use, the key of a row that has it."""
-        tags = [tag for (tag,) in self._run(f"SELECT DISTINCT tag FROM {self._name}")]
-        return {
-            tag: self._run(f"SELECT key FROM {self._name} WHERE tag = ? LIMIT 1", tag)[0][0].decode() for tag in tags
-        }
+        found, tag = {}, -1
+        while row := self._run(f"SELECT tag, key FROM {self._name} WHERE tag > ? ORDER BY tag LIMIT 1", tag):
+            tag, key = row[0]
+            found[tag] = key.decode()
+        return found
 
 
 @cache
@@ -328,8 +391,29 @@ def damage_of(path: Path) -> str | None:
     return None
 
 
-def _rows(db: Connection, table: str) -> Iterator[Any]:
-    for row in db.execute(f"SELECT * FROM {table} ORDER BY key"):
+def frames_of(db: Connection, only: Changes | None = None) -> Iterator[bytes]:
+    """The end of a stream: the frames of all rows, or of those with these keys, and the empty one."""
+    for number, table in enumerate(_TABLES):
+        rows, size = [], 0
+        for row in _rows(db, table, None if only is None else sorted(only.keys[table])):
+            rows.append(row)
+            if (size := size + len(row[0]) + len(row[5])) >= _FRAME_BYTES:
+                yield _packed(number, rows)
+                rows, size = [], 0
+        yield _packed(number, rows)
+    yield _framed(b"")
+
+
+def _packed(table: int, rows: list[Any]) -> bytes:
+    """A frame.  zlib is slowest on the data that it cannot compress, so a sample decides."""
+    data = msgpack.packb([table, rows])
+    sample = data[:: len(data) // _SAMPLE_BYTES] if len(data) >= _FRAME_BYTES else b""
+    return _framed(compress(data, 0 if len(compress(sample, 1)) >= len(sample) > 0 else 1))
+
+
+def _rows(db: Connection, table: str, keys: list[bytes] | None = None) -> Iterator[Any]:
+    chosen = (row for key in keys or () for row in db.execute(f"SELECT * FROM {table} WHERE key = ?", [key]))
+    for row in db.execute(f"SELECT * FROM {table} ORDER BY key") if keys is None else chosen:
         if crc32(row[5], crc32(row[0])) != row[4]:
             raise ValueError("a row is damaged")
         yield row

@@ -29,6 +29,7 @@ from raftplug.replica.requests.waits import Waits
 from raftplug.replica.skips import Skips
 from raftplug.replica.snapshots.checkpoints import Checkpoints
 from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.donor import Donor
 from raftplug.replica.snapshots.install import Installer
 from raftplug.replica.snapshots.snapshots import ReadPiece, Snapshots
 from raftplug.replica.startup import recover, resume, rules
@@ -137,9 +138,18 @@ def make_driver(
     )
     skips = driver.skips = Skips(context, applier, replay, compaction)
     verifier: Verifier = Verifier(context, identity, applier, replay, skips, compaction, divergences)
-    reports = Reports(context, verifier, snapshots, compaction, divergences)
+    donor = Donor(context, applier, snapshots, compaction, checkpoints)
+    reports = Reports(context, verifier, snapshots, compaction, donor, divergences)
     healing = Healing(
-        context, applier, verifier, reports, installer, divergences, lambda: any((reads.waiting, reads.ready, waits))
+        context,
+        applier,
+        verifier,
+        reports,
+        installer,
+        compaction,
+        replay,
+        divergences,
+        lambda: any((reads.waiting, reads.ready, waits)),
     )
     sealer = Sealer(
         context,
@@ -158,6 +168,7 @@ def make_driver(
         reports=reports,
         sealer=sealer,
         healing=healing,
+        donor=donor,
         divergences=divergences,
         replay=replay,
         compaction=compaction,

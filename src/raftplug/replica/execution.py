@@ -334,7 +334,7 @@ class Execution:
                 self._begin_look(until)
         elif install is not None and install.reader is not None and is_witness is False:
             reader = install.reader
-            job.run(lambda: self._healing.load(reader), lambda _: self._end_load(install))
+            job.run(lambda: self._healing.load(reader), lambda is_taken: self._end_load(install, is_taken))
         elif self._states.notes:
             notes = self._states.take_notes()
             job.run(lambda: applier.tell_all(notes), lambda _: None)
@@ -505,11 +505,13 @@ class Execution:
         self._writes_until = max(1, 2 * self._clock() - self._look_began)
         self._reads.end_to_look(found, None if self._standing.may_answer else self._standing.refusal)
 
-    def _end_load(self, install: SnapshotInstall) -> None:
-        """The state machine has taken over a snapshot of another member's."""
+    def _end_load(self, install: SnapshotInstall, is_taken: bool = True) -> None:
+        """The state machine has taken over a snapshot of another member's, or has no use for a patch."""
         index = install.snapshot.index
         self._touch()
         self._installer.loaded(install)
+        if not is_taken:
+            return
         if index < self.applied:
             self._replay.rewind(self.applied)
         self.applied, self._only_records, self._held, self._writes_until = index, False, [], 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import astuple, dataclass, field
@@ -26,11 +26,12 @@ from raftplug._machine.fingerprint import code_of
 from raftplug._machine.state_machine import Snapshot
 from raftplug._util.foreign import described, short, type_name
 from raftplug.arguments import whole
-from raftplug.classes import calls
+from raftplug.classes import calls, changes
 from raftplug.classes.base import Replicated
 from raftplug.classes.evolution.shapes import ClassShape, interface_at
 from raftplug.classes.keyed.cache import Cache, Loaded
 from raftplug.classes.keyed.editions import Editions
+from raftplug.classes.keyed.patches import PATCH, Patches
 from raftplug.classes.keyed.steps import Step, Steps
 from raftplug.classes.keyed.transactions import Transaction
 from raftplug.classes.ledger.ledger import Ledger
@@ -103,6 +104,7 @@ class KeyedMachine(ReplicatedMachine):
 
     def _begin(self) -> None:
         self.store = Store(self._directory / FILE, self._reset)
+        self.patches = Patches(self.store)
         self.ledger, self._table = Ledger(self.store, self._count), Table(self.store, "objects")
         self._steps, self._changes = Steps(), 0
         self._editions = Editions(self.state, self._steps)
@@ -502,7 +504,9 @@ class KeyedMachine(ReplicatedMachine):
         self._cache.save_all()
         parts = {"objects": [*astuple(self._group)], "editions": self._editions.plain(), "ledger": self.ledger.plain()}
         steps = {"steps": self._steps.plain()} if self._steps.count else {}
-        return codec.encode({"place": [index, term], **parts, **steps})
+        # Until the sweep after the first shape has ended, replicas may differ in rows, and in their editions' numbers.
+        alike = {changes.INDEX: index} if self._steps.passed() else {}
+        return codec.encode({"place": [index, term], **parts, **steps, **alike})
 
     def stream_snapshot(self, index: int, term: int) -> Iterator[bytes]:
         return self.store.capture(self._head(index, term))
@@ -522,10 +526,10 @@ class KeyedMachine(ReplicatedMachine):
         if "objects" not in head:
             self.set_snapshot(Snapshot(index, term, None))
         try:
-            with self.store.loading(frames):
+            with self.patches.loading(frames, head) if PATCH in head else self.store.loading(frames) as keys:
                 self._group, self._steps = _Group(*head["objects"]), Steps(head.get("steps"))
                 self._editions = Editions(self.state, self._steps, *head["editions"])
-                self._check_code()
+                self._check_code(self.keys() if keys is None else keys)
         except BaseException:
             self._group, self._steps, self._editions = before
             raise
@@ -535,8 +539,8 @@ class KeyedMachine(ReplicatedMachine):
     def set_snapshot(self, snapshot: Snapshot) -> None:
         raise InvalidArgument("the state is not that of keyed objects: run raftplug.keyed in a new group")
 
-    def _check_code(self) -> None:
-        """Refuse code that cannot load every stored object, without loading all where their editions tell."""
+    def _check_code(self, keys: Iterable[str]) -> None:
+        """Refuse code that cannot load these objects, without loading all where their editions tell."""
         group, definition = self._group, self.state.definition
         if group.migrates and not definition.migrates and group.version <= definition.version:
             raise InvalidArgument(f"some objects are not migrated yet: keep {type_name(self)}.migrate until they are")
@@ -547,7 +551,7 @@ class KeyedMachine(ReplicatedMachine):
                 self._check("")
             elif self._steps.count:
                 self._read_body(*group.initial)  # No edit can lose its data, but reads need it until the next shape.
-            for key in self.keys() if self._editions.may_lack() else samples.values():
+            for key in keys if self._editions.may_lack() else samples.values():
                 self._check(key)
             group.code = self._code
         if group.version == definition.version and not self._steps.count:

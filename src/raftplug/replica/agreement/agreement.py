@@ -21,6 +21,7 @@ from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.donor import Donor
 
 _logger = logging.getLogger("raftplug")
 _EQUAL_CODE: Final = (
@@ -48,6 +49,7 @@ class Agreement:
         reports: Reports,
         sealer: Sealer,
         healing: Healing,
+        donor: Donor,
         divergences: Divergences,
         replay: Replay,
         compaction: Compaction,
@@ -59,7 +61,7 @@ class Agreement:
         self.problem: Problem | None = None
         self._context, self._raft, self._standing = context, context.raft, context.standing
         self._healing, self._divergences, self._replay = healing, divergences, replay
-        self._compaction, self._stop = compaction, stop
+        self._compaction, self._donor, self._stop = compaction, donor, stop
         self._seen: tuple[Any, ...] = ()  # What the last turn has dealt with.
         self._news: tuple[Any, ...] = ()  # What the leader was last told …
         self._told_from = 0  # … in the questions from this number on.
@@ -72,6 +74,7 @@ class Agreement:
         self.vote.forget_own()
         self.verifier.load(index, data)
         self.verifier.update()
+        self._healing.save(index)
 
     def receive(self, source: Id, nonce: int, kind: int, body: bytes, directory_id: bytes | None) -> None:
         """Take a REPORT or DIGESTS item.  Raises MalformedMessage."""
@@ -98,7 +101,7 @@ class Agreement:
         if self._seen != self._present():
             return 0
         parts = min(self.vote.deadline(), self.sealer.due, self._healing.due, self._compaction.deadline())
-        return min(parts, self._tell_at, self.verifier.wary_until or NEVER)
+        return min(parts, self._donor.deadline(), self._tell_at, self.verifier.wary_until or NEVER)
 
     def turn(self, now: int) -> None:
         """Do what is due.  Raises as `Failure.stop`."""
@@ -118,6 +121,7 @@ class Agreement:
         if verifier.trail.verified:
             self._tell_leader(now)
         self._compaction.turn(now)
+        self._donor.turn(now)
         self._seen = self._present()
 
     def _tell_leader(self, now: int) -> None:

@@ -1,5 +1,8 @@
 """Copy: a replica that differs replaces its state by another member's proven one, and keeps its log.
 
+Keyed objects copy only a *patch* of the rows that changed since a state that has matched a seal, unless that may not
+suffice: see `_find_base`.
+
 While other code leads, each new entry may make it differ again.  So repeated copies are further and further apart,
 unless a read or the leader waits for this replica.
 """
@@ -7,10 +10,11 @@ unless a read or the leader waits for this replica.
 from __future__ import annotations
 
 import logging
+from array import array
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftplug._base.constants import LEADER, NEVER
+from raftplug._base.constants import LEADER, NEVER, SEAL
 from raftplug._base.ids import Id
 from raftplug._base.statuses import Status
 from raftplug._machine.failures import stops
@@ -20,7 +24,10 @@ from raftplug.errors import Diverged, MachineFailed
 from raftplug.replica.agreement.divergences import Divergence, Divergences
 from raftplug.replica.agreement.reports import Reports
 from raftplug.replica.agreement.verifier import Verifier
+from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
+from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.donor import has_skip
 from raftplug.replica.snapshots.install import Installer
 from raftplug.storage import snapshot_transfer
 from raftplug.storage.snapshot_format import Reader
@@ -52,6 +59,8 @@ class Healing:
         verifier: Verifier,
         reports: Reports,
         installer: Installer,
+        compaction: Compaction,
+        replay: Replay,
         divergences: Divergences,
         has_readers: Callable[[], bool],
     ) -> None:
@@ -65,7 +74,9 @@ class Healing:
         self._hoped_at = self._ask_at = self._ended_at = self._took_us = self._repeats = 0
         self._wanted: dict[Id, int] = {}  # Fixed for one search: a busy member's state is always newer than its offer.
         self._copied = 0  # The index of the last copy; the next one must be newer.
-        self._divergences = divergences
+        self._divergences, self._compaction, self._record = divergences, compaction, replay.record
+        self._sure = self._since = 0  # The state was right at the first index; a patch starts at the second, unless 0.
+        self._is_patched, self._size = False, 0  # Whether the last load was that of a patch, and its bytes.
         self._refused: tuple[Code, MachineFailed] | None = None  # The author of the last snapshot, if it did not load.
 
     @property
@@ -73,8 +84,16 @@ class Healing:
         """Whether this replica differs, and finds no state that it can copy."""
         return self._is_hopeless or self._context.standing.has(Status.UNLOADED)
 
-    def load(self, reader: Reader) -> None:
-        """As `Applier.load`.  A member that cannot load other code's state goes on without one: its vote is needed."""
+    def load(self, reader: Reader) -> bool:
+        """As `Applier.load`.  A member that cannot load other code's state goes on without one: its vote is needed.
+
+        Returns False, and changes nothing, for a patch that lacks a row which only this replica may have changed.
+        """
+        self._is_patched = self._installer.loading is not None and self._installer.loading.is_patch
+        self._size = reader.snapshot.size
+        if self._is_patched and not self._applier.machine.patches.fits(self._sure, reader.stream()):
+            self._since = 0
+            return False
         try:
             self._applier.load(reader)
             self._refused = None
@@ -90,6 +109,7 @@ class Healing:
                     self._applier.pass_over(reader.snapshot.index)
                 case _:
                     raise
+        return True
 
     def check_loaded(self) -> None:
         """A replica without a state differs, also after outcomes were waived."""
@@ -108,12 +128,24 @@ class Healing:
         text = f"group {self._context.group}: {self._raft.id} needs the code {self._refused and self._refused[0].label}"
         self._context.standing.change(Status.UNLOADED, self._refused is not None, lambda: Diverged(text))
         if self._began is not None:
-            _logger.info("group %s: this replica has copied the state at entry %d", self._context.group, index)
+            text = "group %s: this replica has copied the state at entry %d, as %s (%d bytes)"
+            _logger.info(
+                text, self._context.group, index, "changed rows" if self._is_patched else "a whole", self._size
+            )
             now = self._context.environment.clock()
             is_repeated = self._began - self._ended_at < self._pause_us() + (self._heartbeat_us << _DOUBLINGS)
             self._repeats = min(self._repeats + 1, _DOUBLINGS) if is_repeated else 0
             self._ended_at, self._took_us, self._began, self._copied = now, now - self._began, None, index
         self._is_hopeless = False
+
+    def save(self, index: int) -> None:
+        """After `loaded` and the verifier's load: no snapshot has a patched state, which reads may see from now on."""
+        if self._is_patched and self._refused is None and self._verifier.is_proven:
+            if index > self._record.last:
+                chain = self._raft.log.checksum_at(index)
+                self._record.append(index, index, chain, array("I"), self._verifier.trail.claim())
+            self._compaction.want_checkpoint()
+        self._is_patched = False
 
     def turn(self, now: int) -> None:
         """Look for a state to copy, if this replica differs."""
@@ -129,7 +161,7 @@ class Healing:
             if now < self._ended_at + self._rest_us():
                 return
             self._began = self._hoped_at = self._ask_at = now
-            self._wanted = {}
+            self._wanted, self._since = {}, self._find_base()
         source = self._source(max(self._began, now - 2 * self._election_us))
         if source is not None:
             if self._is_hopeless:
@@ -139,8 +171,25 @@ class Healing:
         if (source is None or not self._fetch(source)) and now >= self._ask_at:
             self._ask_at = now + (self._election_us if self._is_hopeless else self._heartbeat_us // 2)
             for id in self._reports.others():
-                self._reports.ask([id], self._wanted[id] if id == source else 0)
+                self._reports.ask([id], *((self._wanted[id], self._since) if id == source else ()))
         self.due = max(self._ask_at, now + 1)
+
+    def _find_base(self) -> int:
+        """The index from which a patch must start; 0 if only the whole state is sure to be right."""
+        verifier, log = self._verifier, self._raft.log
+        if not self._applier.abilities.is_keyed or self._refused or verifier.wary_until or verifier.variation:
+            return 0
+        self._sure, may_change = verifier.trail.verified, self._context.core.may_change
+        for index in range(self._sure + 1, verifier.trail.last + 1) if self._sure >= log.base_index else ():
+            if may_change(kind := log.kind_at(index), log.payload_at(index) if kind == SEAL else b""):
+                break
+            self._sure = index
+        try:
+            found = self._applier.machine.patches.doubtful(self._sure)
+        except Exception as error:  # If the file is damaged, the load of the whole state reports it.
+            _logger.warning("group %s: its changed rows cannot be read: %s", self._context.group, described(error))
+            return 0
+        return found.low if found is not None and found.low >= verifier.seals.waived else 0
 
     def _pause_us(self) -> int:
         return (self._heartbeat_us << self._repeats) + _PAUSE_SHARE * self._took_us
@@ -169,9 +218,15 @@ class Healing:
 
     def _fetch(self, source: Id) -> bool:
         heard = self._reports.heard[source]
-        offer = snapshot_transfer.from_fields(heard.report.offer) if heard.report.offer else None
+        since, *fields = (heard.report.patch or [0]) if self._since else [0, *heard.report.offer]
+        if since != self._since:
+            return False
+        if since and (not fields or has_skip(self._raft.log, since)):
+            self._since = self._ask_at = 0
+            return False
+        offer = snapshot_transfer.from_fields(fields) if fields else None
         if offer is None or not self._wanted[source] <= offer.index <= self._raft.applicable():
             return False
-        self._reports.heard[source] = heard._replace(report=heard.report._replace(offer=[]))  # It may be gone.
-        self._installer.copy(offer, source)
+        self._reports.heard[source] = heard._replace(report=heard.report._replace(offer=[], patch=[]))  # It may go.
+        self._installer.copy(offer, source, is_patch=bool(since))
         return True

@@ -6,7 +6,7 @@ as the answer.  Members whose code has the grant have nothing to tell.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from raftplug import codec
@@ -20,6 +20,7 @@ from raftplug.replica.agreement.entries import Sums
 from raftplug.replica.agreement.verifier import Verifier
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.compaction import Compaction
+from raftplug.replica.snapshots.donor import Donor
 from raftplug.replica.snapshots.snapshots import Snapshots
 from raftplug.storage import snapshot_transfer
 
@@ -43,6 +44,8 @@ class Report(NamedTuple):
         wanted: asks the receiver for a snapshot at this index or later; 0 does not.
         offer: the fields of its snapshot, if that is proven.
         codes: each item of `Reports.codes`, as a list of three.
+        since: with `wanted`, asks for a patch from this index on instead; 0 does not.
+        patch: answers that: `since` and the fields of the patch; `since` alone if there will be none; nothing so far.
     """
 
     number: int
@@ -64,18 +67,21 @@ class Report(NamedTuple):
     offer: list[Any]
     codes: list[Any]
     label: str = ""
+    since: int = 0
+    patch: Sequence[Any] = ()
 
     @classmethod
     def decode(cls, body: bytes) -> Report:
         """Read a body, or raise MalformedMessage.  Further fields are ignored."""
         fields = codec.decode(body)
         kinds = [int, int, bytes, bool, bool, bool, int, bool, bool, bool, list, int, int, list, int, int, list, list]
+        kinds += [str, int, list] * (type(fields) is list and len(fields) >= len(cls._fields))
         if type(fields) is list and _are(fields[: len(kinds)], kinds):
             report = cls(*fields[: len(kinds)])
             if len(fields) > len(kinds) and type(label := fields[len(kinds)]) is str:
                 report = report._replace(label=label)
-            if report.offer:
-                snapshot_transfer.from_fields(report.offer)
+            for offer in filter(None, (report.offer, report.patch[1:])):
+                snapshot_transfer.from_fields(offer)
             lists = (report.divergence, [int, bytes, bytes, str, bool]), (report.shown, [int] * len(Sums._fields))
             if all(not values or _are(values, types) for values, types in lists) and all(map(_is_code, report.codes)):
                 return report
@@ -113,7 +119,13 @@ class Reports:
     """
 
     def __init__(
-        self, context: Context, verifier: Verifier, store: Snapshots, compaction: Compaction, divergences: Divergences
+        self,
+        context: Context,
+        verifier: Verifier,
+        store: Snapshots,
+        compaction: Compaction,
+        donor: Donor,
+        divergences: Divergences,
     ) -> None:
         self.heard: dict[Id, Heard] = {}
         self.answered: dict[Id, int] = {}
@@ -121,7 +133,7 @@ class Reports:
         self.codes: dict[Id, tuple[int, bytes]] = {}
         self.number = 0
         self._context, self._raft, self._verifier = context, context.raft, verifier
-        self._store, self._compaction, self._divergences = store, compaction, divergences
+        self._store, self._compaction, self._donor, self._divergences = store, compaction, donor, divergences
 
     def others(self) -> list[Id]:
         """Return the other members that have a state machine."""
@@ -133,10 +145,10 @@ class Reports:
         found = ((id, self.heard[id]) for id in self.others() if id in self.heard)
         return {id: each.report for id, each in found if each.term == self._raft.term and each.at >= since}
 
-    def ask(self, members: Iterable[Id], wanted: int = 0) -> None:
+    def ask(self, members: Iterable[Id], wanted: int = 0, since: int = 0) -> None:
         """Send a question."""
         for id in members:
-            self._send(id, 0, wanted)
+            self._send(id, 0, wanted, since)
 
     def receive(self, source: Id, nonce: int, directory_id: bytes | None, body: bytes) -> None:
         """Take a REPORT, and answer it if it is a question.  Raises MalformedMessage."""
@@ -159,10 +171,13 @@ class Reports:
             self._divergences.known.pop(source, None)
         elif raft.role == LEADER:
             self._divergences.add(Divergence(source, *report.divergence))
-        if 0 < report.wanted <= self._verifier.proven():
+        patch, proven = [], self._verifier.proven()
+        if report.since > 0:
+            patch = self._donor.ask(source, report.since, report.wanted, proven, self._can_save(proven))
+        elif 0 < report.wanted <= proven:
             self._compaction.want(report.wanted)
         if not report.answers:
-            self._send(source, report.number, 0)
+            self._send(source, report.number, 0, patch=patch)
 
     def _learn_codes(self, source: Id, report: Report, others: list[Id]) -> None:
         time, code = self.codes.get(source, (0, report.code))
@@ -173,12 +188,14 @@ class Reports:
     def _plain_codes(self) -> list[Any]:
         return [[id, *each] for id, each in self.codes.items()]
 
-    def _send(self, target: Id, answers: int, wanted: int) -> None:
+    def _can_save(self, proven: int) -> bool:
+        return self._verifier.needed is None and self._compaction.can_make(proven)
+
+    def _send(self, target: Id, answers: int, wanted: int, since: int = 0, patch: Sequence[Any] = ()) -> None:
         verifier, standing, own = self._verifier, self._context.standing, self._divergences.own
         proven, snapshot = verifier.proven(), self._store.current
         if snapshot is not None and snapshot.index > proven:
             snapshot = None
-        can_save = verifier.needed is None and self._compaction.can_make(proven)
         self.number += 1
         report = Report(
             number=self.number,
@@ -195,10 +212,12 @@ class Reports:
             last=self._raft.log.last_index,
             revoked=min(verifier.seals.grant.end, verifier.seals.scanned),
             shown=[*(verifier.shown() or ())],
-            available=proven if can_save else 0 if snapshot is None else snapshot.index,
+            available=proven if self._can_save(proven) else 0 if snapshot is None else snapshot.index,
             wanted=wanted,
             offer=[] if snapshot is None else [*snapshot_transfer.fields_of(snapshot)],
             codes=self._plain_codes(),
             label=verifier.code.plain()[1],
+            since=since,
+            patch=[*patch],
         )
-        self._context.send(target, REPORT, codec.encode([*report]))
+        self._context.send(target, REPORT, codec.encode([*report] if since or patch else [*report[:-2]]))

@@ -25,6 +25,11 @@ _DELAY_SHARE: Final = 2  # The delay is at least so many times the duration of t
 _NOTE_BYTES_PER_US: Final = 2  # … and keeps the writes of a large table of sessions below this rate.
 
 
+def parts_of(note: bytes) -> tuple[tuple[int, int, int], bytes]:
+    """The index, the term and the log's checksum of a checkpoint, and the beginning of a snapshot of it."""
+    return _NOTE.unpack_from(note)[:3], note[_NOTE.size :]
+
+
 class Checkpoints:
     """Only the loop's thread uses it.
 
@@ -76,6 +81,10 @@ class Checkpoints:
             self.due = self._raft.now + self._delay_us
             self._context.touch()
         return NEVER
+
+    def hurry(self) -> None:
+        """End the delay of the next one."""
+        self._is_ripe = True
 
     def turn(self, now: int) -> bool:
         """Return whether the delay has just ended."""

@@ -210,6 +210,12 @@ class Compaction:
         self._asked_index = max(self._asked_index, index)
         self.due_from = 0
 
+    def want_checkpoint(self) -> bool:
+        """Have the next state that may be saved become a checkpoint.  Returns False if the snapshot is not older."""
+        self._checkpoints.hurry()
+        self.due_from = 0
+        return self._applier.applied > self._raft.snapshot_index
+
     def keep(self, index: int) -> None:
         """As `want`, also during a replay, unless the settings forbid snapshots."""
         if self._settings.snapshot_entries and index > self._kept_index:

@@ -4,6 +4,7 @@ A SNAPSHOT message is an offer, without the data: see `snapshots`.  The rules ta
 this disk and its digest is right.  The offer of the present leader then gives them term, commit index and read round.
 
 A replica whose state differs *copies* a snapshot in the same way.  The rules take no part in that, and the log stays.
+Or it copies a *patch*, which the state machine loads, and which never becomes the current snapshot: see `donor`.
 """
 
 from __future__ import annotations
@@ -54,9 +55,10 @@ class SnapshotInstall:
     Attributes:
         verification: while it is verified, goes on from piece to piece.
         copied_from: the member that has it, if it is a copy.
+        is_patch: whether that has only the rows that changed.
     """
 
-    __slots__ = ("copied_from", "download", "reader", "snapshot", "stage", "verification")
+    __slots__ = ("copied_from", "download", "is_patch", "reader", "snapshot", "stage", "verification")
 
     def __init__(
         self,
@@ -71,6 +73,7 @@ class SnapshotInstall:
         self.reader = reader
         self.verification: Iterator[None] | None = None
         self.copied_from: Id | None = None
+        self.is_patch = False
 
 
 class Installer:
@@ -134,6 +137,8 @@ class Installer:
 
     def load_again(self) -> None:
         """Have the emptied state machine load the current snapshot, if there is one."""
+        if self.loading is not None and self.loading.is_patch:
+            self.loaded(self.loading)
         if (current := self._store.current) is not None:
             self.load_later(Reader(current, self._store.reader(current)))
 
@@ -183,17 +188,20 @@ class Installer:
             return
         if download is not None and not self.is_stalled(now):
             return
+        self._store.abandon_making()
         self._unwritten = Incoming(self._fetch(offer, source).snapshot, source)
 
-    def copy(self, offer: StoredSnapshot, source: Id) -> None:
+    def copy(self, offer: StoredSnapshot, source: Id, is_patch: bool = False) -> None:
         """Fetch a snapshot at an index that is committed and durable here.  Call it only if `is_idle`."""
-        self._fetch(offer, source).copied_from = source
+        if not is_patch:
+            self._store.abandon_making()
+        install = self._fetch(offer, source)
+        install.copied_from, install.is_patch = source, is_patch
 
     def _fetch(self, offer: StoredSnapshot, source: Id) -> SnapshotInstall:
         self._abandon()
         slot = self._store.new_slot()
         own = StoredSnapshot(offer.index, offer.term, offer.checksum, offer.size, offer.count, offer.digest, slot)
-        self._store.abandon_making()
         return self._download(own, source, 0)
 
     def _download(self, snapshot: StoredSnapshot, source: Id, have: int) -> SnapshotInstall:
@@ -283,6 +291,9 @@ class Installer:
             if install.copied_from is not None:
                 install.stage = Stage.ACCEPTED
                 self._send(install.copied_from, PIECE_REQUEST, snapshot_transfer.encode_end(snapshot))
+            if install.is_patch:
+                reader.agreement = reader.agreement and reader.agreement[:5]
+                install.stage, self.coming, self.loading = Stage.LOADING, None, install
             self._install()
 
     def _install(self) -> None:
@@ -354,5 +365,7 @@ class Installer:
 
     def loaded(self, install: SnapshotInstall) -> None:
         """The state machine has taken over `install`; another one may have come meanwhile."""
+        if install.is_patch:
+            self._store.discard(install.snapshot.slot, install.snapshot.count)
         if self.loading is install:
             self.loading = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftplug._base.constants import NEVER, PIECE
@@ -43,6 +44,28 @@ class SnapshotWrites:
         return bool(self.pieces or self.incoming or self.discard or self.made)
 
 
+@dataclass(slots=True)
+class Patch:
+    """The changed rows that one member has asked for: see `donor`.
+
+    Attributes:
+        since, wanted: it leads from the first index to the second, or further.
+        waits_until: for its checkpoint, µs.
+        used_us: when the member last asked for it, or for a piece.
+        making: holds its pieces.
+    """
+
+    since: int
+    wanted: int
+    waits_until: int
+    used_us: int
+    making: SnapshotBuilder | None = None
+    is_refused: bool = False
+
+    def is_waiting(self) -> bool:
+        return self.making is None and not self.is_refused
+
+
 class SnapshotsView(NamedTuple):
     """The state of the snapshots, for the simulator and the tests: made when `Snapshots.inspect` is called.
 
@@ -67,11 +90,13 @@ class Snapshots:
     Attributes:
         current: the snapshot that is offered; durable.
         making: the one that is being made of this replica's state, or None.
+        patches: by the member that has asked.
     """
 
     def __init__(self, *, stored: StoredGroup, settings: Settings, send: Send, read: ReadPiece) -> None:
         self.current = stored.snapshot
         self.making: SnapshotBuilder | None = None
+        self.patches: dict[Id, Patch] = {}
         self._settings = settings
         self._send = send
         self._read = read
@@ -98,6 +123,14 @@ class Snapshots:
         """
         found, number = decode_request(body)
         snapshot = next((each for each in (self.current, self._previous) if each and each.digest == found), None)
+        patch = self.patches.get(source)
+        if patch and patch.making and patch.making.is_complete and patch.making.made().digest == found:
+            patch.used_us = now
+            if number < patch.making.count:
+                self._send(source, PIECE, encode_piece(found, number, patch.making.ready[number].data))
+            else:
+                del self.patches[source]
+            return
         if number == END_NUMBER:
             if snapshot is not None:
                 self._asked_us.get(snapshot.slot, {}).pop(source, None)
@@ -125,6 +158,7 @@ class Snapshots:
             held={
                 "snapshots in the making": int(self.making is not None),
                 "previous snapshots": int(self._previous is not None),
+                "patches": len(self.patches),
                 "pieces to discard": len(self._garbage),
             },
         )
@@ -171,7 +205,9 @@ class Snapshots:
             self.making = None
 
     def tick(self, now: int) -> None:
-        """End a pause, and delete the previous snapshot once no process fetches it; `now` is in µs."""
+        """End a pause, and delete the previous snapshot and the patches once none is fetched; `now` is in µs."""
+        if self.patches:
+            self.patches = {id: each for id, each in self.patches.items() if now < self._kept_until(each)}
         if self.making is not None and now >= self.making.paused_until:
             self.making.paused_until = 0
         if self._previous is not None and not self._is_fetched(self._previous, now):
@@ -181,7 +217,11 @@ class Snapshots:
     def deadline(self) -> int:
         """When `tick` is due: microseconds."""
         pause = 0 if self.making is None else self.making.paused_until
-        return min(pause or NEVER, NEVER if self._previous is None else self._fetched_until(self._previous))
+        due = min(pause or NEVER, NEVER if self._previous is None else self._fetched_until(self._previous))
+        return min(due, *map(self._kept_until, self.patches.values())) if self.patches else due
+
+    def _kept_until(self, patch: Patch) -> int:
+        return patch.used_us + _KEPT_TIMEOUTS * self._patience_us
 
     # -- the store -------------------------------------------------------------------------------------------------
 

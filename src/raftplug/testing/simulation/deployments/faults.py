@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftplug._base.constants import PIECE
 from raftplug._base.statuses import Status
@@ -27,6 +27,7 @@ FAULTS: Final = {
     "lose_author": "the only node that has saved the state under two editions loses its disk",
     "stop_unsealed": "a leader is cut off before its seal is committed, and all nodes stop",
     "stop_quorum": "a quorum stops cleanly under load and returns with another edition, while the others are away",
+    "mid_patch": "a member that copies the changed rows, or their donor, ends before they are saved",
     "rollout": "all nodes get another edition",
     "canary": "one node gets a generated edit",
     "correction": "an edit is deployed again with other values",
@@ -244,6 +245,22 @@ class Faults:
             yield from (True for _ in host.stopping())
         else:
             getattr(host, how)()
+
+    def _mid_patch(self, host: Host) -> None:
+        def copies() -> list[tuple[Host, Any]]:
+            installers = ((each, each.driver().installer) for each in self._hosts if each.node)
+            found = ((each, installer.coming or installer.loading) for each, installer in installers)
+            return [(each, install.copied_from) for each, install in found if install and install.is_patch]
+
+        self._load.burst(12)
+        if self._stage.wait(2_000, copies):
+            copier, donor = self._choice(copies())
+            host = self._choice([copier, *(each for each in self._hosts if each.id == donor)])
+            self._stage.fault("mid_patch", host.id)
+            self._stage.wait(self._choice((0, 0, 3, 30, 100)))
+            self.end(host)
+            self._start(host)
+        self._operator.compare()
 
     def _knows_disks(self, host: Host) -> bool:
         """Whether a node knows every voter by its present disk: only then does Raft survive the loss of one."""

@@ -51,6 +51,7 @@ SCENARIOS: Final = {
     "harmless-away": Scenario(Code.HARMLESS, ("stop", "stop_quorum"), Promise.HEALS),
     "any": Scenario(Code.EDITED, (*_ALL, "lose_author", "stop_unsealed", "remove"), Promise.NAMES_CODE),
     "removal": Scenario(Code.EDITED, ("stop", "kill", "remove"), Promise.NAMES_CODE, script=("remove", "restart")),
+    "patches": Scenario(Code.EDITED, (*_ALL, "mid_patch", "mid_patch", "mid_patch"), Promise.NAMES_CODE),
     "random-strict": Scenario(Code.RANDOM, _ALL, Promise.NOTHING),
     "edits": Scenario(Code.GENERATED, ("stop", "kill", "away", "remove", "stop_unsealed"), Promise.HEALS),
     "twins": Scenario(Code.GENERATED, ("stop",), Promise.HEALS),
@@ -93,6 +94,8 @@ def draw(seed: int, name: str | None) -> Setup:
     scenario, choice = SCENARIOS[name], Random(f"{seed} deployment").choice
     kind = choice((*Kind, Kind.REPLICATED, Kind.PLAIN, Kind.PLAIN))
     replicas = choice((1, 2, 3, 3, 3, 5))
+    if name == "patches":
+        kind, replicas = Kind.KEYED, max(2, replicas)
     witnesses = ["w1"] if replicas == 2 else []
     editions = EDITS[: choice((2, 3)) if scenario.code in (Code.HARMLESS, Code.EDITED) else 1]
     settings = {

@@ -1,0 +1,161 @@
+"""The file of keyed objects: its size, and its record of changes."""
+
+import sqlite3
+from contextlib import closing
+from random import Random
+
+import pytest
+
+import raftplug
+from raftplug._base.protocol import HAS_SEALS
+from raftplug.classes import calls, changes, store
+from raftplug.classes.store import FILE, damage_of
+from support.carts import Cart, Driven
+
+MB = 1 << 20
+
+
+class Blob(raftplug.Replicated):
+    data = b""
+
+    @raftplug.replicated
+    def put(self, data):
+        self.data = data
+
+    def get(self):
+        return self.data
+
+
+def size(directory):
+    return sum(each.stat().st_size for each in directory.iterdir())
+
+
+def save(driven):
+    driven.machine.checkpoint(driven.at.index, 1, b"note")
+    return driven.at.index
+
+
+def empty_out(driven):
+    for number in range(1, 24):
+        driven.apply({calls.DELETE: str(number)})
+    save(driven)
+
+
+@pytest.fixture
+def blobs(tmp_path):
+    blobs = Driven(Blob, tmp_path)
+    for number in range(24):
+        blobs.call(str(number), "put", Random(number).randbytes(MB // 2))
+    save(blobs)
+    assert 12 * MB < size(tmp_path) < 17 * MB
+    yield blobs
+    blobs.machine.close()
+
+
+def test_the_space_of_deleted_objects_returns_with_the_next_checkpoint(blobs, tmp_path):
+    empty_out(blobs)
+    assert size(tmp_path) < MB
+    assert blobs.read("0", "get") == Random(0).randbytes(MB // 2)
+
+
+def test_a_snapshot_in_the_making_delays_that_and_stays_whole(blobs, tmp_path):
+    stream = blobs.machine.stream_snapshot(blobs.at.index, 1)
+    empty_out(blobs)
+    pieces = list(stream)
+    save(blobs)
+    assert size(tmp_path) < MB
+    blobs.restart(pieces=pieces)
+    assert blobs.read("7", "get") == Random(7).randbytes(MB // 2)
+
+
+def test_a_file_of_an_earlier_release_shrinks_and_keeps_its_rows(blobs, tmp_path, monkeypatch):
+    pieces = blobs.snapshot()
+    blobs.machine.close()
+    with closing(sqlite3.connect(tmp_path / FILE)) as db:
+        db.executescript("DROP TABLE changes; DROP INDEX objects_tag; PRAGMA auto_vacuum=NONE; VACUUM;")
+    monkeypatch.delattr(store.Store, "_replace")
+    blobs.restart(pieces=pieces)
+    empty_out(blobs)
+    assert size(tmp_path) < MB
+    assert blobs.read("0", "get") == Random(0).randbytes(MB // 2)
+    blobs.machine.close()
+    assert damage_of(tmp_path / FILE) is None
+
+
+def test_edited_code_does_not_look_at_every_row(tmp_path):
+    carts, steps = Driven(Cart, tmp_path), []
+    for number in range(300):
+        carts.call(str(number), "add", "tea")
+    carts.machine.store._db.set_progress_handler(lambda: steps.append(1), 1)
+    assert len(carts.machine._table.samples()) == 1
+    assert len(steps) < 100
+
+
+def test_the_record_of_changes_is_bounded_and_says_how_far_it_reaches(tmp_path, monkeypatch):
+    monkeypatch.setattr(changes, "_MOST_BYTES", 1_000)
+    blobs, saved = Driven(Blob, tmp_path), []
+    for number in range(100):
+        blobs.call(str(number), "put", b"x")
+        saved.append(save(blobs))
+    assert blobs.machine.patches.doubtful(saved[0]) is None
+    assert blobs.machine.patches.doubtful(saved[-3]).keys == {"objects": {b"98", b"99"}}
+
+
+def test_no_patch_starts_from_a_state_before_protocol_4(tmp_path):
+    blobs = Driven(Blob, tmp_path)
+    blobs.machine.effects_for(True, HAS_SEALS)
+    blobs.call("a", "put", b"x")
+    before = save(blobs)
+    assert blobs.machine.patches.doubtful(before) is None
+    blobs.machine.effects_for(True)
+    blobs.call("b", "put", b"x")
+    after = save(blobs)
+    assert blobs.machine.patches.doubtful(before) is None
+    assert blobs.machine.patches.doubtful(after).low == after
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_patch_gives_the_donor_s_objects_whatever_both_have_done(tmp_path, seed):
+    chance, keys = Random(seed), [f"key {number}" for number in range(12)]
+    one, donor = Driven(Cart, tmp_path / "one", cache_objects=2), Driven(Cart, tmp_path / "donor")
+
+    def act(*machines):
+        for _ in range(chance.randrange(1, 8)):
+            key, call = chance.choice(keys), chance.choice([["add", "tea"], ["checkout"], ["checkout_in", 1], None])
+            once = {calls.ONCE: [str(chance.random()), 2, call]}
+            transition = {"key": key, "call": chance.choice([call, once])} if call else {calls.DELETE: key}
+            for each in machines:
+                each.outcome("apply", transition)
+                each.sleep(0.4)
+
+    def state(driven):
+        query = "SELECT key, due, size, body FROM {} ORDER BY key".format
+        tables = [driven.machine.store.run(query(name)) for name in ("receipts", "messages")]
+        return [driven.read(key, "whole") for key in keys], tables, driven.machine.digest(), driven.machine.due()
+
+    save(donor)
+    for _ in range(5):
+        act(one, donor)
+        sure = save(one)
+        act(one)
+        for _ in range(chance.randrange(1, 3)):
+            act(donor)
+            save(donor)
+        patch = list(donor.machine.patches.make(one.machine.patches.doubtful(sure).low)[1])
+        assert one.machine.patches.fits(sure, iter(patch))
+        one.machine.load_snapshot(donor.at.index, 1, iter(patch))
+        one.at.index, one.at.time_us = donor.at.index, donor.at.time_us
+        assert state(one) == state(donor)
+
+
+def test_the_editions_of_a_patch_get_this_replica_s_numbers(tmp_path):
+    one, donor = Driven(Blob, tmp_path / "one"), Driven(Blob, tmp_path / "donor")
+    donor.machine._editions._headers = {7: donor.machine._editions._headers[1]}
+    donor.machine._group.initial[0] = 7
+    for each in (one, donor):
+        each.call("old", "put", b"old")
+        sure = save(each)
+    donor.call("new", "put", b"new")
+    save(donor)
+    one.machine.load_snapshot(donor.at.index, 1, donor.machine.patches.make(sure)[1])
+    assert [one.read(key, "get") for key in ("old", "new", "none")] == [b"old", b"new", b""]

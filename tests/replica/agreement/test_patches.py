@@ -1,0 +1,257 @@
+"""Keyed objects heal by the rows that changed, and by the whole state wherever those may not suffice."""
+
+import sqlite3
+from contextlib import closing
+from random import Random
+
+import pytest
+
+import raftplug
+from raftplug import codec, logged
+from raftplug._base.constants import NOOP, PIECE
+from raftplug._base.statuses import Status
+from raftplug.classes import calls, changes
+from raftplug.classes.store import FILE
+from raftplug.errors import MalformedMessage
+from raftplug.replica.agreement.reports import Report
+from raftplug.replica.skips import SKIP
+from raftplug.replica.snapshots import donor
+from raftplug.replica.snapshots.install import Stage
+from support.fleet import Fleet
+from support.world import IDS
+
+COLD, COLD_BYTES = 10, 20_000
+
+
+class Account(raftplug.Replicated):
+    RATE = 1
+
+    def __init__(self):
+        self.value, self.data = 0, b""
+
+    @raftplug.replicated
+    def put(self, data):
+        self.data = data
+
+    @raftplug.replicated
+    def add(self):
+        self.value += self.RATE
+        logged.emit(self.value)
+        return self.value
+
+    @raftplug.replicated
+    def add_if(self, rate):
+        if rate == self.RATE:
+            self.add()
+
+    @raftplug.replicated
+    def close_if(self, rate):
+        if rate == self.RATE:
+            logged.delete()
+
+
+Doubling = type(Account)("Account", (Account,), {"__module__": __name__, "RATE": 2, "code_version": "new"})
+
+
+class Rollout(Fleet):
+    """Three nodes with objects that no call uses.
+
+    Attributes:
+        copied: the bytes of all pieces that were sent.
+        muted: the nodes whose pieces are lost.
+    """
+
+    def __init__(self, core, root):
+        self.root, self.copied, self.muted = root, 0, set()
+        super().__init__(core, Account)
+        self.one, self.other = self.followers
+        for number in range(COLD):
+            self.call(f"cold {number}", "put", Random(number).randbytes(COLD_BYTES))
+        self.run(600)
+        self.call("warm", "add")
+        self.run(600)
+
+    def boot(self, id, **options):
+        if id in self.machines:
+            self.machines[id].close()
+        (self.root / id).mkdir(parents=True, exist_ok=True)
+        kind, self.machine = self.machine, lambda: raftplug.keyed(kind)(self.root / id, {"cache_objects": 1})
+        super().boot(id, **options)
+        self.machine = kind
+
+        def counting(send):
+            def counted(to, kind, body):
+                if kind != PIECE or id not in self.muted:
+                    self.copied += len(body) * (kind == PIECE)
+                    send(to, kind, body)
+
+            return counted
+
+        self.driver(id).tap(counting)
+
+    def call(self, key, *call):
+        return self.add({"key": key, "call": [*call]})
+
+    def table(self, id):
+        """The committed rows, without the numbers of their editions."""
+        with closing(sqlite3.connect(self.root / id / FILE)) as db:
+            tables = {"objects": "key, due, size, body", "receipts": "*", "messages": "*"}
+            return [db.execute(f"SELECT {each} FROM {name} ORDER BY key").fetchall() for name, each in tables.items()]
+
+    def heal(self):
+        """Wait until the rows of all running nodes are equal; return whether no node has copied the whole state."""
+        self.until(lambda: len({self.driver(id).agreement.verifier.proven() for id in self.nodes}) == 1)
+        self.run(600)
+        assert all(self.table(id) == self.table(self.elect()) for id in self.nodes)
+        assert self.copied
+        return self.copied < COLD * COLD_BYTES
+
+    def is_at(self, stage):
+        coming = self.driver(self.one).installer.coming
+        return coming is not None and coming.is_patch and coming.stage is stage
+
+
+@pytest.fixture
+def fleet(core, tmp_path):
+    fleet = Rollout(core, tmp_path)
+    fleet.deploy(Doubling, fleet.one)
+    return fleet
+
+
+@pytest.mark.parametrize(
+    "transition",
+    [
+        {"key": "warm", "call": ["add"]},
+        {"key": "new", "call": ["add_if", 1]},
+        {"key": "new", "call": ["add_if", 2]},
+        {"key": "cold 1", "call": ["add_if", 2]},
+        {"key": "cold 1", "call": ["close_if", 1]},
+        {"key": "cold 1", "call": ["close_if", 2]},
+        {"key": "warm", "call": {calls.ONCE: ["once", 60, ["add"]]}},
+    ],
+    ids=str,
+)
+def test_whichever_code_has_changed_a_row_no_snapshot_is_made_or_copied(fleet, transition):
+    fleet.run(300)
+    before = [fleet.raft(id).snapshot_index for id in (fleet.first, fleet.one)]
+    fleet.add(transition)
+    assert fleet.heal()
+    assert [fleet.raft(id).snapshot_index for id in (fleet.first, fleet.one)] == before
+
+
+def test_a_long_rollout_copies_each_change_about_once_and_leaves_nothing_behind(fleet):
+    for number in range(12):
+        fleet.call(f"key {number}", "put", Random(number).randbytes(5_000))
+        fleet.call("warm", "add")
+        fleet.add({calls.RECEIVE: 60})
+        assert fleet.heal()
+    assert fleet.copied < 2 * 12 * 5_000
+    for id in IDS:
+        assert not any(fleet.driver(id).snapshots.inspect().held.values())
+        assert len(fleet.storages[id].load("counters").leftovers) == 0
+
+
+def test_the_hand_over_and_the_last_node_copy_only_changes(fleet):
+    fleet.call("warm", "add")
+    fleet.deploy(Doubling, fleet.other)
+    assert fleet.call("warm", "add") == 4
+    assert fleet.elect() != fleet.first
+    assert fleet.heal()
+    fleet.deploy(Doubling, fleet.first)
+    assert fleet.call("warm", "add") == 6
+    assert fleet.heal()
+
+
+def test_a_patched_state_is_a_checkpoint_at_once(fleet):
+    fleet.call("warm", "add")
+    fleet.until(lambda: fleet.has(Status.HEALING, fleet.one))
+    fleet.until(lambda: not fleet.has(Status.HEALING, fleet.one))
+    fleet.run(5)
+    applied = fleet.driver(fleet.one).applied
+    assert fleet.driver(fleet.one).replay.record.last == applied
+    fleet.start(Doubling, fleet.one)
+    assert fleet.driver(fleet.one).applied == applied
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_a_crash_during_a_patch_returns_to_the_last_checkpoint(fleet, is_loaded):
+    fleet.run(600)
+    before, driver = fleet.table(fleet.one), fleet.driver(fleet.one)
+    driver.compaction.want_checkpoint = bool
+    fleet.call("warm", "add")
+    fleet.until(lambda: fleet.is_at(Stage.FETCHING))
+    fleet.until(lambda: not (is_loaded and fleet.has(Status.HEALING, fleet.one)))
+    fleet.start(Doubling, fleet.one)
+    assert fleet.table(fleet.one) == before
+    assert fleet.heal()
+
+
+def test_another_member_takes_the_place_of_a_lost_donor(fleet):
+    fleet.muted.add(fleet.first)
+    fleet.call("warm", "add")
+    fleet.until(lambda: fleet.is_at(Stage.FETCHING))
+    del fleet.nodes[fleet.first]
+    assert fleet.heal()
+
+
+def test_a_patch_that_is_never_fetched_is_dropped(fleet):
+    fleet.call("warm", "add")
+    fleet.until(lambda: fleet.is_at(Stage.FETCHING))
+    del fleet.nodes[fleet.one]
+    fleet.until(lambda: not fleet.driver(fleet.first).snapshots.patches, 30_000)
+
+
+def test_a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state(fleet):
+    machine = fleet.machines[fleet.one]
+    machine.store.delete("objects", b"cold 1")
+    machine.checkpoint(fleet.driver(fleet.one).applied + 100, 1, b"")
+    fleet.call("warm", "add")
+    assert not fleet.heal()
+
+
+def test_a_difference_with_equal_code_needs_the_whole_state(core, tmp_path):
+    fleet = Rollout(core, tmp_path)
+    fleet.machines[fleet.one].store.run("DELETE FROM objects WHERE key = ?", b"cold 1")
+    fleet.call("cold 1", "add")
+    fleet.machines[fleet.one].store.run("DELETE FROM objects WHERE key = ?", b"cold 2")
+    fleet.machines[fleet.one].store.run("COMMIT")
+    fleet.machines[fleet.one].store.run("BEGIN")
+    assert not fleet.heal()
+
+
+def test_a_base_that_the_donor_has_forgotten_needs_the_whole_state(fleet, monkeypatch):
+    monkeypatch.setattr(changes, "_MOST_BYTES", 0)
+    fleet.cut.add(fleet.one)
+    for _ in range(2):
+        fleet.call("warm", "add")
+        fleet.run(600)
+    fleet.cut.clear()
+    assert not fleet.heal()
+
+
+def test_a_patch_is_bounded(fleet, monkeypatch):
+    monkeypatch.setattr(donor, "_MOST_BYTES", 0)
+    monkeypatch.setattr(donor, "_SHARE", 10**9)
+    fleet.call("warm", "add")
+    assert not fleet.heal()
+
+
+def test_no_patch_passes_a_skipped_entry(fleet):
+    fleet.cut.add(fleet.one)
+    fleet.call("warm", "add")
+    index = fleet.driver(fleet.first).applied
+    for id in IDS:
+        fleet.driver(id).replay.record.skipped = [index]
+    decision = SKIP + index.to_bytes(8, "little")
+    fleet.nodes[fleet.first].call(fleet.driver(fleet.first), fleet.raft(fleet.first).propose, NOOP, decision)
+    fleet.run(100)
+    fleet.cut.clear()
+    assert not fleet.heal()
+
+
+@pytest.mark.parametrize("more", [["1", []], [1, None], [1, [1, 2]]])
+def test_a_malformed_request_or_offer_of_a_patch_is_refused(more):
+    fields = [1, 0, b"", False, False, False, 0, False, False, False, [], 0, 0, [], 0, 0, [], [], ""]
+    assert Report.decode(codec.encode(fields)).since == 0
+    with pytest.raises(MalformedMessage):
+        Report.decode(codec.encode(fields + more))
