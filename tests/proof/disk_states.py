@@ -35,7 +35,7 @@ from raftplug.testing.simulation.storage import changes_in
 GROUPS = ("g", "h", "i")
 _HEADER = Struct("<QQBII")
 SMALL = {"_LEAST_BYTES": 40 << 10, "_MOST_BYTES": 80 << 10, "_RECORDS": 1, "_RESERVE": BLOCK, "_MOVED_BYTES": 2000}
-SMALL["_FILLED"] = 8 << 10
+SMALL["_FILLED"], SMALL["_SHED"] = 8 << 10, 0
 KINDS_OF_WRITES = ("vote", *["append"] * 4, "truncate", "snapshot", "fetch", "install", "repair", "recover")
 State = tuple[Any, ...]
 

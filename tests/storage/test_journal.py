@@ -163,6 +163,20 @@ def test_the_files_stay_below_twice_the_live_rows_and_a_tail_of_five_pairs() -> 
 
 
 @pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small")
+def test_the_files_never_hold_a_third_snapshot() -> None:
+    files, size, count = RecordedFiles(), 9_000, 300
+    opened = made(files)
+    opened.apply([Put("state", "idle", 0, b"kept")])
+    for first in range(0, 5 * count, count):
+        for number in range(first, first + count):
+            opened.apply([Put("piece", "g", number, bytes(size))])
+        assert sum(map(len, files.image.values())) < 3 * count * size
+        if first:
+            opened.apply([Delete("piece", "g", first - count, first - 1)])
+    assert opened.get("state", "idle", 0) == b"kept"
+
+
 def test_on_a_full_disk_terms_and_votes_are_still_written() -> None:
     files = RecordedFiles()
     opened = made(files)

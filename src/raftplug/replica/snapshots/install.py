@@ -188,20 +188,19 @@ class Installer:
             return
         if download is not None and not self.is_stalled(now):
             return
-        self._store.abandon_making()
         self._unwritten = Incoming(self._fetch(offer, source).snapshot, source)
 
     def copy(self, offer: StoredSnapshot, source: Id, is_patch: bool = False) -> None:
         """Fetch a snapshot at an index that is committed and durable here.  Call it only if `is_idle`."""
-        if not is_patch:
-            self._store.abandon_making()
-        install = self._fetch(offer, source)
+        install = self._fetch(offer, source, is_patch)
         install.copied_from, install.is_patch = source, is_patch
 
-    def _fetch(self, offer: StoredSnapshot, source: Id) -> SnapshotInstall:
+    def _fetch(self, offer: StoredSnapshot, source: Id, is_patch: bool = False) -> SnapshotInstall:
         self._abandon()
         slot = self._store.new_slot()
         own = StoredSnapshot(offer.index, offer.term, offer.checksum, offer.size, offer.count, offer.digest, slot)
+        if not is_patch:
+            self._store.abandon_making()
         return self._download(own, source, 0)
 
     def _download(self, snapshot: StoredSnapshot, source: Id, have: int) -> SnapshotInstall:
