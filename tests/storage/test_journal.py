@@ -163,18 +163,19 @@ def test_the_files_stay_below_twice_the_live_rows_and_a_tail_of_five_pairs() -> 
 
 
 @pytest.mark.usefixtures("small")
-@pytest.mark.usefixtures("small")
-def test_the_files_never_hold_a_third_snapshot() -> None:
-    files, size, count = RecordedFiles(), 9_000, 300
+def test_the_files_of_a_deleted_snapshot_are_removed_although_they_have_small_rows() -> None:
+    files, size, count = RecordedFiles(), 50_000, 200
     opened = made(files)
     opened.apply([Put("state", "idle", 0, b"kept")])
-    for first in range(0, 5 * count, count):
-        for number in range(first, first + count):
-            opened.apply([Put("piece", "g", number, bytes(size))])
-        assert sum(map(len, files.image.values())) < 3 * count * size
-        if first:
-            opened.apply([Delete("piece", "g", first - count, first - 1)])
-    assert opened.get("state", "idle", 0) == b"kept"
+    for number in range(2 * count):
+        opened.apply([Put("piece", "g", number, bytes(size))])
+    before = sum(map(len, files.image.values()))
+    opened.apply([Delete("piece", "g", 0, count - 1)])
+    for number in range(10):
+        opened.apply([Put("log", "g", number, b"entry")])
+    assert sum(map(len, files.image.values())) < before - 0.8 * count * size
+    opened.close()
+    assert Journal(RecordedFiles(files.image), "").get("state", "idle", 0) == b"kept"
 
 
 def test_on_a_full_disk_terms_and_votes_are_still_written() -> None:

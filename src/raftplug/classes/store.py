@@ -20,6 +20,7 @@ from zlib import compress, crc32, decompressobj
 
 import msgpack
 
+from raftplug._base.constants import NEVER
 from raftplug.classes import changes
 from raftplug.classes.changes import Changes
 from raftplug.errors import LocalFailure, MalformedMessage, OutOfSpace
@@ -189,9 +190,13 @@ class Store:
         self.run("REPLACE INTO saved(rowid, head, note) VALUES (1, ?, ?)", _sealed(head), note and _sealed(note))
         self.changes.record(self.run, head, self.size)
         self.run("COMMIT")
-        self.changes = Changes()
+        is_patched, self.changes = self.changes.low != NEVER, Changes()
         self._shrink()
         self.run("BEGIN")
+        if is_patched:  # Like a copied snapshot, it may soon be the only copy of that state.
+            self.sync()
+            for statement in ("COMMIT", "PRAGMA synchronous=NORMAL", "BEGIN"):
+                self.run(statement)
 
     def sync(self) -> None:
         """Make the last commit survive a power loss.  Call it last: each later commit waits for the disk too."""

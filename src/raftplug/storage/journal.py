@@ -288,6 +288,7 @@ class Journal(Transactional):
             self._cleaning = None
             self._pass_dead()
             self._append((), _LINK)
+            self._remove_old(most=self._oldest)  # All of them: no other transaction may follow.
 
     def _append(self, changes: Sequence[Put | Delete], reserve: int) -> None:
         """Write and sync a record, and leave `reserve` bytes free in its file.
@@ -521,9 +522,9 @@ class Journal(Transactional):
                     live = is_put and self._index.is_live(change, place_of(pair, lane, start))
                     yield Put(TABLES[table], name.decode(), number, data[start:end]) if live else None
 
-    def _remove_old(self, at_once: bool = False) -> None:
+    def _remove_old(self, at_once: bool = False, most: int = _REMOVED) -> None:
         """Remove files that the newest record no longer lists; some, in another thread, unless `at_once`."""
-        last = self._last.stamp.oldest if at_once else min(self._last.stamp.oldest, self._kept + _REMOVED)
+        last = self._last.stamp.oldest if at_once else min(self._last.stamp.oldest, self._kept + most)
         if self._kept == last:
             return
         names = [name_of(pair, lane) for pair in range(self._kept, last) for lane in (0, 1)]

@@ -9,7 +9,7 @@ COMPACTION, VERIFIER = "replica/snapshots/compaction.py", "replica/agreement/ver
 MUTANTS = tuple(
     Mutant(f"checkpoint: {name}", *fields, tests=("tests/replica/snapshots/test_checkpoints.py",))
     for name, *fields in (
-        ("has the seals of other code as its own", *LAST, "reader.agreement[:_SHARED_FIELDS]", "reader.agreement"),
+        ("has the seals of other code as its own", *LAST, "reader.agreement[:SHARED_FIELDS]", "reader.agreement"),
         ("of another log", *LAST, "self._raft.log.checksum_at(index) != checksum", "False"),
         ("of a diverged state", *RESUME, "replay.record.diverged", "False"),
         ("with a skipped entry", *RESUME, "verdict == SKIP", "False"),

@@ -15,7 +15,7 @@ from raftplug.classes.store import FILE
 from raftplug.errors import MalformedMessage
 from raftplug.replica.agreement.reports import Report
 from raftplug.replica.skips import SKIP
-from raftplug.replica.snapshots import donor
+from raftplug.replica.snapshots import compaction, donor
 from raftplug.replica.snapshots.install import Stage
 from support.fleet import Fleet
 from support.world import IDS
@@ -247,6 +247,21 @@ def test_no_patch_passes_a_skipped_entry(fleet):
     fleet.run(100)
     fleet.cut.clear()
     assert not fleet.heal()
+
+
+def test_a_snapshot_of_deleted_objects_is_replaced(core, tmp_path, monkeypatch):
+    monkeypatch.setattr(compaction, "_SHRUNK_BYTES", 0)
+    fleet = Rollout(core, tmp_path)
+    driver = fleet.driver(fleet.first)
+    driver.compaction.want(driver.applied)
+    fleet.until(lambda: driver.snapshots.current.size > COLD * COLD_BYTES)
+    for number in range(COLD):
+        fleet.add({calls.DELETE: f"cold {number}"})
+    fleet.until(lambda: driver.snapshots.current.size < COLD_BYTES)
+    made = driver.snapshots.current
+    fleet.call("warm", "add")
+    fleet.run(1_000)
+    assert driver.snapshots.current is made
 
 
 @pytest.mark.parametrize("more", [["1", []], [1, None], [1, [1, 2]]])

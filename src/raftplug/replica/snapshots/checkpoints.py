@@ -19,7 +19,7 @@ from raftplug.storage.interface import STREAM, StoredSnapshot
 from raftplug.storage.snapshot_format import Reader, contents
 
 _NOTE: Final = Struct("<QQI8s")  # Index, term, the log's checksum, and the id of the code.
-_SHARED_FIELDS: Final = 5  # Of the agreement: those of a snapshot.  The others hold only for the code that made it.
+SHARED_FIELDS: Final = 5  # Of the agreement: those of a snapshot.  The others hold only for the code that made it.
 _DELAY_US: Final = 250_000  # From an entry to its checkpoint.  A replay takes no longer, whatever the entries cost.
 _DELAY_SHARE: Final = 2  # The delay is at least so many times the duration of the last checkpoint …
 _NOTE_BYTES_PER_US: Final = 2  # … and keeps the writes of a large table of sessions below this rate.
@@ -50,7 +50,7 @@ class Checkpoints:
         self._context, self._raft, self._applier = context, context.raft, applier
         self._code, self._agreement = code, agreement
         self._delay_us = _DELAY_US
-        self._is_ripe = False
+        self._is_ripe, self._note_bytes = False, 0
 
     def last(self) -> Reader | None:
         """At a start: the machine's checkpoint, if it was made of this log, after the stored snapshot."""
@@ -66,7 +66,7 @@ class Checkpoints:
         except MalformedMessage:
             return None
         if code not in (self._code.id, self._code.plain()[0]) and reader.agreement:  # The latter is release 0.4.0's.
-            reader.agreement = reader.agreement[:_SHARED_FIELDS]
+            reader.agreement = reader.agreement[:SHARED_FIELDS]
         return reader
 
     def due_index(self, applied: int) -> int:
@@ -81,6 +81,10 @@ class Checkpoints:
             self.due = self._raft.now + self._delay_us
             self._context.touch()
         return NEVER
+
+    def size(self) -> int:
+        """The bytes of the last one.  A snapshot of its state would have no more."""
+        return int(self._applier.machine.store.size + self._note_bytes)
 
     def hurry(self) -> None:
         """End the delay of the next one."""
@@ -105,6 +109,7 @@ class Checkpoints:
                 began, sessions = clock(), applier.sessions.snapshot()
                 note = b"".join([place, *contents(configuration.plain(), sessions, STREAM, (), agreement)])
                 applier.machine.checkpoint(index, term, note)
+                self._note_bytes = len(note)
                 self._delay_us = max(_DELAY_US, _DELAY_SHARE * (clock() - began), len(note) // _NOTE_BYTES_PER_US)
             if is_final:
                 applier.machine.store.sync()

@@ -35,6 +35,8 @@ _CAPTURE_WEIGHT: Final = 10  # A capture is rare: it is slow only if it takes as
 _SHARE: Final = 2  # By default the log grows to the last snapshot's size divided by this (§5.1.2).
 _WHOLE_BYTES: Final = 80 << 20  # Or to all of that size, up to this: a small state with the default history.
 _SHARE_ON_DISK: Final = 8  # As `_SHARE`, for a state that is not in memory, as the log is.
+_SHRUNK: Final = 1.5  # A snapshot of such a state is also replaced if it has so many times its size, and this:
+_SHRUNK_BYTES: Final = 4 << 20
 
 
 class Compaction:
@@ -78,7 +80,7 @@ class Compaction:
         self._standing = context.standing
         self._settings = context.settings
         self._touch = context.touch
-        self._steps = SnapshotSteps(context)
+        self._steps = SnapshotSteps(context, checkpoints.are_kept)
         self._applier = applier
         self._job = job
         self._store = store
@@ -125,7 +127,8 @@ class Compaction:
         return self._raft.snapshot_index >= max(1, self._pinned_index) and self._applier.is_sealed
 
     def _is_checkpoint_due(self, applied: int) -> bool:
-        return self._checkpoints.due_index(applied) <= applied and self._may_checkpoint(applied, self._kept_index)
+        kept = self._kept_index if self._store.making is None else 0  # Patches cannot wait until that is complete.
+        return self._checkpoints.due_index(applied) <= applied and self._may_checkpoint(applied, kept)
 
     def _may_checkpoint(self, applied: int, kept: int = 0) -> bool:
         if not self._checkpoints.are_kept or self._standing.is_witness is not False:
@@ -164,6 +167,8 @@ class Compaction:
             return last + every if every > 0 else NEVER
         needed, latest = max(self._size() // _SHARE, min(self._size(), _WHOLE_BYTES)), NEVER
         if self._checkpoints.are_kept:
+            if applied > last and self._size() > _SHRUNK * self._checkpoints.size() + _SHRUNK_BYTES:
+                return applied
             needed = max(self._size() // _SHARE_ON_DISK, _LEAST_BYTES)
         if applied < last + every:
             needed, latest = max(needed, _LEAST_BYTES), last + every
@@ -289,7 +294,7 @@ class Compaction:
         self._job.run(capture, captured)
 
     def _end_checkpoint(self, _: None) -> None:
-        self.is_capturing = False
+        self.is_capturing, self.due_from = False, 0
 
     def _stepped(self, making: SnapshotBuilder, error: BaseException | None) -> None:
         """A step has ended.

@@ -20,6 +20,7 @@ from raftplug._base.statuses import Status
 from raftplug.errors import Corrupt, InvalidArgument, InvariantViolated, MalformedMessage
 from raftplug.replica.environment import Context
 from raftplug.replica.members.directory_ids import DirectoryIds
+from raftplug.replica.snapshots.checkpoints import SHARED_FIELDS
 from raftplug.replica.snapshots.snapshots import Snapshots, SnapshotWrites
 from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import Incoming, StoredGroup, StoredSnapshot
@@ -291,7 +292,7 @@ class Installer:
                 install.stage = Stage.ACCEPTED
                 self._send(install.copied_from, PIECE_REQUEST, snapshot_transfer.encode_end(snapshot))
             if install.is_patch:
-                reader.agreement = reader.agreement and reader.agreement[:5]
+                reader.agreement = reader.agreement and reader.agreement[:SHARED_FIELDS]
                 install.stage, self.coming, self.loading = Stage.LOADING, None, install
             self._install()
 

@@ -22,6 +22,7 @@ _STEP_BYTES: Final = 1 << 20
 _MOST_BYTES: Final = 4 << 20  # Of a step that has to keep up with the log.
 _LONGEST_US: Final = 20_000  # Of such a step.
 _AHEAD: Final = 4  # Bytes of snapshot per byte of applied entries: the log grows by a quarter of it meanwhile.
+_AHEAD_ON_DISK: Final = 16  # The disk holds that growth three times: beside each of two snapshots, and in SQLite's log.
 _OWED_BYTES: Final = 64 << 10  # A pause ends when the snapshot is behind by so much.
 _PAUSE_US: Final = 5_000  # Between two steps while the group is busy.
 _BUSY_US: Final = 50_000  # How long a group counts as busy after an entry.
@@ -32,12 +33,14 @@ class SnapshotSteps:
 
     Args:
         context: see `Context`.
+        is_on_disk: whether the state is.
 
     Attributes:
         is_running: whether a step has begun and not ended.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, is_on_disk: bool = False) -> None:
+        self._ahead = _AHEAD_ON_DISK if is_on_disk else _AHEAD
         self.is_running = False
         self._context = context
         self._raft = context.raft
@@ -98,7 +101,7 @@ class SnapshotSteps:
 
     def _owed(self, making: SnapshotBuilder, applied: int) -> int:
         """The bytes of snapshot that the entries since the last step call for."""
-        return _AHEAD * int(self._raft.log.bytes_between(max(self._applied, making.index) + 1, applied + 1))
+        return self._ahead * int(self._raft.log.bytes_between(max(self._applied, making.index) + 1, applied + 1))
 
     def _executor(self) -> Executor:
         environment = self._context.environment
