@@ -7,7 +7,6 @@ from random import Random
 import pytest
 
 import raftplug
-from raftplug._base.protocol import HAS_SEALS
 from raftplug.classes import calls, changes, store
 from raftplug.classes.store import FILE, damage_of
 from support.carts import Cart, Driven
@@ -101,16 +100,16 @@ def test_the_record_of_changes_is_bounded_and_says_how_far_it_reaches(tmp_path, 
     assert blobs.machine.patches.doubtful(saved[-3]).keys == {"objects": {b"98", b"99"}}
 
 
-def test_no_patch_starts_from_a_state_before_protocol_4(tmp_path):
-    blobs = Driven(Blob, tmp_path)
-    blobs.machine.effects_for(True, HAS_SEALS)
+def test_no_patch_starts_before_the_rows_of_an_earlier_release_are_compared(tmp_path):
+    blobs = Driven(Blob, tmp_path, logs_shapes=False)
     blobs.call("a", "put", b"x")
-    before = save(blobs)
-    assert blobs.machine.patches.doubtful(before) is None
-    blobs.machine.effects_for(True)
+    early = [save(blobs)]
+    blobs.reshape(blobs.machine.own_shape())
     blobs.call("b", "put", b"x")
+    early.append(save(blobs))
+    blobs.sleep(1)
     after = save(blobs)
-    assert blobs.machine.patches.doubtful(before) is None
+    assert [*map(blobs.machine.patches.doubtful, early)] == [None, None]
     assert blobs.machine.patches.doubtful(after).low == after
 
 
@@ -148,14 +147,17 @@ def test_a_patch_gives_the_donor_s_objects_whatever_both_have_done(tmp_path, see
         assert state(one) == state(donor)
 
 
-def test_the_editions_of_a_patch_get_this_replica_s_numbers(tmp_path):
-    one, donor = Driven(Blob, tmp_path / "one"), Driven(Blob, tmp_path / "donor")
-    donor.machine._editions._headers = {7: donor.machine._editions._headers[1]}
-    donor.machine._group.initial[0] = 7
+def test_rows_of_the_base_and_of_a_patch_load_with_different_shapes(tmp_path):
+    edited = type(Blob)("Blob", (Blob,), {"__module__": __name__, "__init__": lambda self: setattr(self, "added", 7)})
+    one, donor = (Driven(Blob, tmp_path / name) for name in ("one", "donor"))
     for each in (one, donor):
         each.call("old", "put", b"old")
         sure = save(each)
+    donor.restart(edited)
     donor.call("new", "put", b"new")
     save(donor)
     one.machine.load_snapshot(donor.at.index, 1, donor.machine.patches.make(sure)[1])
     assert [one.read(key, "get") for key in ("old", "new", "none")] == [b"old", b"new", b""]
+    for each in (one, donor):
+        each.sleep(1)
+    assert one.machine.digest() == donor.machine.digest()
