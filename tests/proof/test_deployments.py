@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+from raftplug.replica.leader.upgrades import Upgrades
 from raftplug.testing.simulation import Deployment, Violation
+from raftplug.testing.simulation.deployments import twins
 from raftplug.testing.simulation.deployments.history import Answer, History
-from raftplug.testing.simulation.deployments.scenarios import SCENARIOS, Code
+from raftplug.testing.simulation.deployments.scenarios import SCENARIOS
 from raftplug.testing.simulation.run import Run
 from support.processes import invoke
 
@@ -19,7 +21,7 @@ ROWS = [[7, "[100]", 11], [8, "[1, 2, 3]", 22]]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
-@pytest.mark.parametrize("scenario", [name for name, each in SCENARIOS.items() if each.code is not Code.GENERATED])
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed: int) -> None:
     report = Deployment(seed, scenario=scenario).run()
     assert report.violation is None, f"raftplug sim --deployments --scenario {scenario} --seed {seed}"
@@ -31,6 +33,24 @@ def test_answers_hold_and_the_group_heals_or_names_its_code(scenario: str, seed:
 def test_a_seed_has_the_same_trace_on_both_cores(both_cores: Any, seed: int) -> None:
     one, other = (Deployment(seed, core=each, keep_trace=True).run() for each in both_cores)
     assert one.trace == other.trace
+
+
+@pytest.mark.parametrize("scenario", ["edits", "twins"])
+def test_generated_edits_have_the_same_trace_on_both_cores(both_cores: Any, scenario: str) -> None:
+    one, other = (Deployment(5, core=each, scenario=scenario, keep_trace=True).run() for each in both_cores)
+    assert one.trace == other.trace
+
+
+@pytest.mark.parametrize(
+    ("scenario", "finding"), [("edits", "whole states"), ("twins", "twins: "), ("twins", "early timer")]
+)
+@pytest.mark.slow
+def test_the_faults_of_loads_that_change_a_state_are_found(monkeypatch: Any, scenario: str, finding: str) -> None:
+    monkeypatch.setattr(Upgrades, "reach_rules", lambda self: True)  # The group keeps the rules of release 0.4.0.
+    if finding == "early timer":  # Other differences would come first.
+        monkeypatch.setattr(twins, "require_equal", lambda *arguments: None)
+    violations = (Deployment(seed, scenario=scenario).run().violation or "" for seed in range(50))
+    assert any(each.startswith(finding) for each in violations)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,38 @@
+"""Mutants for rollouts: loads that change a state, removed members, new exceptions, stops before a seal."""
+
+from mutants.mutant import Mutant
+
+VERIFIER, SEALER = "replica/agreement/verifier.py", "replica/agreement/sealer.py"
+OLD_RULES = "replica/leader/upgrades.py", "Upgrades.reach_rules", "self.reach(HAS_SHAPES)", "True"
+
+MUTANTS = tuple(
+    Mutant(*fields, deployments=scenario)
+    for *fields, scenario in (
+        ("loads change replicas, as in release 0.4.0", *OLD_RULES, "edits"),
+        ("loads change stored objects, as in release 0.4.0", *OLD_RULES, "twins"),
+        (
+            "removal: a removed member has shown nothing",
+            SEALER,
+            "Sealer._release",
+            "self._configurations()",
+            "[self._raft.configuration]",
+            "removal",
+        ),
+        (
+            "exception: it counts like the result None",
+            "replica/apply/applier.py",
+            "Applier._note",
+            "self._raised.append(at)",
+            "pass",
+            "edits",
+        ),
+        (
+            "stop: an unsealed state is saved as proven",
+            VERIFIER,
+            "Verifier.plain",
+            "[self.is_proven,",
+            "[True,",
+            "clean",
+        ),
+    )
+)
