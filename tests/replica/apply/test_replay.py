@@ -267,6 +267,15 @@ class Tracking(Adapter):
     def due(self) -> int | None:
         return 0 if self.subject.is_due else None
 
+    def alarm(self) -> None:
+        return None
+
+    def own_shape(self) -> None:
+        return None
+
+    def lacks_shape(self) -> bool:
+        return False
+
     def tick(self, at: Any) -> None:
         self.subject.is_due, self.effects = False, self.subject.on_tick
 
