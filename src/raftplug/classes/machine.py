@@ -350,11 +350,11 @@ class ReplicatedMachine(Adapter):
             at.touch(self._topic)
         return most
 
-    def own_shape(self) -> bytes | None:
+    def own_shape(self, most_bytes: int = _LARGEST_SHAPE) -> bytes | None:
         """The content of this code's shape entry, if it can have one; empty if it is too large for the log."""
         if (shape := self.state.shaper.own) is None:
             return None
-        return data if len(data := shape.encode()) <= _LARGEST_SHAPE else b""
+        return data if len(data := shape.encode()) <= min(most_bytes, _LARGEST_SHAPE) else b""
 
     def lacks_shape(self, has_values: bool = True) -> bool:
         """Whether the state needs this code's shape; without `has_values`, whether its calls do."""

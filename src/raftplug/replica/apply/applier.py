@@ -242,7 +242,7 @@ class Applier:
         self._run_first = self._run_end = 0  # The indexes of the present run are in [first, end); 0 between jobs.
         self._batch = None  # The first and the last index of the batch that the machine has.
         self.code, self.author, self.first_shape = bytes(8), b"", 0
-        self.shape = self.machine.own_shape() if self._tracks else None
+        self.shape = self.machine.own_shape(settings.max_transition_bytes) if self._tracks else None
         self.lacks_shape = self._needs_shape = False
         self.set_sealed(False)
 
