@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections import namedtuple
+from contextlib import ExitStack
 from unittest.mock import patch
 
 import pydantic
@@ -13,6 +14,7 @@ from raftplug._base.constants import LINEARIZABLE, TICK, TRANSITION
 from raftplug._machine.apply_context import Tick, shape_in
 from raftplug.classes import calls
 from raftplug.core import Future
+from raftplug.testing import VirtualCluster, advance
 from support.carts import Driven
 from support.fleet import Fleet
 from support.world import IDS
@@ -281,3 +283,23 @@ def test_a_corrected_migration_of_a_stored_object_can_assign_what_the_correction
     driven.sleep(1)
     driven.restart(app("s.fee = 5", [5], version=2, migration="s.fee += 1; s.rows[0].notes.append(6)"))
     assert [driven.read(key, "ask", "[s.fee, s.rows[0].notes]") for key in "ab"] == [[5, [5]], [6, [5, 6]]]
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_a_backup_opens_with_the_shape_of_edited_code_as_of_its_time(tmp_path, is_keyed):
+    def machine(kind):
+        return raftplug.keyed(kind) if is_keyed else kind
+
+    with VirtualCluster(machine(old := app("s.fee = 5"))) as cluster:
+        cluster.sleep(20)
+        subject = raftplug.objects(old, cluster.client)["a"] if is_keyed else raftplug.proxy(old, cluster.client)
+        subject.run("s.rows.append(Row(1))")
+        cluster.client.backup(tmp_path / "backup")
+    new = app("s.fee = s.rate = 7; logged.call_later(10, s._ring)", [7])
+    with ExitStack() as stack:
+        opened = raftplug.open_backup(machine(new), tmp_path / "backup")
+        copy = stack.enter_context(opened)["a"] if is_keyed else opened
+    advance(copy, 9)
+    assert (copy.fee, copy.rate, [each.notes for each in copy.rows]) == (5, 7, [[7]])
+    advance(copy, 2)
+    assert len(copy.rows) == 2
