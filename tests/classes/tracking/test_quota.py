@@ -181,7 +181,7 @@ def test_call_walks_a_bounded_part_of_a_large_state():
     one.call("", "ring", 0, 10_000)
     one.call("", "turn", 0)
     one.at.max_state_bytes = shown(one)
-    with mock.patch.object(sizes, "_values", wraps=sizes._values) as walked:
+    with mock.patch.object(sizes.Size, "_values", autospec=True, side_effect=sizes.Size._values) as walked:
         for _ in range(100):
             one.call("", "turn", 0)
     assert walked.call_count < 3_000
@@ -192,7 +192,7 @@ def test_refusal_does_not_walk_the_collection_of_a_removed_child():
     for key in range(3_000):
         one.call("", "child", key)
     one.at.max_state_bytes = 1
-    with mock.patch.object(sizes, "_values", wraps=sizes._values) as walked:
+    with mock.patch.object(sizes.Size, "_values", autospec=True, side_effect=sizes.Size._values) as walked:
         one.call("", "put", 5, None)
         assert one.outcome("call", "", "child", 5)[0] == "QuotaExceeded"
     assert walked.call_count < 10
