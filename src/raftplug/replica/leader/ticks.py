@@ -99,7 +99,7 @@ class Ticks:
 
     @cython.cfunc
     def _owes_shape(self) -> cython.bint:
-        return self._applier.lacks_shape and self._shape_term != self._raft.term
+        return self._applier.lacks_shape and self._applier.is_sealed and self._shape_term != self._raft.term
 
     @cython.ccall
     def turn(self) -> None:

@@ -1,0 +1,28 @@
+"""A new leader logs its shape once, however long its state machine takes to reach the first seal."""
+
+import raftplug
+from raftplug._base.constants import TICK
+from raftplug._base.settings import Settings
+from support.world import IDS, World
+
+
+class Account(raftplug.Replicated):
+    def __init__(self):
+        self.value = 0
+
+
+def test_a_slow_machine_causes_no_flood_of_ticks(core, tmp_path):
+    def machine():
+        (directory := tmp_path / str(len(list(tmp_path.iterdir())))).mkdir()
+        return raftplug.keyed(Account)(directory, {})
+
+    world, jobs = World(core, machine=machine, settings=Settings(max_append_bytes=1, keep_entries=10_000)), []
+    for id in IDS:
+        world.restart(id, apply=lambda job, done, id=id: jobs.append((id, job, done)))
+    for _ in range(100):
+        world.run(20)
+        for id, job, done in [jobs.pop(0) for _ in range(len(jobs))]:
+            job()
+            world.nodes[id].call(world.driver(id), done, None)
+    leader = world.elect()
+    assert world.machines[leader].has_shape() and world.count(leader, TICK) < 10
