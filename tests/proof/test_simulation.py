@@ -215,7 +215,8 @@ def test_every_mutant_has_a_name_of_its_own_and_names_what_exists() -> None:
             text = (mutation_gate.ROOT / file).read_text()
             # A function, or one of Hypothesis's state machines.
             first = name.partition("::")[0].partition("[")[0]
-            assert f"def {first}(" in text or f"\n{first} = " in text or f"\nclass {first}" in text, (mutant.name, test)
+            forms = f"def {first}(", f"\n{first} = ", f"\nclass {first}"
+            assert not name or any(each in text for each in forms), (mutant.name, test)
 
 
 @pytest.mark.slow

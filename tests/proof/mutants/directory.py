@@ -60,7 +60,7 @@ MUTANTS = (
         "a start writes before it can be refused",
         "node/start/founding.py",
         "Founding.open",
-        ", begin=False)\n        if not is_new",
+        ", begin=False, is_quick=True)\n        if not is_new",
         ")\n        if not is_new",
         tests=(_TESTS + "a_start_that_is_refused_leaves_every_byte_as_it_was",),
     ),
