@@ -322,7 +322,7 @@ class Installer:
         download = self.download
         if download is not None:
             writes.incoming, self._unwritten = self._unwritten, None
-            writes.pieces = download.storable()
+            writes.pieces += download.storable()  # A snapshot may be in the making while a patch is fetched.
             self._writing = self.coming
 
     def write(self) -> StoredSnapshot:
