@@ -144,8 +144,8 @@ class Store:
         if self.run("PRAGMA auto_vacuum") == [(0,)]:
             try:
                 db.executescript(f"{_LAYOUT} VACUUM;")
-            except db.OperationalError as error:
-                _logger.warning("%s: %s; it cannot shrink until a start has room for a copy of it", self._path, error)
+            except db.Error as error:  # Damage is dealt with where a request meets it.
+                _logger.warning("%s: %s; it cannot shrink until a start has rewritten it", self._path, error)
         for statement in _ADDED.split(";"):
             self.run(statement)
         self._shrink()

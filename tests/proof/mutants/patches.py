@@ -2,34 +2,41 @@
 
 from mutants.mutant import Mutant
 
-STORE, CHANGES, PATCHES = "classes/store.py", "classes/changes.py", "classes/keyed/patches.py"
-HEALING, DONOR = "replica/agreement/healing.py", "replica/snapshots/donor.py"
-TESTS = ("tests/replica/agreement/test_patches.py", "tests/classes/keyed/test_keyed_disk.py")
+STORE, PATCHES, HEALING = "classes/store.py", "classes/keyed/patches.py", "replica/agreement/healing.py"
+LOADING, DONOR = (PATCHES, "Patches.loading"), "replica/snapshots/donor.py"
+GROUP, DISK = "tests/replica/agreement/test_patches.py::test_", "tests/classes/keyed/test_keyed_disk.py::test_"
 
 MUTANTS = (
-    Mutant(
-        "patch: has no rows", PATCHES, "Patches.loading", "store.upsert(table, rows)", "pass", deployments="patches"
-    ),
+    Mutant("patch: has no rows", *LOADING, "store.upsert(table, rows)", "pass", deployments="patches"),
     *(
-        Mutant(f"patch: {name}", *fields, tests=TESTS)
-        for name, *fields in (
-            ("keeps own changes", STORE, "Store.undo", 'self.run("ROLLBACK")', 'self.run("COMMIT")'),
-            ("misses deletions", STORE, "Store.delete", "self.changes.keys[table].add(key)", "pass"),
-            ("keeps deleted rows", PATCHES, "Patches.loading", "store.delete(table, name)", "pass"),
-            (
-                "precedes the comparison",
-                "classes/keyed/machine.py",
-                "KeyedMachine._head",
-                "self._steps.passed()",
-                "True",
+        Mutant(f"patch: {name}", *fields, tests=(test,))
+        for test, mutants in {
+            DISK + "a_patch_gives_the_donor_s_objects_whatever_both_have_done": (
+                ("keeps own changes", STORE, "Store.undo", 'self.run("ROLLBACK")', 'self.run("COMMIT")'),
+                ("misses deletions", STORE, "Store.delete", "self.changes.keys[table].add(key)", "pass"),
+                ("keeps deleted rows", *LOADING, "store.delete(table, name)", "pass"),
             ),
-            ("trusts doubtful rows", PATCHES, "Patches.fits", "changes.includes(own)", "True"),
-            ("has a forgotten base", CHANGES, "Changes.since", "return None", "return found"),
-            ("follows equal code", HEALING, "Healing._find_base", "verifier.wary_until", "False"),
-            ("is not saved", HEALING, "Healing.save", "self._compaction.want_checkpoint()", "pass"),
-            ("is not recorded", HEALING, "Healing.save", "index > self._record.last", "False"),
-            ("passes a skip", DONOR, "has_skip", "verdict == SKIP", "False"),
-            ("has no bound", DONOR, "Donor._stepped", "patch.making.taken", "0"),
-        )
+            DISK + "no_patch_starts_before_the_rows_of_an_earlier_release_are_compared": (
+                ("is too early", "classes/keyed/machine.py", "KeyedMachine._head", "self._steps.passed()", "True"),
+            ),
+            DISK + "the_record_of_changes_is_bounded_and_says_how_far_it_reaches": (
+                ("has a forgotten base", "classes/changes.py", "Changes.since", "return None", "return found"),
+            ),
+            GROUP + "a_committed_row_that_the_donor_has_not_changed_needs_the_whole_state": (
+                ("trusts doubtful rows", PATCHES, "Patches.fits", "changes.includes(own)", "True"),
+            ),
+            GROUP + "a_difference_with_equal_code_needs_the_whole_state": (
+                ("follows equal code", HEALING, "Healing._find_base", "verifier.wary_until", "False"),
+            ),
+            GROUP + "a_patched_state_is_a_checkpoint_at_once": (
+                ("is not saved", HEALING, "Healing.save", "self._compaction.want_checkpoint()", "pass"),
+                ("is not recorded", HEALING, "Healing.save", "index > self._record.last", "False"),
+            ),
+            GROUP + "no_patch_passes_a_skipped_entry": (
+                ("passes a skip", DONOR, "has_skip", "verdict == SKIP", "False"),
+            ),
+            GROUP + "a_patch_is_bounded": (("has no bound", DONOR, "Donor._stepped", "patch.making.taken", "0"),),
+        }.items()
+        for name, *fields in mutants
     ),
 )
