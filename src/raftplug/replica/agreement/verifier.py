@@ -293,7 +293,9 @@ class Verifier:
     def differ(self, first: int, last: int, code: Code, *sums: Sums) -> None:
         """An entry from `first` to `last` has had another outcome here than with `code`: the state must be replaced."""
         context, trail = self._context, self.trail
-        is_edited = code.id != self.author(last).id
+        # The loaded state may end with unsealed entries that earlier code executed.
+        author = self.author(last if self.author(first).id == code.id else first)
+        is_edited = code.id != author.id
         self.needed, self._proven, self.is_proven = code, 0 if self.is_proven else self._proven, False
         trail.limit, trail.is_granted = 0, False
         if not is_edited:
@@ -305,7 +307,7 @@ class Verifier:
             self._replay.record.set_diverged(trail.proof)
         other = f"than with {code.label}" if is_edited else "than it had before, with equal code"
         entry = f"entry {last}" if first == last else f"an entry from {first} to {last}"
-        cause = f"{entry} has another outcome with {self.author(last).label} {other}"
+        cause = f"{entry} has another outcome with {author.label} {other}"
         found, expected = [pack("<3I", *(max(0, value) for value in each[1:])) for each in sums] or (b"", b"")
         self._divergences.add(Divergence(self._raft.id, last, found, expected, cause, is_edited))
         self._standing.change(Status.HEALING, True, lambda: Diverged(f"{self._divergences.own}; it copies a state"))

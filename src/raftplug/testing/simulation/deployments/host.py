@@ -295,7 +295,8 @@ class Host(SimulatedHost):
         if self.node is not None:
             problems = self.problems()
             self._note_change("problems", sorted(problems))
-            if problems.keys() & {"code_needed", "code_differs", "diverged"} and not self._may_need_code():
+            is_alarmed = problems.keys() & {"code_needed", "code_differs", "diverged"} and not self._may_need_code()
+            if is_alarmed or ("diverged" in problems and self._setup.scenario.code is Code.GENERATED):
                 raise Violation(f"false alarm: {self.id} reports {problems}")
 
     def _on_event(self, name: str, **arguments: Any) -> None:
