@@ -19,6 +19,7 @@ from raftplug._util.foreign import short
 from raftplug.classes import local_keys
 from raftplug.classes.calls import NEEDS_SHAPES
 from raftplug.classes.definition import signature_in
+from raftplug.classes.scan.hazards import IN_INIT
 from raftplug.classes.tracking.current import here
 from raftplug.classes.tracking.nested import as_timer
 from raftplug.errors import InvalidArgument, ReadOnlyState, UpgradePending
@@ -55,7 +56,8 @@ def _entry(name: str) -> ApplyContext:
     at: ApplyContext | None = _state(name).at
     if at is None:
         raise InvalidArgument(
-            f"logged.{name} has no value in __init__, nor before every member runs the class with its base class"
+            f"logged.{name} has no value in __init__, nor before every member runs the class with its base class: "
+            f"{IN_INIT}"
         )
     return at
 
@@ -76,8 +78,12 @@ def monotonic() -> float:
 
 
 def serial() -> int:
-    """Return a number that increases with every log entry, also across a restore.  Use it for fencing tokens."""
-    return _entry("serial").serial
+    """Return a number that increases with every call and timer, also across a restore.  Use it for fencing tokens.
+
+    It stays the same within a call, and is the same for all keyed objects in one `migrate`.
+    """
+    at, of_call = _entry("serial"), _state("serial").serial
+    return int(of_call()) if of_call else at.serial
 
 
 def version() -> int:

@@ -45,6 +45,8 @@ _RULES_040: Final = replace(
     has_marks=False,
     has_reserve=False,
     has_alarms=False,
+    has_serials=False,
+    hastens_sweeps=False,
     isolates=False,
 )
 

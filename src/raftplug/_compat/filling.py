@@ -135,7 +135,8 @@ class Filling:
         loader.aside = Aside(early_fields(definition.types, stored, lacking=not migrates))
         loader.completers = [additions]
         if not reveals:
-            state.check_interface(version, stored)
+            for refusal in state.check_interface(version, stored).values():
+                raise refusal
             state.follow(rules_of_snapshot(stored))
         state.rules.limit(additions, definition.migrates and is_newer)
         state.read(loader, stored)
@@ -156,7 +157,7 @@ class Filling:
         late = edits.new_timers(
             type(state.subject), [*state.initial_timers], stored.get("timers"), state.timers, is_newer
         )
-        initial, timers = state.initial(late) if late and state.rules.completes else (initial, {})
+        initial, timers = state.initial(dict.fromkeys(late, "")) if late and state.rules.completes else (initial, {})
         old = {name: each for name, each in vars(state.subject).items() if name not in hidden}
         had = {*stored["attributes"], *stored.get("early", ()), *old}
         new = {name: each for name, each in initial.items() if name not in had}

@@ -6,7 +6,8 @@ import logging
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, MappingView
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
+from copy import copy
 from functools import partial
 from hashlib import blake2b
 from itertools import chain, islice
@@ -38,6 +39,7 @@ from raftplug.classes.ledger.ledger import OTHER, Ledger
 from raftplug.classes.ledger.once import Once
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.tracking.current import Entry, here
+from raftplug.classes.tracking.nested import timer_name
 from raftplug.classes.tracking.sizes import UNLIMITED
 from raftplug.errors import InvalidArgument, InvalidTransition, QuotaExceeded, TooLarge, UpgradePending
 from raftplug.gauges import Gauge
@@ -72,6 +74,7 @@ class ReplicatedMachine(Adapter):
     state: EvolvingState
     _shape: ClassShape | None = None  # That of the present upgrade.
     _topic: str = ALL  # That of the present object.
+    _has_serial = False  # Whether the present call has asked for its serial number.
     _holds_messages = False  # Whether the present call is one of several, whose messages are published together.
 
     @classmethod
@@ -173,10 +176,13 @@ class ReplicatedMachine(Adapter):
         """Make a call, and publish its messages if it succeeds."""
         backlog, self.state.emit = self.ledger.backlog, self._emit
         self._quota = self.state.rules.has_quota and (at.max_state_bytes or UNLIMITED)
+        self.state.serial, self._has_serial = self._serial, False
         if self.state.size is None:
             self.state.measured()
         try:
             result = atomically(work)
+            if self._has_serial:
+                self.ledger.spend_serial(at)
             if backlog.emitted and not self._holds_messages:
                 backlog.publish(at)
             return result
@@ -184,9 +190,23 @@ class ReplicatedMachine(Adapter):
             self.state.is_deleted = False
             raise
         finally:
-            self.state.emit, self._quota = None, 0
+            self.state.emit, self.state.serial, self._quota = None, None, 0
             if backlog.emitted and not self._holds_messages:
                 backlog.emitted.clear()
+
+    def _serial(self) -> int:
+        assert self.state.at is not None
+        self._has_serial = self.state.rules.has_serials
+        return self.ledger.next_serial(self.state.at)
+
+    @contextmanager
+    def _numbered(self, at: ApplyContext) -> Iterator[ApplyContext]:
+        """For an upgrade: the entry, with the next serial number as its own."""
+        own = copy(at)
+        own.epoch += self.ledger.next_serial(at) - at.serial
+        yield own
+        if self.state.rules.has_serials and self.state.definition.migrates:
+            self.ledger.spend_serial(at)
 
     def _emit(self, message: Any) -> str:
         assert self.state.at is not None
@@ -341,6 +361,7 @@ class ReplicatedMachine(Adapter):
                     later = [at.wall_us + _POSTPONED_US for _ in wall]
                     state.atomically(state.timers.set, id, (at.time_us + _POSTPONED_US, name, args, kwargs, *later))
                     continue
+                name = timer_name(timer)
                 log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
                 if state.rules.has_ledger:
                     self.ledger.timer_failed(here.key or "", name, raised, at)
@@ -397,7 +418,8 @@ class ReplicatedMachine(Adapter):
         """Raise the state to the group's version, with the shape in this entry, or else with this code's."""
         index, shape = self._last_shape
         self._shape = shape if index == at.index else self.state.shaper.own if self.state.has_shape() else None
-        self._upgrade(at)
+        with self._numbered(at) if self.state.version < at.version - 1 else nullcontext(at) as own:
+            self._upgrade(own)
 
     def _upgrade(self, at: ApplyContext) -> None:
         """Raise the state to the group's version, through all steps or none.

@@ -14,7 +14,7 @@ from typing import Any
 from zlib import crc32
 
 from raftplug._machine.failures import stops
-from raftplug.classes.evolution import edits, shapes
+from raftplug.classes.evolution import edits, inner, shapes
 from raftplug.classes.evolution.additions import Additions, early_fields, is_pure
 from raftplug.classes.evolution.aside import Aside, Names
 from raftplug.classes.evolution.fills import Fills, Use
@@ -23,6 +23,7 @@ from raftplug.classes.rules import PRESENT
 from raftplug.classes.snapshots import AS_STORED, Loader
 from raftplug.classes.state import State
 from raftplug.classes.timers import Timers
+from raftplug.classes.tracking.nested import MACHINE, TIMER
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET
 
 
@@ -32,6 +33,12 @@ class Shaper:
     def __init__(self, state: State) -> None:
         self._state, self._kind, self._types = state, type(state.subject), state.definition.types
         self._records = shapes.record_shapes(self._types)
+
+    @cached_property
+    def _inner(self) -> dict[str, tuple[list[str], dict[str, Any]]]:
+        """The `inner.attributes` of each nested class."""
+        kinds = {name: each.kind for name, each in self._records.items() if not each.names}
+        return {name: inner.attributes(kind, self._types) for name, kind in kinds.items() if hasattr(kind, MACHINE)}
 
     @cached_property
     def own(self) -> ClassShape | None:
@@ -51,21 +58,33 @@ class Shaper:
             values = {key: each for key, each in shape.defaults({}, (), is_pure).items() if key != UNSET}
             values |= {key: {} for key in (EXTRA, PRIVATE) if key in shapes.field_names(shape)}
             values |= {f"~{key}": each for key, each in shape.private_defaults((), is_pure).items()}
+            values |= self._inner[name][1] if name in self._inner else {}
             defaults[name] = {key: body for key, each in values.items() if (body := self._body(each))}
-        ids, late = state.initial_timers, b""
-        if ids:
-            attributes, timers = state.initial(ids)
+        calls, late = self._calls() if state.initial_timers else {}, b""
+        if calls:
+            # Among several timers of a method, a key may pass to another one, which must not get the same id.
+            several = {key.split()[0] for key in calls if key.endswith(" 2")}
+            attributes, timers = state.initial({key: str(calls[key]) * (key.split()[0] in several) for key in calls})
             state.begin(attributes, state.definition.version, timers)
             late = state.dump()
         late_ids, (attributes, timers) = state.initial_timers, state.initial()
         state.begin(attributes, state.definition.version, timers)
         fields = {name: shapes.field_names(shape) for name, shape in records.items()}
-        interface = {**state.interface, "given": [*attributes], "fields": fields}
+        fields |= {name: names for name, (names, _) in self._inner.items()}
+        interface = {**state.interface, "given": [*attributes], "fields": fields} | ({"calls": calls} if calls else {})
         interface["shape"] = shapes.outline(state.version, interface)
         timer_ids = {key: [id, late_ids[key]] for key, id in state.initial_timers.items()}
         methods = [name for name in state.members if callable(getattr(self._kind, name, None))]
         methods = sorted(name for name in methods if not (name.endswith("__") or name.startswith("_raftplug")))
+        methods += [TIMER] if self._inner else []
         return ClassShape(state.version, interface, methods, state.chain, state.dump(), late, timer_ids, defaults)
+
+    def _calls(self) -> dict[str, list[int]]:
+        calls, (_, timers) = {}, self._state.initial()
+        for key, id in self._state.initial_timers.items():
+            due_us, name, args, kwargs, *wall_us = timers[id]
+            calls[key] = [crc32(self._body((args[name == TIMER :], kwargs))), crc32(repr([due_us, *wall_us]).encode())]
+        return calls
 
     def _body(self, default: Any) -> bytes:
         """Empty for a default that cannot be stored: calls may always pass another value."""
@@ -81,11 +100,18 @@ class Shaper:
         """Take the state of a snapshot; with `checks`, raise if this code could not run it."""
         state, interface = self._state, loader.header["interface"]
         if checks:
-            state.check_interface(loader.header["version"], interface)
+            self._check(loader, interface)
         self._read(loader, interface)
         self._show(loader)
         if checks:
             state.check_values(loader)
+
+    def _check(self, loader: Loader, interface: Interface) -> None:
+        """Raise, now or during the load, if this code would lose data of a state with this interface."""
+        loader.refusals = self._state.check_interface(loader.header["version"], interface)
+        for name, had in interface.get("fields", {}).items():
+            if name in self._inner:
+                edits.check_inner(name, self._records[name].kind, had, *self._inner[name])
 
     def reshape(self, shape: ClassShape, time_us: int, checks: bool = False) -> None:
         """Give the state what it lacks of a shape, whose timers count from this time; `checks` is as for `load`."""
@@ -97,14 +123,14 @@ class Shaper:
         had = shapes.attributes_of(old).union(vars(state.subject).keys() - state.commit.hidden_attributes)
         added = [name for name in shape.interface["attributes"] if name not in had]
         new = shapes.interface_ahead(old, shape, added) if is_ahead else shapes.interface_at(old, shape, True)
-        if checks:
-            state.check_interface(state.version, new)
         loader = state.loader(state.capture())
+        if checks:
+            self._check(loader, new)
         lacking = shapes.lacking(shape.defaults, shapes.fields_of(old), old.get("required", {}))
         fills = self._fills(Use.STORED, loader, shape, lacking)
         loader.extend, loader.completers, fills.takes_extra = fills.extend, [fills], not is_ahead
         self._read(loader, new)
-        self._assign(loader.nested(), shape, old, added)
+        self._assign(loader.nested(), shape, added)
         if not is_ahead:
             gone = edits.withdrawn(shape.methods, shape.timer_ids, old.get("timers", {}), state.timers.table)
             edits.withdraw_timers(self._kind, gone, new["timers"], state.timers.table)
@@ -136,7 +162,7 @@ class Shaper:
         self._show(loader)
         timers, decoder = self._new_timers(shape, old, True), loader.nested()
         decoder.aside = Aside({})
-        with state.setting_aside(names, lambda: self._assign(decoder, shape, old, names)):
+        with state.setting_aside(names, lambda: self._assign(decoder, shape, names)):
             yield
         if additions.has_incomplete():
             state.atomically(additions.migrated)
@@ -188,7 +214,7 @@ class Shaper:
         return {
             classes[name]: frozenset(PRIVATE if key.startswith("~_") else key for key in each)
             for name, each in added.items()
-            if each
+            if each and ("fields" in interface or name not in self._inner)
         }
 
     def _hide_fields(self) -> None:
@@ -196,6 +222,7 @@ class Shaper:
         added = {name: frozenset(known.get(name, ())) - {*had} for name, had in state.interface["classes"].items()}
         unsent = {classes[name]: each for name, each in added.items() if each}
         unstored = self._provisional(state.interface)
+        unsent |= {kind: each for kind, each in unstored.items() if self._types.name_of(kind) in self._inner}
         state.types = self._types.hiding(unsent) if unsent else self._types
         state.commit.types = self._types.hiding(unstored) if unstored else self._types
 
@@ -205,7 +232,7 @@ class Shaper:
         self._hide_fields()
         had = shapes.attributes_of(interface).union(vars(state.subject))
         if (own := self.own) and (names := [name for name in own.interface["attributes"] if name not in had]):
-            self._assign(loader.nested(is_whole=True), own, interface, names, is_provisional=True)
+            self._assign(loader.nested(is_whole=True), own, names, is_provisional=True)
             state.commit.hidden_attributes |= {*names}
         if table:
             is_newer = state.version < state.definition.version
@@ -219,27 +246,29 @@ class Shaper:
             staying = {each[1] for id, each in table.items() if id and id not in gone} if gone else set()
             state.timers = Timers(table, held.union({table[id][1] for id in gone} - staying))
 
-    def _assign(
-        self, decoder: Loader, shape: ClassShape, old: Interface, names: list[str], is_provisional: bool = False
-    ) -> set[int]:
+    def _assign(self, decoder: Loader, shape: ClassShape, names: list[str], is_provisional: bool = False) -> set[int]:
         """Give attributes their initial values; returns the ids of the other objects that these may share."""
         state, attributes = self._state, vars(self._state.subject)
         if not names:
             return set()
         others = {name: each for name, each in attributes.items() if name not in names}
-        initial, _ = decoder.part(
+        initial, timers = decoder.part(
             shape.late or shape.initial, state.subject, None if is_provisional else AS_STORED, others
         )
         decoder.finish()
-        # The id of a timer that the state has had from its beginning.
-        ids = {late: id for key, (id, late) in shape.timer_ids.items() if key in old.get("timers", ())}
+        ids, table = {late: id for id, late in shape.timer_ids.values()}, state.timers.table
         for name in names:
-            is_id = type(value := initial[name]) is int and value in ids and value not in state.timers.table
-            dict.__setitem__(attributes, name, ids[value] if is_id else value)
+            if type(value := initial[name]) is int and value in ids and value in timers and value not in table:
+                # The state may have this timer already, under an id that the order in an earlier `__init__` gave it.
+                same = [id for id, each in table.items() if id and each[1:] == timers[value][1:]]
+                value = ids[value] if ids[value] in same else min(same, default=value)
+            dict.__setitem__(attributes, name, value)
         return {*map(id, decoder.shared.values())}
 
     def _new_timers(self, shape: ClassShape, old: Interface, is_upgrade: bool) -> list[int]:
         keys = edits.new_timers(self._kind, [*shape.timer_ids], old.get("timers"), self._state.timers, is_upgrade)
+        if keys and "calls" in old:
+            keys = edits.told_apart(self._kind, keys, old["calls"], shape.interface["calls"])
         return [shape.timer_ids[key][1] for key in keys]
 
     def _start(self, loader: Loader, shape: ClassShape, ids: list[int], time_us: int) -> None:

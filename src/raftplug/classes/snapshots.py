@@ -15,7 +15,7 @@ from __future__ import annotations
 import enum
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from datetime import datetime, time
 from functools import partial
@@ -259,6 +259,7 @@ class Loader:
         extend: adds to the stored fields of an object; it gets the name of its class, and the record if it is one.
         aside: the stored fields that the objects do not get.
         completers: add to the other fields.
+        refusals: by class, what its first object raises.
         shared: by number, the objects of a state that the last `part` holds in place of its own.
         keeps_rest: whether snapshots keep the stored fields for which a record has no slot.
 
@@ -272,6 +273,7 @@ class Loader:
         self._types, self._factories, self._constants = types, factories, constants
         self.extend: Callable[[str, dict[str, Any], Record | None], None] | None = None
         self.aside, self.completers = Aside({}), list[Completer]()
+        self.refusals: Mapping[type, Exception] = {}
         self._built: dict[int | str, Any] = {}
         self._table: list[Any] = []
         self.shared: dict[int, Any] = {}
@@ -400,6 +402,8 @@ class Loader:
             object.__setattr__(record, "_rest_", rest or None)
 
     def _completed(self, shape: Shape, stored: dict[str, Any], record: Record | None = None) -> dict[str, Any]:
+        if shape.kind in self.refusals:
+            raise self.refusals[shape.kind]
         fields = self.aside.shown(shape.kind, stored)
         for each in self.completers:
             fields = each.completed(shape, fields, record)

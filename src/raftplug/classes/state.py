@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import cached_property
@@ -65,6 +65,7 @@ class State:
         size: None until `measured`, and after any change that is not a call.
         admit: for `Commit.finish` while there is a size, which it must update.
         emit: takes a message of the present call, and returns its id; None where there can be none.
+        serial: returns the serial number of the present call; None where that of `at` holds.
         is_deleted: whether a call has asked for the deletion of its keyed object.
     """
 
@@ -81,6 +82,7 @@ class State:
         self.admit: Admit | None = None
         self.is_deleted = False
         self.emit: Callable[[Any], str] | None = None
+        self.serial: Callable[[], int] | None = None
         self.log: list[Entry] | None = None
         self.captures: list[weakref.ref[Capture]] = []
         self.chain = self.effects = self.changes = 0
@@ -111,12 +113,12 @@ class State:
         """Apply these rules from now on."""
         self.rules = self.commit.rules = rules
 
-    def initial(self, late: Container[str] = (), version: int = 0) -> tuple[dict[str, Any], dict[Any, Any]]:
+    def initial(self, late: Mapping[str, str] | None = None, version: int = 0) -> tuple[dict[str, Any], dict[Any, Any]]:
         """The attributes and timers that `__init__` makes, untracked; `late` is for `InitialTimers`."""
         subject, kept = self.subject, (vars(self.subject), self.timers, self.at, here.state, self.version)
         attributes = {name: deepcopy(value) for name, value in self.definition.defaults.items()}
         object.__setattr__(subject, "__dict__", attributes)
-        timers = self.timers = InitialTimers(late)
+        timers = self.timers = InitialTimers(late or {})
         self.at, here.state, self.is_initializing, self.version = None, self, True, version or self.definition.version
         try:
             fresh().run(self._initialize)
@@ -366,10 +368,10 @@ class State:
         self.version, self.chain, self.interface = loader.header["version"], loader.header["chain"], interface
         self.commit.hidden_attributes, self.aside = frozenset(), loader.aside
 
-    def check_interface(self, version: int, interface: dict[str, Any]) -> None:
-        """Raise InvalidArgument if this code would lose attributes or fields of a state, or miss a required one."""
+    def check_interface(self, version: int, interface: dict[str, Any]) -> dict[type, InvalidArgument]:
+        """As `edits.check_interface`, for a state of this version."""
         is_newer = version < self.definition.version
-        edits.check_interface(type(self.subject), self.definition, self.initial_names, interface, is_newer)
+        return edits.check_interface(type(self.subject), self.definition, self.initial_names, interface, is_newer)
 
     def check_values(self, loader: Loader) -> None:
         """After `read`: raise if this code lacks the method of a timer, or the class of a value that it uses."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 from zlib import crc32
 
@@ -97,13 +97,14 @@ class InitialTimers(Timers):
     """The timers that `__init__` sets.  The key of each is the name of its method, and its number among those of it.
 
     Args:
-        late: the keys of those that a running group will get.  Their ids are negative, so no other timer has them.
+        late: the keys of those that a running group will get, each with a text that also decides on its id.  These ids
+            are negative, so no other timer has them.
 
     Attributes:
         ids: by key.
     """
 
-    def __init__(self, late: Container[str] = ()) -> None:
+    def __init__(self, late: Mapping[str, str]) -> None:
         super().__init__({})
         self.ids: dict[str, int] = {}
         self._late, self._counts = late, Counter[str]()
@@ -111,6 +112,6 @@ class InitialTimers(Timers):
     def add(self, due_us: int, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], *wall_us: int) -> int:
         self._counts[name] += 1
         key, id = f"{name} {self._counts[name]}", super().add(due_us, name, args, kwargs, *wall_us)
-        self.ids[key] = -1 - crc32(key.encode()) if key in self._late else id
+        self.ids[key] = -1 - crc32((key + self._late[key]).encode()) if key in self._late else id
         self.table[self.ids[key]] = self.table.pop(id)
         return self.ids[key]

@@ -267,7 +267,7 @@ def test_a_rollback_keeps_the_attributes_and_fields_that_an_edit_added(form, cap
 def test_a_removed_field_that_cannot_be_kept_is_refused_and_the_state_stays(note, options):
     subject = with_row(make_dataclass("Row", ["id"], **options))
     before = snapshot_of(subject)
-    other = snapshot_of(edition("", make_dataclass("Row", ["id", note], **options))())
+    other = snapshot_of(edition("s.rows += [Row(1, '')]", make_dataclass("Row", ["id", note], **options))())
     with pytest.raises(errors.InvalidArgument, match=r"the stored field Row\.note is gone"):
         driven(subject).load_snapshot(1, 1, iter([other]))
     assert snapshot_of(subject) == before
@@ -557,8 +557,9 @@ def test_no_edit_drops_a_required_field_or_one_of_a_tuple_or_relies_on_a_past_mi
     tuples = [type("Row", (counted("tuple", is_new),), {}) for is_new in (True, False)]
     for rows, text in ((long, short), "is gone"), (tuples, "is gone"), ((short, long), "lack the new field"):
         old, new = (edition("", row, number=2, migration="") for row in rows)
+        (stored := old()).run("s.rows += [Row(*[1] * len(Row.__match_args__))]")
         with pytest.raises(errors.InvalidArgument, match=text):
-            deployed(old(), new)
+            deployed(stored, new)
 
 
 @pytest.mark.parametrize("number", [1, 2])

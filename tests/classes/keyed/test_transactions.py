@@ -254,3 +254,27 @@ def test_a_request_waits_until_every_member_executes_such_requests():
             for id in ("n1", "n2", "n3"):
                 cluster.restart(id)
             assert waiting.result() == (1,)
+
+
+def test_a_corrected_migration_lets_a_retry_run_and_ends_its_report(tmp_path):
+    class Broken(Wallet):
+        version = 2
+
+        def migrate(self, old):
+            self.note = str(1 / (self.balance - 7))
+
+    class Corrected(Broken):
+        def migrate(self, old):
+            pass
+
+    driven = Driven(Wallet, tmp_path)
+    driven.apply(together(*((f"k{number}", "add", 1) for number in range(60)), ("z", "add", 7)))
+    driven.restart(Broken)
+    driven.upgrade()
+    driven.sleep(1)
+    request = {calls.ONCE: ["key", 60, together(("k0", "add", -1), ("z", "add", 1))]}
+    assert driven.outcome("apply", request)[0] == "MigrationFailed" and [*driven.machine.state_problems()]
+    driven.restart(Corrected)
+    assert driven.apply(request) == [0, 8]
+    driven.sleep(1)
+    assert not [*driven.machine.state_problems()]

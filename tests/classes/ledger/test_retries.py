@@ -2,6 +2,8 @@
 
 import sys
 import types
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 
 import pytest
 
@@ -155,3 +157,32 @@ def test_a_bug_may_stay_unkept_but_no_exception_that_was_raised_on_purpose(editi
             with pytest.raises(ValueError, match=r"^0$"):
                 raftplug.idempotent(proxy, "refused", keep_bugs=keep_bugs).divide(-1)
             proxy.pay([])
+
+
+NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
+EQUALS = [
+    [10, 10.0, Decimal("10.00"), Decimal("1E+1")],
+    [0, -0.0, Decimal("-0.0")],
+    [0.5, Decimal("0.50")],
+    [Decimal("0.1"), Decimal("0.100")],
+    [0.1],
+    [10**30, Decimal("1E+30")],
+    [Decimal(f"1.{'0' * 40}1")],
+    [1, Decimal(1)],
+    [True],
+    ["10"],
+    [Decimal("1E+999999999")],
+    [float("inf")],
+    [NOON, NOON.astimezone(timezone(timedelta(hours=1)))],
+    [NOON.replace(tzinfo=None)],
+    [{1, 2}, frozenset({Decimal("2.0"), 1})],
+]
+
+
+def test_equal_values_make_the_same_call_and_others_do_not(edition):
+    node = Driven((app := edition()).App)
+    for number, values in enumerate(EQUALS, 1):
+        assert {send(node, app, str(number), payments(app, each), fee=each) for each in values} == {number}
+        others = [each[-1] for each in EQUALS if each is not values]
+        outcomes = {send(node, app, str(number), payments(app, each), fee=each) for each in others}
+        assert outcomes == {"IdempotencyConflict"}

@@ -6,16 +6,19 @@ import enum
 from collections.abc import Container, Iterable
 from typing import Any
 
-from raftplug.classes.definition import Definition, signature_in
+from raftplug.classes.definition import Definition, definition_of, signature_in
 from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.timers import Timers
 from raftplug.classes.tracking.current import warn
+from raftplug.classes.tracking.nested import TIMER, timer_name
 from raftplug.errors import InvalidArgument
 from raftplug.typed.shapes import shape_of
 
 
-def check_interface(kind: type, definition: Definition, attributes: list[str], stored: Any, is_newer: bool) -> None:
-    """Check the attributes and fields.
+def check_interface(
+    kind: type, definition: Definition, attributes: list[str], stored: Any, is_newer: bool
+) -> dict[type, InvalidArgument]:
+    """Check the attributes and fields.  Return the error for each class whose objects, if any, would lose a field.
 
     Args:
         kind, definition: the class.
@@ -30,7 +33,7 @@ def check_interface(kind: type, definition: Definition, attributes: list[str], s
     removed = [each for each in stored["attributes"] if each not in attributes and not hasattr(kind, each)]
     added = [each for each in attributes if each not in stored["attributes"]]
     _check_renaming(name, removed, added)
-    changes = [f"{name}.{each}" for each in removed]
+    changes, refusals = [f"{name}.{each}" for each in removed], {}
     for title, old in stored["classes"].items():
         if title not in classes or issubclass(classes[title], enum.Enum | Exception):
             continue
@@ -41,7 +44,9 @@ def check_interface(kind: type, definition: Definition, attributes: list[str], s
         has_room = not shape.is_frozen or (shape.kind.__dictoffset__ and not issubclass(shape.kind, tuple))
         lost = [each for each in removed if not has_room or each in stored.get("required", {}).get(title, ())]
         if lost and not is_newer:
-            raise InvalidArgument(f"the stored field {title}.{lost[0]} is gone: to drop it, raise {name}.version")
+            text = f"the stored field {title}.{lost[0]} is gone: to drop it, raise {name}.version"
+            refusals[shape.kind] = InvalidArgument(text)
+            continue
         defaults = shape.defaults({}, old, is_pure)
         required = [each for each in added if each not in defaults]
         if required and not (is_newer and definition.migrates and not shape.is_frozen):
@@ -52,6 +57,15 @@ def check_interface(kind: type, definition: Definition, attributes: list[str], s
         changes += [f"{title}.{each}" for each in removed]
     if changes and not is_newer:
         warn("the state has %s, which this code lacks: the stored values are kept, but not updated", ", ".join(changes))
+    return refusals
+
+
+def check_inner(title: str, kind: type, had: list[str], names: list[str], defaults: Container[str]) -> None:
+    """Refuse the renaming of an attribute of a nested class, and warn of a new one that has no default."""
+    added = [each for each in names if each not in had]
+    _check_renaming(title, [each for each in had if each not in names and not hasattr(kind, each)], added)
+    if lacking := [each for each in added if each not in defaults and not hasattr(kind, each)]:
+        warn("stored objects lack %s.%s: give it a default in the class body, or set it in migrate", title, lacking[0])
 
 
 def _check_renaming(owner: str, removed: list[str], added: list[str]) -> None:
@@ -86,6 +100,23 @@ def new_timers(kind: type, keys: list[str], had: dict[str, bool] | None, timers:
     return []
 
 
+def told_apart(kind: type, added: list[str], old: dict[str, list[int]], new: dict[str, list[int]]) -> list[str]:
+    """Correct the keys of new timers, which only count those of a method, by the `calls` of two interfaces."""
+    found = []
+    for name in dict.fromkeys(key.split()[0] for key in added):
+        keys, had, count = ([key for key in each if key.split()[0] == name] for each in (new, old, added))
+        for size in (2, 1):  # An old one has the same arguments and time, or else the same arguments.
+            for before in [*had]:
+                if same := next((key for key in keys if new[key][:size] == old[before][:size]), None):
+                    keys.remove(same)
+                    had.remove(before)
+        if len(keys) == len(count):
+            found += keys
+        else:
+            warn("cannot tell which timer %s.%s of __init__ is new: set it in migrate", kind.__name__, name)
+    return found
+
+
 def withdrawn(methods: Container[str], keys: Iterable[str], had: dict[str, bool], table: dict[Any, Any]) -> list[int]:
     """After a rollback, return the ids of the timers of an `__init__` whose methods are gone."""
     gone = {name for key in had if (name := key.split()[0]) not in methods} if had.keys() >= {*keys} else set()
@@ -109,7 +140,7 @@ def held_timers(methods: Container[str], stored: Any, timers: Timers, is_newer: 
 
 def timer_calls(timers: Iterable[Any]) -> set[tuple[str, int, tuple[str, ...]]]:
     """Return the method, the number of positional arguments and the keywords of these timers."""
-    return {(each[1], len(each[2]), tuple(dict(each[3]))) for each in timers}
+    return {(timer_name(each), len(each[2]) - 2 * (each[1] == TIMER), tuple(dict(each[3]))) for each in timers}
 
 
 def check_timers(kind: type, calls: Iterable[Any]) -> None:
@@ -119,10 +150,14 @@ def check_timers(kind: type, calls: Iterable[Any]) -> None:
         InvalidArgument: one does not.
     """
     for name, count, keywords in sorted(calls):
+        inner, _, method = name.rpartition(".")
+        owners = [each for each in definition_of(kind).types.classes().values() if each.__name__ == inner]
         try:
-            signature_in(kind, name).bind(*range(count), **dict.fromkeys(keywords))
+            signature_in(owners[0] if owners else kind, method if owners else name).bind(
+                *range(count), **dict.fromkeys(keywords)
+            )
         except (AttributeError, TypeError) as error:
             raise InvalidArgument(
-                f"pending timers call {kind.__name__}.{name}, which would fail ({error}): keep that method and its "
-                "parameters until they have run"
+                f"pending timers call {inner or kind.__name__}.{method}, which would fail ({error}): keep that method "
+                "and its parameters until they have run"
             ) from None

@@ -7,6 +7,7 @@ given, fields the attributes of that shape, and by class its `field_names`, also
               `fields` keeps the classes that only earlier shapes had, since unused attributes may hold them
 attributes    those of the version in effect
 timers        by the key of each timer of an `__init__` that the state has had, whether the present one sets it
+calls         by the key of each present timer, the checksums of its arguments and of its time
 early, early_fields, is_ahead   what a version has added that is not in effect, and whether there was one
 unused, held  the attributes, and the methods of pending timers, that the state has and the shape lacks
 """

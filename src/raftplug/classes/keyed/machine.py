@@ -173,6 +173,7 @@ class KeyedMachine(ReplicatedMachine):
             self._group.objects -= 1
             self._group.size -= row.size
             self._count(key.encode())
+            self._hasten_sweep(key, at)
             at.touch("/" + key)
         return row is not None
 
@@ -269,6 +270,8 @@ class KeyedMachine(ReplicatedMachine):
             if self._is_changed:
                 loaded.size = _ROW_BYTES + len(key) + measured.settle()
                 self._keep(key, loaded, size, due)
+                if self._group.failure:
+                    self._hasten_sweep(key, at)
             if state.is_deleted:
                 self._delete(key, at)
             return result
@@ -393,6 +396,13 @@ class KeyedMachine(ReplicatedMachine):
             group.migrates &= steps.has_upgrades()
             self._editions.refresh()
 
+    def _hasten_sweep(self, key: str, at: ApplyContext) -> None:
+        """An object is migrated or gone.  If it is the one that is reported, the others need not wait either."""
+        group = self._group
+        is_reported = (group.failure or "").startswith(f"object {short(key)}: ")
+        if is_reported and not group.swept and self.state.rules.hastens_sweeps:
+            group.sweep_due = at.time_us + _SWEEP_PAUSE_US
+
     def _convert(self, _: None, at: ApplyContext) -> None:
         self._is_changed = True
 
@@ -463,9 +473,12 @@ class KeyedMachine(ReplicatedMachine):
 
     def upgraded(self, at: ApplyContext) -> None:
         """Raise the group's version, unless the migration fails for one of the first objects."""
+        if self._group.version < at.version - 1:
+            with self._numbered(at) as own:
+                self._upgrade_group(own)
+
+    def _upgrade_group(self, at: ApplyContext) -> None:
         group, state = self._group, self.state
-        if group.version >= at.version - 1:
-            return
         upgrade: list[Any] = [at.index, at.epoch, at.time_us, at.wall_us, at.random().randbytes(8), at.version]
         shape = self._steps.shape
         with self._changing_group():

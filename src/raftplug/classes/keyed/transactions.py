@@ -46,6 +46,7 @@ class Transaction:
         machine, backlog = self._machine, self._machine.ledger.backlog
         before, own = (copy(machine._group), machine._changes), copy(at)
         own.take_touched()  # From here on, the copy has its own topics.
+        serial = machine.ledger.serial
         machine._holds_messages = True
         try:
             results = self._run(own)
@@ -53,6 +54,7 @@ class Transaction:
                 backlog.publish(at)
         except BaseException:
             machine._group, machine._changes = before
+            machine.ledger.serial = serial
             self._restore()
             raise
         finally:

@@ -1,4 +1,4 @@
-"""`Ledger`: the receipts, the messages, the alarms and the failed timers of one group."""
+"""`Ledger`: the receipts, the messages, the alarms, the serial numbers and the failed timers of one group."""
 
 from __future__ import annotations
 
@@ -35,16 +35,31 @@ class Ledger:
     """
 
     def __init__(self, store: Store, count: Callable[[bytes], None], plain: list[Any] | None = None) -> None:
-        receipts, backlog, self._failed, self._failures, *alarms = plain or _EMPTY
-        self.alarms = Alarms(store, *alarms)
+        receipts, backlog, self._failed, self._failures, *more = plain or _EMPTY
+        self.alarms, self._count = Alarms(store, *more[:1]), count
+        # The last serial number, and whether it exceeds that of its entry: only then do later entries depend on it.
+        self.serial: tuple[int, bool] = (more[1], True) if more[1:] else (0, False)
         self.receipts, self.backlog = Receipts(store, count, *receipts), Backlog(store, count, backlog)
 
     def plain(self) -> list[Any] | None:
         """What the rows lack; None if there is nothing to store."""
         plain = [[self.receipts.size, self.receipts.due], self.backlog.plain(), self._failed, self._failures]
-        if self.alarms.due is not None:  # Release 0.4.0 reads four elements.
+        if self.serial[1]:
+            plain += [self.alarms.due, self.serial[0]]
+        elif self.alarms.due is not None:  # Release 0.4.0 reads four elements.
             plain.append(self.alarms.due)
         return None if plain == _EMPTY else plain
+
+    def next_serial(self, at: ApplyContext) -> int:
+        """The serial number of the present call."""
+        return max(self.serial[0] + 1, at.serial)
+
+    def spend_serial(self, at: ApplyContext) -> None:
+        """A call that has seen its number has succeeded."""
+        serial = self.next_serial(at)
+        self.serial = serial, serial > at.serial
+        if serial > at.serial:
+            self._count(b"%d" % serial)
 
     def apply(self, transition: dict[Any, Any], at: ApplyContext) -> Any:
         """Execute a worker's request."""

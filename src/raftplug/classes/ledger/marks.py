@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
+from datetime import UTC, datetime
+from decimal import Decimal
 from enum import IntEnum
 from hashlib import blake2b
 from inspect import Parameter, Signature
@@ -21,6 +23,7 @@ from raftplug._util.signatures import signature_of
 from raftplug.classes.calls import ATOMICALLY, CALL, DELETE, TYPED, call_in
 from raftplug.classes.definition import Definition
 from raftplug.errors import InvalidTransition
+from raftplug.typed.scalars import READERS
 from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
 from raftplug.typed.types import Types
 
@@ -29,6 +32,9 @@ Parts = tuple[str, list[Any], dict[str, Any]]
 
 _HASH_BYTES: Final = 8
 _UNORDERED: Final = frozenset({"~set", "~frozenset", "~dict", "~counter"})
+_VARIED: Final = frozenset({"~decimal", "~datetime"})
+_MOST_DIGITS: Final = 1_000
+_PLAIN: Final = Types()
 _NO_DEFAULT: Final = b""
 _FACTORY: Final = b"\xc1"  # A default that differs each time.  No encoded value equals either.
 
@@ -157,12 +163,30 @@ def _encoded(types: Types, defaults: dict[str, Any]) -> dict[str, bytes]:
 
 
 def ordered(plain: Any) -> Any:
-    """Return plain data with the fields of objects, and the items of dicts and sets, in one order."""
+    """Return plain data with the fields of objects, and the items of dicts and sets, in one order.
+
+    Equal numbers and equal instants get one form.
+    """
+    if type(plain) is float or (type(plain) is dict and len(plain) == 1 and not _VARIED.isdisjoint(plain)):
+        with suppress(ArithmeticError, TypeError, ValueError):  # It is not finite, or the call will refuse it.
+            return _canonical(plain)
     if type(plain) is not dict:
         return [*map(ordered, plain)] if type(plain) in (list, tuple) else plain
     if len(plain) == 1 and (tag := next(iter(plain))) in _UNORDERED and type(plain[tag]) is list:
-        return {tag: sorted(map(ordered, plain[tag]), key=_bytes)}
+        return {tag.replace("frozen", ""): sorted(map(ordered, plain[tag]), key=_bytes)}
     return {key: ordered(plain[key]) for key in sorted(plain, key=codec.encode)}
+
+
+def _canonical(plain: Any) -> Any:
+    value = plain if type(plain) is float else next(READERS[tag](body) for tag, body in plain.items())
+    if isinstance(value, datetime):
+        return {"~datetime": (value if value.utcoffset() is None else value.astimezone(UTC)).isoformat()}
+    if isinstance(value, Decimal) and max(abs(value.adjusted()), len(plain["~decimal"])) > _MOST_DIGITS:
+        return plain
+    whole, parts = value.as_integer_ratio()
+    if parts == 1:
+        return _PLAIN.encode(whole)
+    return float(value) if float(value).as_integer_ratio() == (whole, parts) else {"~ratio": f"{whole:x}/{parts:x}"}
 
 
 def _bytes(plain: Any) -> bytes:

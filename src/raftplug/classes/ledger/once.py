@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug._compat.digests import digests_of
+from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.failures import is_bug, stops
 from raftplug.arguments import finite
 from raftplug.classes import calls
@@ -53,4 +54,5 @@ class Once:
 
     def keeps(self, raised: Exception) -> bool:
         """Whether an exception is its outcome.  raftplug's own refusals, such as a full quota, are none."""
-        return not (isinstance(raised, RaftplugError) or stops(raised)) and (self._keeps_bugs or not is_bug(raised))
+        is_refusal = isinstance(raised, RaftplugError) or (self.marks is not None and type(raised) is MigrationFailed)
+        return not (is_refusal or stops(raised)) and (self._keeps_bugs or not is_bug(raised))

@@ -20,6 +20,7 @@ CLOCK: Final = "use raftplug.logged.now() or raftplug.logged.time()"
 RANDOM: Final = "use raftplug.logged.random()"
 ARGUMENT: Final = "do that in the caller, and pass the result as an argument"
 IN_STATE: Final = "keep the value in an attribute that __init__ assigns"
+IN_INIT: Final = "set the value in a replicated method, or in a timer of __init__: logged.call_later(0, self._begin)"
 _UUID: Final = "use raftplug.logged.uuid4()"
 _TRACKING: Final = "it bypasses the tracking of changes; assign to the attribute or the item"
 

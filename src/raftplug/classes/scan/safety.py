@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from raftplug.classes.scan.hazards import IN_INIT
 from raftplug.classes.scan.scan import Finding, Scan
 from raftplug.errors import UnsafeCode
 from raftplug.typed.machine import DECLARED
@@ -47,4 +48,6 @@ def require_safe(kind: type, scan: Scan, declared: Iterable[type] = ()) -> None:
 
 def _listed(findings: list[Finding]) -> str:
     lines = "".join(f"\n  {each}" for each in findings[:_MOST_FINDINGS])
+    if any("raftplug.logged." in each.advice for each in findings):
+        lines += f"\nThe machine's __init__ has no time and no randomness: {IN_INIT}."
     return f"{lines}\nMark a function with @raftplug.unchecked if this affects neither the state nor a result."

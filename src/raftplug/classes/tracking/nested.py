@@ -15,6 +15,8 @@ from raftplug.errors import InvalidTransition
 
 MACHINE: Final = "_raftplug_machine"
 """The slot of a `Replicated` object that a nested one leaves empty."""
+TIMER: Final = "_raftplug_nested"
+"""The outer object's method for the timers of nested ones; its first arguments are the object and a name."""
 
 
 def nests(rules: Rules, is_initial: bool) -> bool:
@@ -30,6 +32,11 @@ def as_timer(state: Any, method: Any, args: Any, kwargs: dict[str, Any]) -> tupl
             signature_of(method).bind(*args, **kwargs)
             return state.subject._raftplug_nested, (inner, name, *args)
     return method, args
+
+
+def timer_name(timer: tuple[Any, ...]) -> str:
+    """The method of a stored timer; that of a nested object after the name of its class and a dot."""
+    return f"{timer[2][0].__class__.__name__}.{timer[2][1]}" if timer[1] == TIMER else str(timer[1])
 
 
 def refusal(value: Any, rules: Rules) -> InvalidTransition:

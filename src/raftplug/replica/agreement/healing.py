@@ -125,8 +125,8 @@ class Healing:
 
     def loaded(self, index: int) -> None:
         """The state was replaced by a snapshot."""
-        text = f"group {self._context.group}: {self._raft.id} needs the code {self._refused and self._refused[0].label}"
-        self._context.standing.change(Status.UNLOADED, self._refused is not None, lambda: Diverged(text))
+        need = f"group {self._context.group}: {self._raft.id} needs the code {self._refused and self._refused[0].label}"
+        self._context.standing.change(Status.UNLOADED, self._refused is not None, lambda: Diverged(need))
         if self._began is not None:
             text = "group %s: this replica has copied the state at entry %d, as %s (%d bytes)"
             _logger.info(

@@ -1,0 +1,202 @@
+"""An edit reaches nested objects, tells the timers of `__init__` apart, and is refused only if it would lose data."""
+
+import importlib.util
+import sys
+
+import pytest
+
+from raftplug import errors
+from raftplug.classes import calls
+from support.carts import Driven
+
+SOURCE = """
+from decimal import Decimal
+from typing import NamedTuple
+from raftplug import Replicated, logged, replicated
+
+class Slip(NamedTuple):
+    count: int
+    # field
+
+class Part(Replicated):
+    # body
+    def __init__(self, id, rate=5):
+        self.id, self.opened = Decimal(id), logged.now()
+        self.balance = 0
+        # attribute
+
+    def _pay(self, amount):
+        self.balance += amount
+
+class Invalid(Replicated):
+    version = 0
+
+class App(Replicated):
+    unused: Invalid
+
+    def __init__(self):
+        self.parts, self.booked = [], []
+        # above
+        logged.call_later(10, self._book, "fee")
+        # below
+
+    def _book(self, what):
+        self.booked.append(what)
+
+    @replicated
+    def open(self):
+        self.parts += [Part(1), Part(2)]
+        logged.call_later(20, self.parts[0]._pay, 3)
+        logged.call_later(20, self._book, "payout")
+
+    @replicated
+    def note(self):
+        self.parts[0].notes.append(1)
+
+    @replicated
+    def waive(self):
+        return logged.cancel(self.fee)
+
+    @replicated
+    def slip(self, keeps):
+        self.booked += [Slip(1)] * keeps
+        return Slip(1)
+
+    def part(self, number):
+        return self.parts[number]
+
+    def of_parts(self, name):
+        return [getattr(each, name, None) for each in self.parts]
+
+    def get(self):
+        return self.booked
+"""
+INTEREST = 'logged.call_later(5, self._book, "interest")'
+
+
+@pytest.fixture
+def edition(tmp_path, monkeypatch):
+    def make(*edits):
+        source, path = SOURCE, tmp_path / f"app{len([*tmp_path.glob('*.py')])}.py"
+        for old, new in zip(edits[::2], edits[1::2], strict=True):
+            source = source.replace(old, new)
+        path.write_text(source)
+        module = importlib.util.module_from_spec(spec := importlib.util.spec_from_file_location("app", path))
+        monkeypatch.setitem(sys.modules, "app", module)
+        spec.loader.exec_module(module)
+        return module.App
+
+    return make
+
+
+@pytest.fixture(params=["single", "keyed"])
+def node(request, edition, tmp_path):
+    driven = Driven(edition(), tmp_path / "objects" if request.param == "keyed" else None)
+    driven.call("a", "open")
+    yield driven
+    driven.machine.store.close()
+
+
+@pytest.mark.parametrize(
+    ("statement", "name", "value"),
+    [
+        ("self.n = 0", "n", 0),
+        ("self.n: Decimal = Decimal(rate) / 2", "n", 2.5),
+        ("self.__n = {}", "_Part__n", {}),
+        ("self.n = str(id)", "n", None),
+        ("self.n = logged.time()", "n", None),
+        ("if id: self.n = 1", "n", None),
+    ],
+)
+def test_stored_nested_objects_gain_an_attribute_with_a_default(edition, node, statement, name, value):
+    node.restart(edition("# attribute", statement))
+    assert node.read("a", "of_parts", name) == [value] * 2
+    node.restart(edition("# attribute", f"self.{name} = 9" if value is not None else statement))
+    assert node.read("a", "of_parts", name) == [value] * 2
+
+
+@pytest.mark.parametrize("edit", [("# attribute", "self.notes = []"), ("# body", "notes = []")])
+def test_each_nested_object_gets_its_own_container_and_keeps_it_through_a_rollback(edition, node, edit):
+    node.restart(edition(*edit))
+    node.call("a", "note")
+    node.restart(edition())
+    node.restart(edition(*edit))
+    assert node.read("a", "of_parts", "notes") == [[1], []]
+
+
+def test_a_canary_neither_stores_nor_sends_a_nested_attribute(edition, node):
+    before = node.machine.query(node.addressed("a", ["part", 0]))
+    node.logs_shapes = False
+    node.restart(edition("# attribute", "self.n = 1"))
+    assert node.read("a", "of_parts", "n") == [1, 1]
+    assert node.machine.query(node.addressed("a", ["part", 0])) == before
+    node.logs_shapes = True
+    node.restart(edition("# attribute", "self.n = 2"))
+    assert node.read("a", "of_parts", "n") == [2, 2]
+
+
+def test_a_nested_attribute_without_a_default_is_reported(edition, node, caplog):
+    node.restart(edition("# attribute", "self.owner = id"))
+    assert "stored objects lack Part.owner" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("edit", "text"),
+    [
+        (("balance", "total"), "the state has Part.balance"),
+        (("_pay", "_pay_out"), "pending timers call Part._pay,"),
+        (("self, amount", "self, amount, fee"), "pending timers call Part._pay,"),
+    ],
+)
+def test_an_edit_that_would_lose_a_nested_value_or_timer_is_refused(edition, node, edit, text):
+    pieces = node.snapshot()
+    with pytest.raises(errors.InvalidArgument, match=text):
+        node.restart(edition(*edit))
+    node.restart(edition(), pieces)
+    node.sleep(20)
+    assert node.read("a", "of_parts", "balance") == [3, 0]
+
+
+def test_a_failed_timer_of_a_nested_object_has_its_own_name(edition, node):
+    node.restart(edition("+= amount", "/= 0"))
+    node.sleep(20)
+    assert [each[1] for each in node.machine.query({calls.FAILED_TIMERS: None})] == ["Part._pay"]
+
+
+@pytest.mark.parametrize("place", ["# above", "# below"])
+@pytest.mark.parametrize("delay", ["(10,", "(11,"])
+@pytest.mark.parametrize("passed", [0, 15])
+def test_only_the_added_timer_of_a_method_is_set(edition, node, place, delay, passed):
+    node.sleep(passed)
+    node.restart(edition(place, INTEREST, "(10,", delay))
+    node.restart(
+        edition(place, INTEREST, "# above", "", "self.parts, ", 'logged.call_later(1, self._book, "tax"); self.parts, ')
+    )
+    node.sleep(30)
+    assert sorted(node.read("a", "get")) == ["fee", "interest", "payout", "tax"]
+
+
+def test_a_timer_that_may_be_an_edited_one_is_not_set(edition, node, caplog):
+    node.restart(edition("# above", INTEREST, '"fee"', '"charge"'))
+    node.sleep(30)
+    assert node.read("a", "get") == ["fee", "payout"] and "cannot tell which timer App._book" in caplog.text
+
+
+@pytest.mark.parametrize(("passed", "booked"), [(0, ["interest", "payout"]), (11, ["fee", "interest", "payout"])])
+def test_a_new_attribute_with_the_id_of_an_old_timer_cancels_no_other(edition, node, passed, booked):
+    node.sleep(passed)
+    more = f"{INTEREST}; {INTEREST}"
+    node.restart(edition("# above", more, "logged.call_later(10", "self.fee = logged.call_later(10"))
+    assert node.call("a", "waive") is (not passed)
+    node.sleep(30)
+    assert [*dict.fromkeys(node.read("a", "get"))] == booked
+
+
+def test_a_field_can_be_rolled_back_unless_an_object_with_it_is_stored(edition, node):
+    node.restart(edition("# field", "memo: int = 3"))
+    node.call("a", "slip", False)
+    node.restart(edition())
+    assert node.call("a", "slip", True) == {"~object": ["Slip", {"count": 1}]}
+    node.restart(edition("# field", "memo: int = 3"))
+    with pytest.raises(errors.InvalidArgument, match=r"Slip\.memo is gone"):
+        node.restart(edition())
