@@ -25,7 +25,7 @@ from raftplug.storage.outcome_file import OutcomeFile
 from raftplug.storage.outcomes import Outcomes
 
 OWN, OTHER, FIXED = Code(b"own-code", "own"), Code(b"the-next", "other"), Code(STABLE, "stable")
-REPORT = Report(1, 1, OWN.id, False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [])
+REPORT = Report(1, 1, OWN.id, False, False, False, 0, False, True, False, [], 0, 0, [], 0, 0, [], [], patch=[])
 START = 100_000_000
 LEADS, ALONE = {"raft.role": LEADER, "raft.leader": "a"}, {"raft.configuration": core.Configuration(["a"])}
 _KINDS = {"t": TRANSITION, "u": SESSION_TRANSITION, "n": NOOP}
@@ -63,7 +63,7 @@ class Replica:
         context.send = lambda id, _, body: self.sent.append((id, body))
         applier = self.applier = answering(set_sealed=None, load=None, pass_over=None)
         applier.on_disk, applier.changed, applier.applied = on_disk, 0, 0
-        applier.abilities = Fake(on_disk=bool(on_disk), tracks=False, snapshots=True)
+        applier.abilities = Fake(on_disk=bool(on_disk), tracks=False, snapshots=True, is_keyed=False)
         replay = self.replay = answering(forget_outcomes=None, first_difference=0)
         replay.record, replay.until = Outcomes(OutcomeFile(), None).of("g"), 0
         replay.record.is_complete = True
@@ -73,18 +73,28 @@ class Replica:
         self.upgrades.reach_rules = Mock(return_value=True)
         self.upgrades.has_state = lambda: Upgrades.has_state(Fake(_has_state=False, _raft=raft))
         self.installer, self.skips = answering(is_idle=True, copy=None), answering(holds_at=False)
+        self.installer.loading = None
         self.leadership, self.proposals, self.versions = Fake(open_term=None), Fake(pending=[]), Fake(is_held=False)
         self.store, self.stop, self.has_callers = Fake(current=None), Mock(), False
         found = self.divergences = Divergences(context)
         verifier = self.verifier = Verifier(context, Identity(code), applier, replay, self.skips, compaction, found)
         self.trail, self.seals = verifier.trail, verifier.seals
-        self.reports = Reports(context, verifier, self.store, compaction, found)
+        self.donor = answering(ask=None, turn=None, deadline=NEVER)
+        self.reports = Reports(context, verifier, self.store, compaction, self.donor, found)
         self.healing = Healing(
-            context, applier, verifier, self.reports, self.installer, found, lambda: self.has_callers
+            context,
+            applier,
+            verifier,
+            self.reports,
+            self.installer,
+            compaction,
+            replay,
+            found,
+            lambda: self.has_callers,
         )
         parts = self._parts("verifier reports healing leadership proposals upgrades versions")
         self.sealer = Sealer(context, **parts, has_requests=lambda: self.has_callers)
-        parts = self._parts("verifier reports sealer healing divergences replay compaction stop")
+        parts = self._parts("verifier reports sealer healing divergences replay compaction donor stop")
         self.agreement = Agreement(context, **parts)
         applied, _, rest = log.partition("|")
         for word in applied.split():

@@ -27,7 +27,7 @@ def test_a_snapshot_that_does_not_load_stops_the_replica_unless_a_copy_may_help(
     a, error = Replica(**options), MachineFailed("no")
     a.applier.load.side_effect, error.__cause__ = error, cause
     with pytest.raises(MachineFailed):
-        a.healing.load(SimpleNamespace(agreement=[True, *code]))
+        a.healing.load(SimpleNamespace(agreement=[True, *code], snapshot=from_fields(snapshot(1))))
 
 
 def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
@@ -36,6 +36,7 @@ def test_a_load_on_another_thread_takes_effect_only_once_the_loop_is_told():
     a.applier.load.side_effect, error.__cause__ = [error, None], KeyError("field")
     a.healing.load(reader)
     assert not a.turn().verifier.needed
+    a.healing._began = 0  # The state is a copy, which is logged too.
     a.healing.loaded(1)
     assert str(a.standing.refusal()).endswith("code other") and "field" in str(a.turn().agreement.problem)
     assert a.turn().compaction.abandon_after.call_count == 1 and "other: this code cannot" in str(a.agreement.problem)
