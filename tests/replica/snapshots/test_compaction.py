@@ -3,6 +3,7 @@
 import threading
 from contextlib import ExitStack
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -93,3 +94,12 @@ def test_entries_commit_while_an_iterator_blocks(tmp_path):
         assert not node.status()["sizes"]["snapshot"]
         release.set()
         wait_until(lambda: node.status()["sizes"]["snapshot"], "the snapshot")
+
+
+@pytest.mark.parametrize(("stored_at", "due"), [(0, 26), (10, 26), (30, 46)])
+def test_the_log_beside_a_snapshot_of_objects_does_not_count_for_the_next_one(stored_at, due, monkeypatch):
+    monkeypatch.setattr(compaction, "_KEPT_BYTES", 16 << 20)
+    megabytes = Mock(_settings=Settings(), _raft=Mock(snapshot_index=10), _stored_at=stored_at)
+    megabytes._size = megabytes._checkpoints.size = lambda: 100 << 20
+    megabytes._bytes_after = lambda low, high: max(0, high - low) << 20
+    assert next(at for at in range(11, 99) if compaction.Compaction._due_index(megabytes, at) <= at) == due

@@ -90,6 +90,7 @@ class Compaction:
         self.due_from = 0
         """No snapshot or checkpoint is due while less is applied."""
         self._writing: StoredSnapshot | None = None  # The present write completes it.
+        self._stored_at = 0  # The end of the log when the present snapshot became durable.
         self._empty_index = 0  # The snapshot there covers no transition.
 
     def is_empty(self) -> bool:
@@ -169,7 +170,9 @@ class Compaction:
         if self._checkpoints.are_kept:
             if applied > last and self._size() > _SHRUNK * self._checkpoints.size() + _SHRUNK_BYTES:
                 return applied
-            needed = max(self._size() // _SHARE_ON_DISK, _LEAST_BYTES)
+            # Entries that stay behind the next snapshot would keep this one's files, if they lay between its pieces.
+            beside = self._bytes_after(last, min(self._stored_at, applied))
+            needed = max(self._size() // _SHARE_ON_DISK, beside + _KEPT_BYTES)
         if applied < last + every:
             needed, latest = max(needed, _LEAST_BYTES), last + every
         missing = needed - self._bytes_after(last, applied)
@@ -352,6 +355,7 @@ class Compaction:
         made, self._writing = self._writing, None
         if made is not None:
             self._store.adopt(made, self._raft.now)
+            self._stored_at = self._raft.log.last_index
             self._raft.snapshot_stored(made.index, self._entries_to_keep(made.index))
             self._replay.record.trim(made.index)
         loading = self._installer.loading
