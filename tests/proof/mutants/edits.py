@@ -26,13 +26,15 @@ MUTANTS = tuple(
             "pass",
             "edits",
         ),
-        (
-            "stop: an unsealed state is saved as proven",
-            VERIFIER,
-            "Verifier.plain",
-            "[self.is_proven,",
-            "[True,",
-            "clean",
-        ),
     )
+)
+MUTANTS += (
+    Mutant(
+        "stop: an unsealed state is saved as proven",
+        VERIFIER,
+        "Verifier.plain",
+        "[self.is_proven,",
+        "[True,",
+        tests=("tests/replica/agreement/test_verifier.py::test_a_state_that_was_saved_before_its_seal_loads_unproven",),
+    ),
 )

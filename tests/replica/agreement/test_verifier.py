@@ -240,3 +240,10 @@ def test_a_revocation_in_the_log_at_the_start_holds_until_it_is_overwritten():
     assert not a.verifier.has_grant()
     a.log.truncate(4)
     assert a.verifier.has_grant()
+
+
+@cases(("log", "is_proven"), [("grant t", True), ("revoke t", False)])
+def test_a_state_that_was_saved_before_its_seal_loads_unproven(log, is_proven):
+    a = Replica("|")
+    a.verifier.load(2, Replica(log).verifier.plain())
+    assert a.verifier.is_proven == is_proven
