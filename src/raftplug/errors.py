@@ -42,7 +42,7 @@ RaftplugError
 
 from __future__ import annotations
 
-from functools import cached_property
+import functools
 from typing import TYPE_CHECKING
 
 from raftplug._compat.deprecations import deprecated
@@ -161,7 +161,7 @@ class _MachineRaised(CallerError):
         position: int | None = vars(self).get(_FAILED_CALL, fields.get(_FAILED_CALL) if type(fields) is dict else None)
         return position
 
-    failed_call = cached_property(_position)  # Unlike a property, it yields to a declared exception's own field.
+    failed_call = functools.cached_property(_position)  # It yields to a declared exception's own field.
 
     def _in_call(self) -> str:
         return "" if self._position() is None else f" (in calls[{self._position()}])"
@@ -185,6 +185,8 @@ class TransitionFailed(_MachineRaised):
 
 class _Named(TransitionFailed):
     """A failure with a class of its own, which a machine raises with a message alone.  `kind` names the class."""
+
+    kind = ""
 
     def __init__(self, *args: str) -> None:
         super().__init__(self.kind, args[-1] if args else "")

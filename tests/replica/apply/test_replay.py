@@ -270,7 +270,7 @@ class Tracking(Adapter):
     def alarm(self) -> None:
         return None
 
-    def own_shape(self) -> None:
+    def own_shape(self, most_bytes: int) -> None:
         return None
 
     def lacks_shape(self) -> bool:
