@@ -14,7 +14,7 @@ from typing import Any
 from zlib import crc32
 
 from raftplug._machine.failures import stops
-from raftplug.classes.evolution import edits, inner, shapes
+from raftplug.classes.evolution import edits, inner, lineage, shapes
 from raftplug.classes.evolution.additions import Additions, early_fields, is_pure
 from raftplug.classes.evolution.aside import Aside, Names
 from raftplug.classes.evolution.fills import Fills, Use
@@ -60,11 +60,9 @@ class Shaper:
             values |= {f"~{key}": each for key, each in shape.private_defaults((), is_pure).items()}
             values |= self._inner[name][1] if name in self._inner else {}
             defaults[name] = {key: body for key, each in values.items() if (body := self._body(each))}
-        calls, late = self._calls() if state.initial_timers else {}, b""
+        calls, late = self._calls() if state.initial_timers else [], b""
         if calls:
-            # Among several timers of a method, a key may pass to another one, which must not get the same id.
-            several = {key.split()[0] for key in calls if key.endswith(" 2")}
-            attributes, timers = state.initial({key: str(calls[key]) * (key.split()[0] in several) for key in calls})
+            attributes, timers = state.initial(dict(zip(state.initial_timers, lineage.id_texts(calls), strict=True)))
             state.begin(attributes, state.definition.version, timers)
             late = state.dump()
         late_ids, (attributes, timers) = state.initial_timers, state.initial()
@@ -79,11 +77,12 @@ class Shaper:
         methods += [TIMER] if self._inner else []
         return ClassShape(state.version, interface, methods, state.chain, state.dump(), late, timer_ids, defaults)
 
-    def _calls(self) -> dict[str, list[int]]:
-        calls, (_, timers) = {}, self._state.initial()
-        for key, id in self._state.initial_timers.items():
+    def _calls(self) -> list[list[Any]]:
+        calls, (_, timers) = [], self._state.initial()
+        for id in self._state.initial_timers.values():
             due_us, name, args, kwargs, *wall_us = timers[id]
-            calls[key] = [crc32(self._body((args[name == TIMER :], kwargs))), crc32(repr([due_us, *wall_us]).encode())]
+            arguments = crc32(self._body((args[name == TIMER :], kwargs))) if args or kwargs else 0
+            calls.append([*lineage.Origin(name, arguments, crc32(repr([due_us, *wall_us]).encode()), id, True)])
         return calls
 
     def _body(self, default: Any) -> bytes:
@@ -134,7 +133,8 @@ class Shaper:
         if not is_ahead:
             gone = edits.withdrawn(shape.methods, shape.timer_ids, old.get("timers", {}), state.timers.table)
             edits.withdraw_timers(self._kind, gone, new["timers"], state.timers.table)
-            self._start(loader, shape, self._new_timers(shape, old, False), time_us)
+            lineage.forget(new, gone)
+            self._start(loader, shape, old, self._new_timers(shape, old, False), time_us)
         self._hold(shape, old, is_ahead)
         self._show(loader)
         if checks:
@@ -167,7 +167,7 @@ class Shaper:
         if additions.has_incomplete():
             state.atomically(additions.migrated)
         state.interface = shapes.interface_at(old, shape, False)
-        self._start(loader, shape, timers, time_us)
+        self._start(loader, shape, old, timers, time_us)
         self._hold(shape, old, True)
         if state.aside.names or state.interface["fields"] != old["fields"]:  # Only a load changes frozen objects.
             self._read(loader := state.loader(state.capture()), state.interface)
@@ -256,28 +256,31 @@ class Shaper:
             shape.late or shape.initial, state.subject, None if is_provisional else AS_STORED, others
         )
         decoder.finish()
-        ids, table = {late: id for id, late in shape.timer_ids.values()}, state.timers.table
+        calls, table = lineage.traced(state.interface, shape.interface, shape.timer_ids).calls, state.timers.table
+        ids = {late: call[3] for (_, late), call in zip(shape.timer_ids.values(), calls, strict=False)}
         for name in names:
+            # The state may have had this timer under another id.  Before the first shape, that is only a guess.
             if type(value := initial[name]) is int and value in ids and value in timers and value not in table:
-                # The state may have this timer already, under an id that the order in an earlier `__init__` gave it.
-                same = [id for id, each in table.items() if id and each[1:] == timers[value][1:]]
-                value = ids[value] if ids[value] in same else min(same, default=value)
+                value = ids[value] if table.get(ids[value], ())[1:] == timers[value][1:] else value
             dict.__setitem__(attributes, name, value)
         return {*map(id, decoder.shared.values())}
 
     def _new_timers(self, shape: ClassShape, old: Interface, is_upgrade: bool) -> list[int]:
-        keys = edits.new_timers(self._kind, [*shape.timer_ids], old.get("timers"), self._state.timers, is_upgrade)
-        if keys and "calls" in old:
-            keys = edits.told_apart(self._kind, keys, old["calls"], shape.interface["calls"])
+        if "calls" in old:
+            _, added, dropped = lineage.traced(old, shape.interface, shape.timer_ids)
+            keys = edits.told_apart(self._kind, added, dropped, self._state.timers)
+        else:
+            keys = edits.new_timers(self._kind, [*shape.timer_ids], old.get("timers"), self._state.timers, is_upgrade)
         return [shape.timer_ids[key][1] for key in keys]
 
-    def _start(self, loader: Loader, shape: ClassShape, ids: list[int], time_us: int) -> None:
+    def _start(self, loader: Loader, shape: ClassShape, old: Interface, ids: list[int], time_us: int) -> None:
         """Set these timers of `__init__`, except those that a call or `migrate` has set."""
         state, decoder = self._state, loader.nested() if ids else None
         if decoder is not None:
             _, timers = decoder.part(shape.late, state.subject, AS_STORED, vars(state.subject))
             decoder.finish()
-            had = [each[1:] for each in state.timers.pending()]
+            initial = {0, *(each[3] for each in old.get("calls", ()))}.difference(ids)
+            had = [each[1:] for id, each in state.timers.table.items() if id not in initial]
             new = [id for id in ids if id in timers and timers[id][1:] not in had]
             dict.update(state.timers.table, {id: (time_us + timers[id][0], *timers[id][1:]) for id in new})
 

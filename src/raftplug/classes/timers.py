@@ -97,7 +97,7 @@ class InitialTimers(Timers):
     """The timers that `__init__` sets.  The key of each is the name of its method, and its number among those of it.
 
     Args:
-        late: the keys of those that a running group will get, each with a text that also decides on its id.  These ids
+        late: the keys of those that a running group will get, each with a text that decides on its id.  These ids
             are negative, so no other timer has them.
 
     Attributes:
@@ -112,6 +112,6 @@ class InitialTimers(Timers):
     def add(self, due_us: int, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], *wall_us: int) -> int:
         self._counts[name] += 1
         key, id = f"{name} {self._counts[name]}", super().add(due_us, name, args, kwargs, *wall_us)
-        self.ids[key] = -1 - crc32((key + self._late[key]).encode()) if key in self._late else id
+        self.ids[key] = -1 - crc32((self._late[key] or key).encode()) if key in self._late else id
         self.table[self.ids[key]] = self.table.pop(id)
         return self.ids[key]

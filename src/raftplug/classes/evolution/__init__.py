@@ -3,6 +3,7 @@
 edits.py        refuses an edit that would lose stored data
 shapes.py       the data of a class that a log entry carries
 inner.py        the attributes of a nested class, and their defaults
+lineage.py      follows the timers of `__init__` through edits
 fills.py        gives stored objects the defaults in such an entry
 provisional.py  keeps calls and reads from depending on what only this code has
 additions.py    gives stored objects the defaults of this code, in an upgrade or without shapes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Container, Iterable
 from typing import Any
 
@@ -89,8 +90,10 @@ def new_timers(kind: type, keys: list[str], had: dict[str, bool] | None, timers:
         return []
     added = [key for key in keys if key not in (had or ())]
     is_unsure = timers.table if had is None else any(is_set and key not in keys for key, is_set in had.items())
-    if not added or not is_unsure:
-        return added
+    return _doubted(kind, added, timers) if is_unsure else added
+
+
+def _doubted(kind: type, added: list[str], timers: Timers) -> list[str]:
     for name in sorted({key.split()[0] for key in added} - {each[1] for each in timers.pending()}):
         warn(
             "__init__ sets the timer %s.%s, which the group may have had already, perhaps under another name: if it is "
@@ -100,21 +103,13 @@ def new_timers(kind: type, keys: list[str], had: dict[str, bool] | None, timers:
     return []
 
 
-def told_apart(kind: type, added: list[str], old: dict[str, list[int]], new: dict[str, list[int]]) -> list[str]:
-    """Correct the keys of new timers, which only count those of a method, by the `calls` of two interfaces."""
-    found = []
-    for name in dict.fromkeys(key.split()[0] for key in added):
-        keys, had, count = ([key for key in each if key.split()[0] == name] for each in (new, old, added))
-        for size in (2, 1):  # An old one has the same arguments and time, or else the same arguments.
-            for before in [*had]:
-                if same := next((key for key in keys if new[key][:size] == old[before][:size]), None):
-                    keys.remove(same)
-                    had.remove(before)
-        if len(keys) == len(count):
-            found += keys
-        else:
-            warn("cannot tell which timer %s.%s of __init__ is new: set it in migrate", kind.__name__, name)
-    return found
+def told_apart(kind: type, added: list[str], dropped: list[str], timers: Timers) -> list[str]:
+    """Like `new_timers`, by a `Lineage`.  An added timer may be a dropped one with other arguments, or renamed."""
+    gained = Counter(key.split()[0] for key in added)
+    for name in sorted(gained.keys() & dropped):
+        warn("cannot tell which timer %s.%s of __init__ is new, if any: set it in migrate", kind.__name__, name)
+    others = [key for key in added if key.split()[0] not in dropped]
+    return _doubted(kind, others, timers) if Counter(dropped) - gained else others
 
 
 def withdrawn(methods: Container[str], keys: Iterable[str], had: dict[str, bool], table: dict[Any, Any]) -> list[int]:

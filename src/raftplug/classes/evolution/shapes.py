@@ -7,7 +7,7 @@ given, fields the attributes of that shape, and by class its `field_names`, also
               `fields` keeps the classes that only earlier shapes had, since unused attributes may hold them
 attributes    those of the version in effect
 timers        by the key of each timer of an `__init__` that the state has had, whether the present one sets it
-calls         by the key of each present timer, the checksums of its arguments and of its time
+calls         the `lineage.Origin` of each of those timers
 early, early_fields, is_ahead   what a version has added that is not in effect, and whether there was one
 unused, held  the attributes, and the methods of pending timers, that the state has and the shape lacks
 """
@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from raftplug import codec
+from raftplug.classes.evolution import lineage
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape, is_model, shape_of
 from raftplug.typed.types import Types
 
@@ -74,7 +75,7 @@ class ClassShape(NamedTuple):
 def outline(version: int, interface: Interface) -> int:
     """Return a checksum of all that a state must be reshaped for."""
     parts = [sorted(interface[key].items()) for key in ("classes", "fields", "required", "timers")]
-    return crc32(repr([version, sorted(interface["attributes"]), parts]).encode())
+    return crc32(repr([version, sorted(interface["attributes"]), parts, lineage.identities(interface)]).encode())
 
 
 def record_shapes(types: Types) -> dict[str, Shape]:
@@ -138,6 +139,7 @@ def interface_at(old: Interface, shape: ClassShape, keeps_ahead: bool) -> Interf
             for name, fields in old.get("early_fields", {}).items()
             if name in new["classes"]
         },
+        "calls": lineage.traced(old, new, shape.timer_ids).calls,
         "is_ahead": keeps_ahead and old.get("is_ahead"),
     }
     return _with(new | {"timers": dict(sorted(timers.items()))}, old, shape, changes)

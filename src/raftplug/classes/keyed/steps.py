@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from raftplug.classes.evolution.lineage import identities
 from raftplug.classes.evolution.shapes import ClassShape, Interface
 
 _COMMON: Final = ("writes", "reads", "classes", "required", "private", "fields", "shape")
@@ -61,7 +62,7 @@ class Steps:
         old, new = self.shape.interface, shape.interface
         had = self.common["fields"]
         return (
-            (self.shape.version, {*old["given"]}, old["timers"]) != (shape.version, {*new["given"]}, new["timers"])
+            (self.shape.version, {*old["given"]}, identities(old)) != (shape.version, {*new["given"]}, identities(new))
             or any({*had[name]} != {*each} for name, each in new["fields"].items() if name in had)
             or any(each != new["required"].get(name) for name, each in old["required"].items() if name in new["fields"])
         )

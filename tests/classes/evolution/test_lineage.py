@@ -1,0 +1,87 @@
+"""A timer of `__init__` keeps its identity through any series of edits: it runs once, and its id names no other."""
+
+from random import Random
+
+import pytest
+
+from raftplug import Replicated, logged, replicated
+from support.carts import Driven
+
+
+def edition(*timers, kept=()):
+    class Bank(Replicated):
+        def __init__(self):
+            self.booked = []
+            for what, delay in timers:
+                id = logged.call_later(delay, self._book, what)
+                if what in kept:
+                    setattr(self, what, id)
+
+        def _book(self, what):
+            self.booked.append(what)
+
+        @replicated
+        def open(self):
+            self.booked = []
+
+        @replicated
+        def schedule(self, what):
+            logged.call_later(100, self._book, what)
+
+        @replicated
+        def waive(self, what):
+            return logged.cancel(getattr(self, what))
+
+        def get(self):
+            return sorted(self.booked)
+
+    return Bank
+
+
+@pytest.fixture(params=["single", "keyed"])
+def bank(request, tmp_path):
+    driven = Driven(edition(("fee", 10)), tmp_path / "objects" if request.param == "keyed" else None)
+    driven.call("a", "open")
+    yield driven
+    driven.machine.store.close()
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_each_timer_runs_once_through_insertions_removals_and_other_orders_and_delays(bank, seed):
+    chance, names, had = Random(seed), ["fee"], {"fee"}
+    for _ in range(6):
+        names = sorted({*names, *chance.sample("abcdefg", 2)}) if chance.random() < 0.6 else names[1:]
+        chance.shuffle(names)
+        had.update(names)
+        bank.restart(edition(*((name, chance.randint(1, 20)) for name in names)))
+        bank.sleep(chance.randrange(10))
+    bank.sleep(30)
+    assert bank.read("a", "get") == sorted(had)
+
+
+def test_a_second_timer_with_the_same_arguments_is_set(bank):
+    bank.restart(edition(("fee", 20), ("fee", 10)))
+    bank.restart(edition(("fee", 30), ("fee", 20), ("fee", 10)))
+    bank.sleep(40)
+    assert bank.read("a", "get") == ["fee"] * 3
+
+
+def test_a_timer_in_the_place_of_another_is_reported_and_does_not_get_its_id(bank, caplog):
+    bank.restart(edition(("tax", 10), kept=["tax"]))
+    assert bank.call("a", "waive", "tax") is False
+    bank.sleep(20)
+    assert bank.read("a", "get") == ["fee"] and "cannot tell which timer Bank._book" in caplog.text
+
+
+@pytest.mark.parametrize("passed", [0, 15])
+@pytest.mark.parametrize("name", ["fee", "tax"])
+def test_a_stored_id_never_names_the_equal_timer_of_a_call(bank, name, passed):
+    bank.restart(edition(("tax", 10), ("fee", 10)))
+    bank.call("a", "schedule", name)
+    bank.sleep(passed)
+    bank.restart(edition(("rent", 1), ("fee", 11), ("tax", 12), kept=[name]))
+    assert bank.call("a", "waive", name) is (not passed)
+    bank.sleep(20)
+    assert bank.read("a", "get").count(name) == bool(passed)
+    bank.sleep(100)
+    assert bank.read("a", "get").count(name) == 1 + bool(passed)
