@@ -31,6 +31,8 @@ _KINDS: Final = {
     ),
     "unit": _Lines(price="{name}: str = 'unit {value}'", read="self.items[0].price.{name},"),
     "timer": _Lines(init="logged.call_later({delay}, self._{name})"),
+    "notice": _Lines(init="{holder}logged.call_later({delay}, self._notice, '{name}')"),
+    "holder": _Lines(),  # An attribute with the id of the notice that has its number.
     "method": _Lines(method="@replicated\n    def {name}(self): self.items.append(Item({value}))"),
 }
 MEMBERS: Final = tuple(f"{kind}_{number}" for kind in _KINDS for number in (1, 2))
@@ -60,6 +62,7 @@ class {title}(Replicated):
         self._begin()
         self.items = [Item(0)]
         self.rung = []
+        self.noticed = []
         self.migrated = []
         {init}
 
@@ -69,6 +72,9 @@ class {title}(Replicated):
         if number % 2:
             pass
             {use}
+
+    def _notice(self, name):
+        self.noticed = sorted([*self.noticed, name])
 
     def shown(self):
         return [
@@ -108,9 +114,12 @@ class Draft(NamedTuple):
     def source(self, title: str, methods: str) -> str:
         """Return a module with the class `title`.  `methods` ends its body, and must define `_begin` for `__init__`."""
         places: dict[str, list[str]] = {place: [] for place in _Lines._fields}
-        for name, value in self.members.items():
+        # Notices come first, in the order of their values, so that edits insert and reorder them.
+        for name, value in sorted(self.members.items(), key=lambda each: each[1] if "notice" in each[0] else 100):
+            holder = name.replace("notice", "holder")
+            holder = f"self.{holder} = " if holder in self.members else ""
             for place, line in _KINDS[name.partition("_")[0]]._asdict().items():
-                places[place] += [line.format(name=name, value=value, delay=_delay(value))] * bool(line)
+                places[place] += [line.format(name=name, value=value, delay=_delay(value), holder=holder)] * bool(line)
         for name in self.bells:
             places["method"].append(f"def _{name}(self): self.rung = sorted([*self.rung, {name!r}])")
         if any(self.steps) or self.is_failing:

@@ -28,11 +28,22 @@ def _flat(path: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from _flat(f"{path}.{name}", each)
 
 
+def _check_notices(attributes: dict[str, Any], timers: dict[int, Any]) -> None:
+    """Each notice of a `Draft` is set once, and its holder names no other timer."""
+    names = [*attributes["noticed"], *(each[2][0] for id, each in timers.items() if id and each[1] == "_notice")]
+    if len(names) > len({*names}):
+        raise Violation(f"timers: one of {names} was set twice")
+    for name, id in attributes.items():
+        if name.startswith("holder") and id in timers and timers[id][2] != (name.replace("holder", "notice"),):
+            raise Violation(f"timers: {name} has the id of {timers[id]}")
+
+
 def state_of(machine: Any, key: str | None) -> State:
     """Within a read: return the attributes of an object, its "timers", its "version", and what a read has "shown"."""
     machine = driven(machine)
     shown = machine.query(["shown"] if key is None else {"key": key, "call": ["shown"]})
     state = machine.state
+    _check_notices(vars(state.subject), state.timers.table)
     found = {path: value for name, each in vars(state.subject).items() for path, value in _flat(name, each)}
     return found | {"timers": sorted(state.timers.pending()), "version": state.version, "shown": shown}
 
