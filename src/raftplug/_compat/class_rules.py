@@ -46,7 +46,6 @@ _RULES_040: Final = replace(
     has_reserve=False,
     has_alarms=False,
     has_serials=False,
-    hastens_sweeps=False,
     isolates=False,
 )
 

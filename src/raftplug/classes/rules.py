@@ -34,7 +34,6 @@ class Rules:
     has_reserve: bool = True  # The handler of a message may exceed the limit of the outbox, and the quota.
     has_alarms: bool = True  # Timers on the wall clock work.
     has_serials: bool = True  # The calls and timers of one entry get different numbers from `logged.serial`.
-    hastens_sweeps: bool = True  # Failed migrations are tried again as soon as the reported one has succeeded.
     isolates: bool = True  # A call neither sees nor changes the context variables of its thread.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:

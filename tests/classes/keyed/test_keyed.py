@@ -314,6 +314,24 @@ def test_an_object_whose_migration_fails_waits_for_a_correction(carts):
     assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
 
 
+@pytest.mark.parametrize("remedy", ["correction", "deletion"])
+def test_a_failed_migration_is_not_reported_for_long_after_its_cause_has_ended(carts, remedy):
+    for key in range(60):
+        carts.call(str(key), "add", "tea")
+    carts.call("z", "annotate", "bad")
+    carts.restart(Cart2)
+    carts.upgrade()
+    carts.sleep(12)
+    assert [each.code for each in carts.machine.state_problems()] == ["migration_failed"]
+    if remedy == "correction":
+        carts.restart(type("Cart", (Cart2,), {"migrate": lambda self, old: None}))
+    else:
+        carts.apply({calls.DELETE: "z"})
+    carts.sleep(10 if carts.machine.has_shape() else 60)  # Release 0.4.0 waits for the next sweep.
+    assert (list(carts.machine.state_problems()), carts.machine.due()) == ([], None)
+    assert ("z" in carts.machine.keys()) is (remedy == "correction")  # noqa: SIM118
+
+
 def lamp(colors="RED BLUE", name="color", timer="_off"):
     color = enum.Enum("Color", colors)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import astuple, dataclass, field
 from enum import Enum
@@ -55,6 +55,7 @@ _SWEPT_AT_ONCE: Final = 50
 _BYTES_AT_ONCE: Final = 256 << 10
 _SWEEP_PAUSE_US: Final = 100_000
 _SWEEP_AGAIN_US: Final = 60_000_000
+_RETRY_US: Final = 5_000_000
 _FREE_BYTES: Final = 64 << 20
 _FACTOR, _PRIME = 1_000_003, (1 << 61) - 1
 
@@ -371,6 +372,11 @@ class KeyedMachine(ReplicatedMachine):
         """Store the next few objects at the group's version, and with its shape."""
         group, steps, size = self._group, self._steps, _BYTES_AT_ONCE
         if not group.swept:
+            if steps.failed is not None and at.time_us < steps.again_us:
+                group.sweep_due = at.time_us + _RETRY_US
+                with suppress(MigrationFailed):
+                    self._changing(steps.failed, at, KeyedMachine._convert, None)
+                return
             steps.swept = steps.count
         group.sweep_due = at.time_us + _SWEEP_PAUSE_US
         keys = self._table.keys("", group.swept, _SWEPT_AT_ONCE)
@@ -380,6 +386,7 @@ class KeyedMachine(ReplicatedMachine):
                 size -= self._loaded.size
             except MigrationFailed as error:
                 group.failures, group.failure = group.failures + 1, f"object {short(group.swept)}: {error}"
+                steps.failed = group.swept if steps.count else None
                 size -= self._set_aside(group.swept)
             if size <= 0:
                 return
@@ -387,6 +394,8 @@ class KeyedMachine(ReplicatedMachine):
             return
         if group.failures:
             group.swept, group.failures, group.sweep_due = "", 0, at.time_us + _SWEEP_AGAIN_US
+            if steps.count:
+                steps.again_us, group.sweep_due = group.sweep_due, at.time_us + _RETRY_US
         else:
             group.upgrades, group.failure = [], None
             if steps.end_sweep():
@@ -398,10 +407,9 @@ class KeyedMachine(ReplicatedMachine):
 
     def _hasten_sweep(self, key: str, at: ApplyContext) -> None:
         """An object is migrated or gone.  If it is the one that is reported, the others need not wait either."""
-        group = self._group
-        is_reported = (group.failure or "").startswith(f"object {short(key)}: ")
-        if is_reported and not group.swept and self.state.rules.hastens_sweeps:
-            group.sweep_due = at.time_us + _SWEEP_PAUSE_US
+        if key == self._steps.failed:
+            self._steps.failed = self._group.failure = None
+            self._group.sweep_due = at.time_us + _SWEEP_PAUSE_US
 
     def _convert(self, _: None, at: ApplyContext) -> None:
         self._is_changed = True

@@ -35,6 +35,8 @@ class Steps:
         shape: the last one, which may have needed no step.
         common: the parts of the interface that are equal for all objects.
         base: the edition and the body of a new object, without what a later version adds.
+        failed: the key of the object whose failed migration is reported.
+        again_us: until this time a sweep tries only that object.
     """
 
     count: int
@@ -42,18 +44,21 @@ class Steps:
     shape: ClassShape | None
     common: Interface
     base: list[Any]
+    failed: str | None
+    again_us: int
 
     def __init__(self, plain: list[Any] | None = None) -> None:
-        self.restore(plain or [0, 0, None, {}, [], []])
+        self.restore(plain or [0, 0, None, {}, [], [], None, 0])
 
     def restore(self, plain: list[Any]) -> None:
-        self.count, self.swept, shape, self.common, self.base, pending = plain
+        self.count, self.swept, shape, self.common, self.base, pending, self.failed, self.again_us = plain
         self.shape = shape and ClassShape(*shape)
         self._pending = [Step(ClassShape(*each[0]), *each[1:]) for each in pending]
 
     def plain(self) -> list[Any]:
         pending = [[[*each.shape], *each[1:]] for each in self._pending]
-        return [self.count, self.swept, self.shape and [*self.shape], self.common, self.base, pending]
+        shape = self.shape and [*self.shape]
+        return [self.count, self.swept, shape, self.common, self.base, pending, self.failed, self.again_us]
 
     def changes_objects(self, shape: ClassShape) -> bool:
         """Whether a shape needs a step.  New initial values, defaults, methods, classes and Enum members need none."""
@@ -73,7 +78,7 @@ class Steps:
 
     def add(self, step: Step) -> None:
         self._pending.append(step)
-        self.count += 1
+        self.count, self.again_us = self.count + 1, 0
 
     def passed(self) -> int:
         """Return the number of steps that every row has had."""
