@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from raftplug._machine.apply_context import ApplyContext
@@ -89,7 +89,8 @@ class State:
         self._has_untracked = False
         self._frozen = frozen_constants(type(subject), self.types)
         self._factories = Factories(self.types, {})
-        self.commit = Commit(subject, self.types, lambda factory: self._factories.accepts(factory))
+        resets = partial(provisional.reset, {*map(id, self._frozen.values())})
+        self.commit = Commit(subject, self.types, lambda factory: self._factories.accepts(factory), resets)
         self.enter, self.rules = self.commit.enter, self.commit.rules
         self._noted = 0
         self._migrated: set[Any] = set()  # What it changed: names of attributes, and keys of `Aside.places`.

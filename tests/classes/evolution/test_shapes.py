@@ -303,3 +303,13 @@ def test_a_backup_opens_with_the_shape_of_edited_code_as_of_its_time(tmp_path, i
     assert (copy.fee, copy.rate, [each.notes for each in copy.rows]) == (5, 7, [[7]])
     advance(copy, 2)
     assert len(copy.rows) == 2
+
+
+@pytest.mark.parametrize("form", ["eq", "frozen", "model"])
+def test_a_canary_keeps_no_provisional_value_that_a_call_gave_to_a_new_record(core, form):
+    fleet = Fleet(core, app(form=form))
+    each = "new = Row(id=1); getattr(new, 'notes', []).append(6); s.rows.append(new)"
+    fleet.add(["run", each])
+    fleet.deploy(app(notes=[5], form=form), canary := fleet.followers[0])
+    fleet.add(["run", each])
+    assert answers(fleet, "[row.notes for row in s.rows]", [canary]) == [[[5], [5]]] and not copies(fleet)

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from raftplug.classes.evolution.additions import is_pure
 from raftplug.classes.tracking.commit import Commit, roll_back
 from raftplug.classes.tracking.containers import TrackedDict
 from raftplug.classes.tracking.current import Entry
 from raftplug.classes.tracking.records import Record
-from raftplug.typed.shapes import rejoined, without
+from raftplug.typed.shapes import Shape, rejoined, without
 
 T = TypeVar("T")
 
@@ -28,6 +29,12 @@ def undo_changes(log: list[Entry], commit: Commit) -> None:
             (undone if commit._is_hidden(entry) else kept).append(entry)
     roll_back(undone)
     log[:] = kept
+
+
+def reset(constants: set[int], record: Any, shape: Shape, names: frozenset[str]) -> dict[str, Any]:
+    """Return the fields of a new record as a load would: provisional ones have their defaults, except in constants."""
+    stored = without(fields := shape.read(record), names)
+    return fields if id(record) in constants else rejoined(stored, fields | shape.defaults(stored, (), is_pure), names)
 
 
 def answer(subject: Any, hidden: frozenset[str], read: Callable[[], T]) -> T:

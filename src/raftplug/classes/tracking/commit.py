@@ -95,6 +95,7 @@ class Commit:
         subject: the machine's object.
         types: the declared classes.
         accepts: says whether a `default_factory` can be stored.
+        resets: returns the fields of a new record, given also its shape and its hidden ones, with those at defaults.
 
     Attributes:
         types: they say which fields are hidden.
@@ -109,14 +110,14 @@ class Commit:
             which one kept its machine, and whether a call has used such a machine.
     """
 
-    def __init__(self, subject: Any, types: Types, accepts: Callable[[Any], bool]) -> None:
+    def __init__(self, subject: Any, types: Types, accepts: Callable[[Any], bool], resets: Callable[..., Any]) -> None:
         self.attributes: Any = None
         self.hidden_attributes: frozenset[str] = frozenset()
         self.count = self.detail = 0
         self.types, self.rules = types, LOCAL
         self.is_initial = self.has_nested = self.has_called_apart = False
         self.holds_apart: Any = None
-        self._subject, self._accepts = subject, accepts
+        self._subject, self._accepts, self._resets = subject, accepts, resets
         self._origin = 0
         self._twins: dict[int, int] = {}  # By tag, the number of new objects in this entry.
         self._referred = 0  # The origins of the objects in the value that was packed last.
@@ -302,13 +303,19 @@ class Commit:
             self.is_initial and earlier_types(self.types)._is_record(kind)  # All releases make one initial state.
         ):
             made = new_record(kind, self._with_origin(tag))
-            self._unfilled.append((made, shape_of(kind).read(value)))
+            self._unfilled.append((made, self._fields_of(value, kind)))
         else:
             made = self._immutable(value, kind, tag, depth - 1)
         if kind not in TRACKED and made is not value and _has_finalizer(kind):
             self._finalized.append(value)
         self._copies[id(value)] = value, made
         return made
+
+    def _fields_of(self, value: Any, kind: type) -> dict[str, Any]:
+        """The fields to store of a new record."""
+        if kind in self.types.hidden and self.rules.has_shapes and not self.is_initial:
+            return self._resets(value, shape_of(kind), self.types.hidden[kind])
+        return shape_of(kind).read(value)
 
     def _immutable(self, value: Any, kind: type, tag: int | None, depth: int) -> Any:
         if depth <= 0:
@@ -335,7 +342,7 @@ class Commit:
             return value
         shape = shape_of(kind)
         fields = shape.read(value)
-        tracked = self._track_fields(fields, tag, kind, depth)
+        tracked = self._track_fields(self._fields_of(value, kind) if self.types.hidden else fields, tag, kind, depth)
         has_more = not shape.is_whole or (kind.__dictoffset__ and issubclass(kind, tuple) and vars(value))
         is_kept = self.rules.keeps_frozen and not has_more and all(map(is_, tracked.values(), fields.values()))
         return value if is_kept else shape.build(tracked)
