@@ -110,7 +110,9 @@ class Commit:
             which one kept its machine, and whether a call has used such a machine.
     """
 
-    def __init__(self, subject: Any, types: Types, accepts: Callable[[Any], bool], resets: Callable[..., Any]) -> None:
+    def __init__(
+        self, subject: Any, types: Types, accepts: Callable[[Any], bool], resets: Callable[..., dict[str, Any]]
+    ) -> None:
         self.attributes: Any = None
         self.hidden_attributes: frozenset[str] = frozenset()
         self.count = self.detail = 0
