@@ -6,10 +6,11 @@ DEPARTURE, SEALER = "replica/agreement/departure.py", "replica/agreement/sealer.
 REPORTS, SHUTDOWN = "replica/agreement/reports.py", "node/shutdown.py"
 
 MUTANTS = (
-    Mutant("leave: never", DEPARTURE, "Departure.step", "voters > {raft.id}", "False", deployments="harmless-away"),
+    Mutant("leave: never", DEPARTURE, "Departure.step", "raft.id in voters", "False", deployments="harmless-away"),
     *(
         Mutant(*fields, tests=("tests/replica/agreement/test_departure.py",))
         for fields in (
+            ("leave: learners do not count", DEPARTURE, "Departure.step", "raft.configuration.members()", "voters"),
             ("leave: the leader is not told", REPORTS, "Reports._send", " or verifier.is_leaving", ""),
             ("leave: a leader keeps its grant", SEALER, "Sealer._lead", "not verifier.is_leaving", "True"),
             ("leave: a witness is not heard", SEALER, "Sealer._lead", "not self._has_leaving_witness()", "True"),

@@ -9,6 +9,7 @@ from raftplug.node.shutdown import CAPTURE_US, LIMIT_US, Shutdown
 from raftplug.replica.agreement.departure import Phase
 from raftplug.replica.agreement.entries import Act
 from support.fleet import Bank, Fleet, Plain, doubling
+from support.lone_replica import START, Replica
 from support.world import IDS
 
 
@@ -122,6 +123,13 @@ def test_a_replica_and_a_witness_serve_with_new_code_after_clean_stops(core, old
     told = max(stop_under_writes(fleet, "n3"), stop_under_writes(fleet, fleet.first))
     fleet.start(new, fleet.first, "n3")
     assert fleet.add(1) > told
+
+
+@pytest.mark.parametrize(("voters", "learners", "leaves"), [("a", "", False), ("a", "b", True), ("b", "a", False)])
+def test_a_sole_voter_ends_its_grant_since_a_learner_may_have_shown_more(core, voters, learners, leaves):
+    a = Replica("grant t").given({"raft.configuration": core.Configuration([*voters], learners=[*learners])})
+    a.agreement.departure.step(START)
+    assert a.verifier.is_leaving == leaves
 
 
 def test_a_stop_waits_neither_for_a_lost_quorum_nor_for_a_stable_machine(core):

@@ -26,7 +26,7 @@ class Phase(Enum):
     STAYING = "it does not stop"
     LEAVING = "it waits until the grant has ended, and may campaign for that"
     DRAINING = "it stores no more entries of another leader"
-    FREE = "no quorum depends on its state: it is no voter, the only one, or any code has its outcomes"
+    FREE = "no quorum depends on its state: it is no voter, the only member, or any code has its outcomes"
 
 
 class Departure:
@@ -43,7 +43,8 @@ class Departure:
         raft, verifier = self._raft, self._verifier
         if self.phase is Phase.STAYING:
             voters = {*raft.configuration.voters, *raft.configuration.outgoing}
-            verifier.is_leaving = voters > {raft.id} and verifier.code.id != STABLE
+            is_needed = raft.id in voters and len(raft.configuration.members()) > 1  # Learners show entries too.
+            verifier.is_leaving = is_needed and verifier.code.id != STABLE
             self.phase = Phase.LEAVING if verifier.is_leaving else Phase.FREE
             self._began, self._first = now, self._reports.number + 1
             self._context.touch()
