@@ -313,3 +313,12 @@ def test_a_canary_keeps_no_provisional_value_that_a_call_gave_to_a_new_record(co
     fleet.deploy(app(notes=[5], form=form), canary := fleet.followers[0])
     fleet.add(["run", each])
     assert answers(fleet, "[row.notes for row in s.rows]", [canary]) == [[[5], [5]]] and not copies(fleet)
+
+
+def test_an_attribute_that_a_pending_upgrade_drops_is_not_taken_for_a_renamed_one(tmp_path):
+    driven = Driven(app("s.old = 1"), tmp_path)
+    driven.call("a", "run", "s.old += 1")
+    driven.restart(app(version=2, migration="s.rows.append(s.old)"))
+    driven.upgrade()
+    driven.restart(app("s.fee = 5", version=2, migration="s.rows.append(s.old)"))
+    assert driven.read("a", "ask", "[s.rows, s.fee]") == [[2], 5]

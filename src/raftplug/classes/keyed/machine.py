@@ -583,10 +583,7 @@ class KeyedMachine(ReplicatedMachine):
         edition, body = self._group.initial if row is None else (row.tag, row.body)
         try:
             if self._steps.count:
-                self._read_body(edition, body)
-                steps = self._steps.after(self._editions.header(edition)["steps"])
-                for step in () if self._group.upgrades else takewhile(lambda each: not each.upgrade, steps):
-                    self.state.shaper.reshape(step.shape, step.time_us)
+                self._load_for_check(key, row, edition, body)
                 self.state.load(self.state.capture(), by_shapes=True)
             else:
                 self._editions.check(edition, body[_PREFIX.size :])
@@ -596,6 +593,16 @@ class KeyedMachine(ReplicatedMachine):
             raise InvalidArgument(f"object {short(key)}: {described(raised)}") from raised
         finally:
             here.key = None
+
+    def _load_for_check(self, key: str, row: Row | None, edition: int, body: bytes) -> None:
+        """Put an object into the carrier as a call would find it, or else as it is before its migration."""
+        with suppress(MigrationFailed):
+            self._load(key, row, 0)
+            return
+        self._read_body(edition, body)
+        steps = self._steps.after(self._editions.header(edition)["steps"])
+        for step in () if self._group.upgrades else takewhile(lambda each: not each.upgrade, steps):
+            self.state.shaper.reshape(step.shape, step.time_us)
 
     def keys(self) -> Iterator[str]:
         """All keys, in order."""
