@@ -5,7 +5,10 @@ deprecations.py     arguments, fields and keys
 deprecated_loop.py  the `ClientLoop` of the first release
 format2.py          reads directory format 2, and migration.py converts it
 refusals.py         refusals by state machines that have only a text
-class_rules.py      what entries do to a `Replicated` object under release 0.3.0; earlier_types.py has its `Types`
+class_rules.py      what entries do to a `Replicated` object under earlier releases; earlier_types.py has their `Types`
+filling.py          how a load added attributes, fields and timers before shapes were logged
+nested.py           a `Replicated` object inside another, before it became a record
+digests.py          the digests of calls in the receipts of release 0.4.0
 libraries.py        what release 0.4.0 takes for a library, in the scan and the fingerprint
 bare_state.py       the state of a class from before it had the base class
 vote.py             the vote on digests, in a group that has a member of release 0.3.0

@@ -12,6 +12,7 @@ definition.py        what is known of a class: methods, types, version
 state.py             attributes and timers of one object: atomic calls and snapshots
 shaper.py            changes a state by the logged shapes and versions of its class; evolving.py chooses when
 rules.py             what an entry does, as far as releases differ in it
+ambient.py           the context in which each call begins
 timers.py            calls at a later logged time
 snapshots.py         writes the objects of a state as a stream while calls go on, and reads them
 names.py             the names of factories and frozen constants in a snapshot
@@ -19,7 +20,7 @@ machine.py           the adapter that a replica drives
 local.py             drives an object without a replica, as in a unit test; local_keys.py has its key
 calls.py             the requests that stand for calls
 proxies.py           the caller's side; workers.py has that of messages and failed timers
-store.py             rows in sqlite3, for keyed/ and ledger/
+store.py             rows in sqlite3, for keyed/ and ledger/; changes.py notes which have changed
 tracking/            makes calls atomic
 scan/                finds clocks, randomness, I/O and untracked changes in a class
 evolution/           takes a stored state to an edited class
