@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from raftplug._base.protocol import HAS_SHAPES, NO_MACHINE_VERSION
 from raftplug._compat.earlier_types import NEEDS_SEALS, earlier_types
-from raftplug.classes.calls import ATOMICALLY, NEEDS_SHAPES, ONCE, SEALED, SHAPED, UNKNOWN, VERSION
+from raftplug.classes.calls import ATOMICALLY, HANDLING, NEEDS_SHAPES, ONCE, SEALED, SHAPED, UNKNOWN, VERSION
 from raftplug.classes.rules import PRESENT, Rules
-from raftplug.errors import QueryFailed, TransitionFailed, Unavailable
+from raftplug.errors import QueryFailed, TransitionFailed, Unavailable, UpgradePending
 from raftplug.facade import Steps
 from raftplug.typed.shapes import is_frozen_attrs, shape_of
 from raftplug.typed.types import Types
@@ -67,6 +67,25 @@ def restore_fields(interface: dict[str, Any], types: Types) -> None:
     for name, kind in types.classes().items():
         if interface["classes"].get(name) == [] and is_frozen_attrs(kind):
             interface["classes"][name] = list(shape_of(kind).names)
+
+
+def needs_alarms(raised: Exception) -> bool:
+    """On a node: whether these rules have refused `logged.call_at`."""
+    return type(raised) is UpgradePending and NEEDS_SHAPES in str(raised)
+
+
+def lacking_feature(error: TransitionFailed | QueryFailed, keeps_bugs: bool) -> str | None:
+    """In a caller: what these rules have refused of a call, as the `what` of `awaiting_shapes`."""
+    if error.kind == UpgradePending.__name__ and NEEDS_SHAPES in error.message:
+        return "logged.call_at works"
+    if not keeps_bugs and UNKNOWN in error.message and ONCE in error.message:
+        return "keep_bugs=False works"
+    return None
+
+
+def lacks_reserve(error: TransitionFailed) -> bool:
+    """Whether these rules did not know the request of a message's handler."""
+    return HANDLING in error.message
 
 
 def awaiting_seals(

@@ -19,7 +19,7 @@ from raftplug import codec
 from raftplug._base.constants import LARGEST_RESULT
 from raftplug._base.protocol import SUPPORTED
 from raftplug._compat.bare_state import BareState
-from raftplug._compat.class_rules import rules_of_log
+from raftplug._compat.class_rules import needs_alarms, rules_of_log
 from raftplug._compat.nested import Nesting
 from raftplug._machine.adapters import Adapter, MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
@@ -357,7 +357,7 @@ class ReplicatedMachine(Adapter):
                 if stops(raised) or not self.is_attached:
                     raise
                 lacks_room = type(raised) is QuotaExceeded and (state.rules.has_ledger or self.ledger.backlog.limit)
-                if lacks_room or (type(raised) is UpgradePending and calls.NEEDS_SHAPES in str(raised)):
+                if lacks_room or needs_alarms(raised):
                     later = [at.wall_us + _POSTPONED_US for _ in wall]
                     state.atomically(state.timers.set, id, (at.time_us + _POSTPONED_US, name, args, kwargs, *later))
                     continue

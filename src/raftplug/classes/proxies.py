@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 
 from raftplug import codec
 from raftplug._base.constants import LINEARIZABLE, Consistency
-from raftplug._compat.class_rules import awaiting_seals, awaiting_shapes, awaiting_transactions
+from raftplug._compat.class_rules import (
+    awaiting_seals,
+    awaiting_shapes,
+    awaiting_transactions,
+    lacking_feature,
+    lacks_reserve,
+)
 from raftplug._util import threads
 from raftplug._util.foreign import short
 from raftplug._util.signatures import signature_of
@@ -26,10 +32,8 @@ from raftplug.classes.calls import (
     CALL,
     HANDLING,
     MARKS,
-    NEEDS_SHAPES,
     ONCE,
     TYPED,
-    UNKNOWN,
     VERSION,
     WAIT,
     checked_key,
@@ -155,7 +159,7 @@ class Calls:
         try:
             return (yield from self.client.proposing({HANDLING: [id, request]}, left()))
         except TransitionFailed as error:
-            raise refusal if HANDLING in error.message else error from None  # Earlier rules do not know the request.
+            raise refusal if lacks_reserve(error) else error from None
 
     def read(self, request: Any) -> Steps[Any]:
         request = self.addressed(request)
@@ -219,10 +223,8 @@ class Calls:
             return (yield from steps(timeout))
         except (TransitionFailed, QueryFailed) as error:
             is_ready = False
-            if error.kind == UpgradePending.__name__ and NEEDS_SHAPES in error.message:
-                is_ready = yield from awaiting_shapes("logged.call_at works", self.client.waiting, left, self.key)
-            elif not self.keeps_bugs and UNKNOWN in error.message and ONCE in error.message:
-                is_ready = yield from awaiting_shapes("keep_bugs=False works", self.client.waiting, left, self.key)
+            if feature := lacking_feature(error, self.keeps_bugs):
+                is_ready = yield from awaiting_shapes(feature, self.client.waiting, left, self.key)
             elif error.kind == UpgradePending.__name__:
                 with suppress(QueryFailed):  # A member without the base class does not know the query.
                     is_ready = yield from self.client.waiting(
