@@ -4,13 +4,12 @@ import contextlib
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 import raftplug
 from raftplug.errors import TransitionFailed
-from support.earlier_releases import PYTHON_CORE
+from support.earlier_releases import PYTHON_CORE, unpack_source
 from support.servers import valkey_server as valkey_server
 from support.waiting import wait_until
 
@@ -91,16 +90,13 @@ class Cluster:
 @pytest.fixture
 def cluster(tmp_path, valkey_server, monkeypatch):
     connect = pytest.importorskip("raftplug_sqlite").connect
-    command = ["git", "archive", "1df5301", "src", "plugins/raftplug-sqlite/src"]
-    archive = subprocess.run(command, cwd=Path(__file__).parent.parent.parent, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip("the checkout lacks release 0.4.0")
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    sources = ["src", "plugins/raftplug-sqlite/src"]
+    unpack_source(tmp_path, "1df5301", *sources)
     for name, text in FILES.items():
         (file := tmp_path / "site-packages" / name).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
-    cluster = Cluster(tmp_path, valkey_server.url, [str(tmp_path / each) for each in command[3:]])
+    cluster = Cluster(tmp_path, valkey_server.url, [str(tmp_path / each) for each in sources])
     cluster.kind, cluster.connect = __import__("shop").Shop, connect
     try:
         cluster.start(True, *IDS)

@@ -3,12 +3,11 @@
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 import raftplug
-from support.earlier_releases import PYTHON_CORE
+from support.earlier_releases import PYTHON_CORE, unpack_source
 from support.servers import valkey_server as valkey_server
 from support.waiting import wait_until
 
@@ -36,12 +35,7 @@ with raftplug.Node(id, peers={IDS}, url=url, data_dir="data", groups=groups, boo
 
 
 def test_the_values_of_a_corrected_canary_are_replaced(tmp_path, valkey_server):
-    archive = subprocess.run(
-        ["git", "archive", "1df5301", "src"], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip("the checkout lacks release 0.4.0")
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    unpack_source(tmp_path, "1df5301", "src")
     nodes, old = {}, {**PYTHON_CORE, "PYTHONPATH": str(tmp_path / "src")}
 
     def start(release, lines):

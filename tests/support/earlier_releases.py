@@ -13,6 +13,8 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+import pytest
+
 import raftplug
 
 ARCHIVES = Path(__file__).parents[1] / "project" / "golden" / "releases"
@@ -37,6 +39,15 @@ class Items(raftplug.StateMachine):
 
     def set_snapshot(self, snapshot):
         self.items = list(snapshot.data)
+
+
+def unpack_source(directory, release, *paths):
+    """Write these paths of a commit into a directory; skip the test if the checkout lacks the commit."""
+    command = ["git", "archive", release, *paths]
+    archive = subprocess.run(command, cwd=Path(__file__).resolve().parents[2], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"the checkout lacks release {release}")
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
 
 
 def install_old(directory, release):
