@@ -1,5 +1,5 @@
 # cython: language_level=3, binding=False, nonecheck=True, auto_pickle=False
-"""The parts of `classes/` that work on each value of a state, compiled from the files that the Python core imports.
+"""The parts of `classes/` that work on each call or each value, compiled from the files that the Python core imports.
 
 It is an extension of its own, so that a process without a `Replicated` class loads nothing of that package.
 """
@@ -14,4 +14,11 @@ cdef extern from *:
 SOURCE_HASH = RAFTPLUG_SOURCE_HASH.decode()
 
 include "classes/tracking/sizes.py"
+include "classes/tracking/commit.py"
+include "classes/snapshots.py"
 include "classes/capture.py"
+include "classes/timers.py"
+include "classes/atomic.py"
+include "classes/execution.py"
+include "classes/keyed/cache.py"
+include "classes/keyed/execution.py"

@@ -13,9 +13,10 @@ import raftplug
 from raftplug import Snapshot, Wait, errors, replicated
 from raftplug._machine.adapters import attached
 from raftplug._machine.apply_context import Tick
-from raftplug.classes import calls
+from raftplug.classes import calls, execution
 from raftplug.testing import with_key
 from support.carts import Driven
+from support.cores import running
 from support.plain_classes import Pair, Point
 
 
@@ -185,7 +186,7 @@ def test_a_subclass_that_adds_types_or_marks_keeps_the_adapter_of_its_base():
 
 def test_a_result_may_reach_its_limits(monkeypatch):
     for name in ("LARGEST_RESULT", "_MOST_ITEMS"):
-        monkeypatch.setattr(f"raftplug.classes.machine.{name}", 3)
+        monkeypatch.setattr(running(execution), name, 3)
     one = box(items=lambda self: iter("abc"))
     assert (one.call("", "put", "ab"), one.read("", "items")) == ("ab", [*"abc"])
 

@@ -1,7 +1,10 @@
 """The files that `_core.pyx` compiles together, and its stub."""
 
 import ast
+import os
 import re
+import subprocess
+import sys
 from collections import defaultdict
 from pathlib import Path
 
@@ -83,3 +86,37 @@ def test_a_name_means_the_same_in_all_included_files(extension):
 def test_the_turn_assigns_no_field_of_another_class(file):
     stored = [node for node in ast.walk(parse(file)) if isinstance(node, ast.Attribute) and type(node.ctx) is ast.Store]
     assert {ast.unparse(node.value) for node in stored} == {"self"}
+
+
+def test_the_extension_of_classes_loads_no_module_that_it_replaces():
+    """Such a module would give its interpreted classes to others before they are replaced."""
+    pytest.importorskip("raftplug._classes")
+    program = "import sys, raftplug._classes; print(*sys.modules)"
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+    loaded = subprocess.run(
+        [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
+    )
+    own = {"raftplug." + file.removesuffix(".py").replace("/", ".") for file in manifest.CLASS_SOURCES}
+    assert "raftplug.classes.calls" in loaded.stdout.split() and own.isdisjoint(loaded.stdout.split())
+
+
+def own(node, kind):
+    """The names of the attributes of `self` that are loaded or stored within a node."""
+    found = (each for each in ast.walk(node) if isinstance(each, ast.Attribute) and type(each.ctx) is kind)
+    return {each.attr for each in found if ast.unparse(each.value) == "self"}
+
+
+@pytest.mark.parametrize("file", [each for each in (*SOURCES, *manifest.CLASS_SOURCES) if each.endswith(".py")])
+def test_no_operand_is_an_attribute_that_a_later_operand_assigns(file):
+    """Compiled code reads `self.total` in `self.total - self.settle()` after the call, and Python before it."""
+    for kind in (node for node in parse(file).body if isinstance(node, ast.ClassDef)):
+        methods = {node.name: node for node in kind.body if isinstance(node, ast.FunctionDef)}
+        assigned = {name: own(node, ast.Store) for name, node in methods.items()}
+        used = {name: own(node, ast.Load) & methods.keys() for name, node in methods.items()}
+        for _ in methods:
+            assigned = {name: found.union(*map(assigned.get, used[name])) for name, found in assigned.items()}
+        for node in ast.walk(kind):
+            match node:
+                case ast.BinOp(first, _, later) | ast.AugAssign(first, _, later) | ast.Compare(first, _, [later, *_]):
+                    changed = set().union(*(assigned.get(name, ()) for name in own(later, ast.Load)))
+                    assert not changed & (own(first, ast.Load) | own(first, ast.Store)), ast.unparse(node)

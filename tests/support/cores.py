@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -19,6 +22,23 @@ def load_core(name: str) -> SimpleNamespace:
         if os.environ.get("RAFTPLUG_REQUIRE_EXT") == "1":
             pytest.fail(str(error))
         pytest.skip(str(error))
+
+
+def running(module):
+    """The namespace in which the code of a module of `classes/` runs: its own, or that of the extension."""
+    return cores.compiled_classes() or module
+
+
+def in_python_core(function, *arguments):
+    """Call a function of a test module in a new process that runs the Python core, and return its plain result."""
+    program = (
+        "import json, runpy, sys; a = json.load(sys.stdin); json.dump(runpy.run_path(a[0])[a[1]](*a[2:]), sys.stdout)"
+    )
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), "RAFTPLUG_CORE": "python"}
+    order = json.dumps([function.__code__.co_filename, function.__name__, *arguments])
+    done = subprocess.run([sys.executable, "-c", program], input=order, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
 
 
 other_core_is_slow = pytest.mark.parametrize(

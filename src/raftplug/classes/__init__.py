@@ -10,7 +10,7 @@ decorators.py        other decorators of a replicated method
 base.py              `Replicated`
 bare.py              classes without the base class
 definition.py        what is known of a class: methods, types, version
-state.py             attributes and timers of one object: atomic calls and snapshots
+state.py             attributes and timers of one object, and its snapshots; atomic.py has its calls
 shaper.py            changes a state by the logged shapes and versions of its class; evolving.py chooses when
 rules.py             what an entry does, as far as releases differ in it
 ambient.py           the context in which each call begins
@@ -18,7 +18,7 @@ timers.py            calls at a later logged time
 snapshots.py         the objects of a state as a stream, and its reader
 capture.py           writes that stream while calls go on
 names.py             the names of factories and frozen constants in a snapshot
-machine.py           the adapter that a replica drives
+machine.py           the adapter that a replica drives; execution.py has its calls, reads and timers
 local.py             drives an object without a replica, as in a unit test; local_keys.py has its key
 calls.py             the requests that stand for calls
 proxies.py           the caller's side; workers.py has that of messages and failed timers

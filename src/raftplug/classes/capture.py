@@ -10,11 +10,10 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from raftplug import core
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
-from raftplug.classes.snapshots import NEW, PARSED, PART_BYTES, SEEN, UNTRACKED
 from raftplug.classes.tracking.carried import CarriedRecord, CarriedValue
-from raftplug.classes.tracking.commit import immutable_form
 from raftplug.classes.tracking.containers import TRACKED, TrackedDict, TrackedList, option_of
 from raftplug.classes.tracking.current import Tracked
 from raftplug.classes.tracking.records import Record
@@ -24,6 +23,10 @@ from raftplug.typed.scalars import SCALARS, is_parsed, reloads_zone
 from raftplug.typed.sets import in_order
 from raftplug.typed.shapes import shape_of
 from raftplug.typed.types import STANDS_FOR, Types, member_name
+
+if not cython.compiled:
+    from raftplug.classes.snapshots import NEW, PARSED, PART_BYTES, SEEN, UNTRACKED
+    from raftplug.classes.tracking.commit import immutable_form
 
 _POSITIONS: Final = {kind: position for position, kind in enumerate(TRACKED)}
 _NATIVE: Final = frozenset({list, dict, bytearray, memoryview, msgpack.ExtType, msgpack.Timestamp})
@@ -171,6 +174,8 @@ class Capture:
         if isinstance(value, Tracked):
             return self._reference(value, value._tag_)
         value = value.value if type(value) is _Boxed else value
+        if type(value) is tuple:
+            return {"~tuple": _boxed(list(value))}
         kind, types = STANDS_FOR.get(type(value), type(value)), self._types
         if kind in SCALARS:
             if (kind is datetime or kind is time) and not reloads_zone(value):
@@ -183,8 +188,6 @@ class Capture:
         if kind is CarriedValue:
             is_object = value.tag == "~object"
             return {value.tag: [_boxed([*each]) if is_object and type(each) is tuple else each for each in value.parts]}
-        if kind is tuple:
-            return {"~tuple": _boxed(list(value))}
         if isinstance(value, frozenset):
             self._check_key(value, types=types)
             return immutable_form(value, types)
@@ -251,3 +254,7 @@ def _content(untracked: Any) -> Any:
         return dict(untracked.items())
     kind = STANDS_FOR.get(type(untracked), type(untracked))
     return list(in_order(untracked)) if kind in TRACKED else shape_of(kind).read(untracked)
+
+
+if not cython.compiled:
+    core.use_compiled(globals())

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, wraps
+from functools import cache, cached_property, wraps
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
@@ -124,10 +124,13 @@ class Route:
         self.machine, self.definition = machine, definition_of(machine)
         self.target, self.group = client, group
         self.client = TypedClient(self.definition.types, client, group=group)
-        # A kept result may be older than its classes.
-        self.tolerant_client = TypedClient(tolerant(self.definition.types, substitutes=True), client, group=group)
         self.timeout, self.consistency = seconds(timeout), consistency
         check_consistency(consistency)
+
+    @cached_property
+    def tolerant_client(self) -> TypedClient:
+        """For calls with an idempotency key: a kept result may be older than its classes."""
+        return TypedClient(tolerant(self.definition.types, substitutes=True), self.target, group=self.group)
 
 
 class Calls:

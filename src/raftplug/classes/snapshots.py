@@ -10,24 +10,23 @@ An object that entered the state past the tracking, as through `heapq`, has the 
 ordinary one, so that later calls have the same effects on it.  Any value that would not load fails the snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
-from copy import copy
 from itertools import islice
 from typing import Any, Final, Protocol
 
 import msgpack
 
-from raftplug import codec
+from raftplug import codec, core
 from raftplug._compat.class_rules import restore_fields
 from raftplug.classes.evolution.aside import Aside
 from raftplug.classes.names import Factories
 from raftplug.classes.tracking.carried import CarriedValue, carried_class, reached
+from raftplug.classes.tracking.collector import TURN, give_turn
 from raftplug.classes.tracking.containers import TRACKED, TrackedDict
 from raftplug.classes.tracking.current import Tracked
 from raftplug.classes.tracking.records import Record, new_record
 from raftplug.classes.tracking.sharing import counterparts
+from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, MalformedMessage
 from raftplug.typed.scalars import READERS, SCALARS, as_parsed
 from raftplug.typed.sets import SortedFrozenSet
@@ -44,7 +43,6 @@ AS_STORED: Final = -2
 PART_BYTES: Final = 16 << 10
 _CUT_OFF: Final = "the snapshot ends within an object"
 _FEW: Final = 128
-_AT_ONCE: Final = 4_096  # Values that are loaded without giving other threads a turn.
 
 
 def packed_header(header: dict[str, Any]) -> bytes:
@@ -63,6 +61,8 @@ class Completer(Protocol):
         """All objects are filled."""
 
 
+@cython.final
+@cython.cclass
 class Loader:
     """Reads a snapshot.
 
@@ -84,20 +84,30 @@ class Loader:
         MalformedMessage: it is not the snapshot of a `Replicated` class.
     """
 
+    header: Any = cython.declare(object, visibility="readonly")
+    extend: Callable[[str, dict[str, Any], Record | None], None] | None = cython.declare(object, visibility="public")
+    aside: Aside = cython.declare(object, visibility="public")
+    completers: list[Completer] = cython.declare(list, visibility="public")
+    refusals: Mapping[type, Exception] = cython.declare(object, visibility="public")
+    shared: dict[int, Any] = cython.declare(dict, visibility="readonly")
+    keeps_rest: bool = cython.declare(cython.bint, visibility="public")
+    _may_be_rollback: cython.bint
+    _types: Types
+    _factories: Factories
+    _constants: dict[str, Any]
+    _built: dict[int | str, Any]
+    _table: list[Any]
+    _tag: Any
+    _carried: list[tuple[Any, str]]  # Each stand-in, and what this code lacks for it.
+    _names: dict[str, str]
+    _pieces: Iterator[bytes]
+    _piece: Any
+    _values: Any
+
     def __init__(
-        self, pieces: Iterator[bytes], types: Types, factories: Factories, constants: dict[str, Any], version: int
+        self, pieces: Iterator[bytes], types: Types, factories: Factories, constants: dict[str, Any], version: Any
     ) -> None:
-        self._types, self._factories, self._constants = types, factories, constants
-        self.extend: Callable[[str, dict[str, Any], Record | None], None] | None = None
-        self.aside, self.completers = Aside({}), list[Completer]()
-        self.refusals: Mapping[type, Exception] = {}
-        self._built: dict[int | str, Any] = {}
-        self._table: list[Any] = []
-        self.shared: dict[int, Any] = {}
-        self._tag: int | None = AS_STORED
-        self._carried: list[tuple[Any, str]] = []  # Each stand-in, and what this code lacks for it.
-        self._names: dict[str, str] = {}
-        self._open(pieces)
+        self._begin(pieces, types, factories, constants)
         try:
             self.header = codec.decode(next(self._values))
             is_known = self.header["format"] == FORMAT
@@ -108,13 +118,17 @@ class Loader:
         restore_fields(self.header["interface"], types)
         self.keeps_rest = self._may_be_rollback = self.header["version"] == version
 
-    def _open(self, pieces: Iterator[bytes]) -> None:
+    @cython.cfunc
+    def _begin(self, pieces: Iterator[bytes], types: Types, factories: Factories, constants: dict[str, Any]) -> None:
+        self._types, self._factories, self._constants = types, factories, constants
+        self.extend, self.aside, self.completers, self.refusals, self.shared = None, Aside({}), [], {}, {}
+        self._built, self._table, self._tag, self._carried, self._names = {}, [], AS_STORED, [], {}
         self._pieces, self._piece = pieces, b""
         self._values = msgpack.Unpacker(
             self, object_hook=self._value, strict_map_key=False, read_size=4 * PART_BYTES, max_buffer_size=0
         )
 
-    def read(self, count: int) -> bytes:
+    def read(self, count: int) -> Any:
         """The source of the unpacker."""
         while not self._piece:
             piece = next(self._pieces, None)
@@ -124,20 +138,27 @@ class Loader:
         data, self._piece = self._piece[:count], self._piece[count:]
         return data
 
+    @cython.ccall
     def load(self, subject: Tracked, roots: list[TrackedDict], grown: Callable[[int], object]) -> int:
         """Fill the empty roots, and return the number of objects; `grown` is told the number on the way."""
         self._fill(subject, roots, grown)
         self.finish()
         return len(self._table)
 
+    @cython.ccall
     def finish(self) -> None:
         """Tell the `completers` that all objects are filled."""
         for each in self.completers:
             each.loaded()
 
-    def _fill(self, subject: Tracked, roots: list[TrackedDict], grown: Callable[[int], object]) -> None:
+    @cython.cfunc
+    def _fill(self, subject: Tracked, roots: list[Any], grown: Callable[[int], object]) -> None:
         self._table += [subject, *roots]
-        for target in islice(self._table, 1, None):  # It grows meanwhile.
+        number: cython.longlong = 1
+        while number < len(self._table):  # It grows meanwhile.
+            target, number = self._table[number], number + 1
+            if cython.compiled and not number & 63:
+                give_turn()
             left = total = self._values.unpack()
             if issubclass(type(target), Record):
                 self._fill_record(target, self._pairs(left))
@@ -146,7 +167,7 @@ class Loader:
                 self._fill_untracked(target, left)
                 continue
             while left:
-                count = left if left < _AT_ONCE else _AT_ONCE
+                count = left if left < TURN else TURN
                 target._fill_(self._pairs(count) if isinstance(target, dict) else self._items(count))
                 left -= count
                 if left:
@@ -154,24 +175,24 @@ class Loader:
             if self.aside.names:
                 self._check_size(target, total // 2 if isinstance(target, dict) else total)
 
-    def load_next(self, body: bytes, subject: Tracked, roots: list[TrackedDict]) -> bool:
+    @cython.ccall
+    def load_next(self, body: bytes, subject: Tracked, roots: list[TrackedDict]) -> cython.bint:
         """Load what follows the same header in another snapshot.  Return whether this code has all of its classes."""
         self._piece, self._built, self._table, self._carried = body, {}, [], []
         self.load(subject, roots, int)
         return not self._carried
 
-    def nested(self, is_whole: bool = False) -> Loader:
+    def nested(self, is_whole: bool = False) -> "Loader":
         """Return a loader for `part`, also during a load.  It extends no object; with `is_whole` it changes none."""
-        other = copy(self)
-        other.extend = None
-        if is_whole:
-            other.aside, other.completers = Aside({}), []
-        other._open(iter(()))
+        other: Loader = Loader.__new__(Loader)
+        other._begin(iter(()), self._types, self._factories, self._constants)
+        other.header, other.refusals, other._carried = self.header, self.refusals, self._carried
+        other.keeps_rest, other._may_be_rollback = self.keeps_rest, self._may_be_rollback
+        if not is_whole:
+            other.aside, other.completers = self.aside, self.completers
         return other
 
-    def part(
-        self, body: bytes, subject: Tracked, tag: int | None = AS_STORED, state: dict[str, Any] | None = None
-    ) -> list[TrackedDict]:
+    def part(self, body: bytes, subject: Tracked, tag: int | None = AS_STORED, state: Any = None) -> list[TrackedDict]:
         """Load the body of a snapshot into new roots; `finish` must follow, unless the outer load is under way.
 
         Args:
@@ -190,8 +211,9 @@ class Loader:
 
     def close(self) -> None:
         """Free the unpacker's buffer, which a cycle would keep."""
-        del self._values
+        self._values = None
 
+    @cython.cfunc
     def _check_size(self, made: Any, size: int) -> Any:
         if self.aside.names and len(made) < size:
             raise InvalidTransition("stored keys differ only in a new field: deploy its version, without migrate")
@@ -204,10 +226,12 @@ class Loader:
             if id(value) in found:
                 raise Undeclared(text)
 
+    @cython.cfunc
     def _carry(self, value: Any, text: str) -> Any:
         self._carried.append((value, text))
         return value
 
+    @cython.cfunc
     def _fill_record(self, record: Record, fields: dict[str, Any]) -> None:
         shape = record._shape_
         if self.extend is not None:
@@ -218,7 +242,7 @@ class Loader:
             rest = {name: each for name, each in fields.items() if not hasattr(shape.kind, name)}
             object.__setattr__(record, "_rest_", rest or None)
 
-    def _completed(self, shape: Shape, stored: dict[str, Any], record: Record | None = None) -> dict[str, Any]:
+    def _completed(self, shape: Shape, stored: dict[str, Any], record: Record | None = None) -> Any:
         if shape.kind in self.refusals:
             raise self.refusals[shape.kind]
         fields = self.aside.shown(shape.kind, stored)
@@ -226,6 +250,7 @@ class Loader:
             fields = each.completed(shape, fields, record)
         return fields
 
+    @cython.cfunc
     def _fill_untracked(self, target: Any, count: int) -> None:
         if isinstance(target, dict):
             for key, each in self._pairs(count).items():
@@ -241,24 +266,28 @@ class Loader:
             self.aside.keep(target, fields)
             shape.write(target, self._completed(shape, fields))
 
+    @cython.cfunc
     def _items(self, count: int) -> list[Any]:
         items = list(islice(self._values, count))
         if len(items) < count:
             raise MalformedMessage(_CUT_OFF)
         return items
 
-    def _pairs(self, count: int) -> dict[Any, Any]:
+    @cython.cfunc
+    def _pairs(self, count: Any) -> dict[Any, Any]:
         if count > _FEW:
             items = self._items(count)
             return dict(zip(items[::2], items[1::2], strict=True))
+        left: cython.longlong = count
         pairs, names, take = {}, self._names, self._values.unpack
         try:
-            for _ in range(0, count, 2):
+            while left > 0:
+                left -= 2
                 key = take()  # Probably a field's name, of which one copy suffices.
                 pairs[names.setdefault(key, key) if type(key) is str else key] = take()
         except msgpack.OutOfData:
             raise MalformedMessage(_CUT_OFF) from None
-        if len(names) > _AT_ONCE:
+        if len(names) > TURN:
             names.clear()
         return pairs
 
@@ -271,7 +300,7 @@ class Loader:
         if tag == NEW:
             if self._tag != AS_STORED and body[1] != UNTRACKED:
                 body[1] = self._tag
-            self._table.append(self._empty(*body))
+            self._table.append(self._empty(body[0], body[1], body[2] if len(body) > 2 else None))
             return self.shared.get(len(self._table) - 1, self._table[-1]) if self.shared else self._table[-1]
         if tag in READERS:
             return READERS[tag](body)
@@ -306,7 +335,8 @@ class Loader:
                 self._constants.setdefault(body[3], self._built[body[3]])
         return self._built[body[3]]
 
-    def _frozen(self, kind: type, stored: dict[str, Any], constant: Any) -> Any:
+    @cython.cfunc
+    def _frozen(self, kind: Any, stored: dict[str, Any], constant: Any) -> Any:
         shape = shape_of(kind)
         if not shape.is_frozen:
             raise InvalidTransition(f"the state holds frozen instances of {kind.__name__}: it must stay frozen")
@@ -317,7 +347,8 @@ class Loader:
         self.aside.keep(made, stored)
         return made
 
-    def _empty(self, kind: int | str, tag: int | None, option: Any = None) -> Any:
+    @cython.cfunc
+    def _empty(self, kind: Any, tag: Any, option: Any) -> Any:
         if type(kind) is str:
             try:
                 declared = self._types.declared(kind)
@@ -330,7 +361,11 @@ class Loader:
         return made._copy() if tag == UNTRACKED else made
 
 
-def _with_types(fields: dict[str, Any]) -> dict[str, Any]:
+def _with_types(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {
         name: (type(each), str(each) if type(each) in SCALARS.keys() - {int} else each) for name, each in fields.items()
     }
+
+
+if not cython.compiled:
+    core.use_compiled(globals())

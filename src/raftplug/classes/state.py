@@ -8,13 +8,11 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
-from raftplug import core
-from raftplug._machine.apply_context import ApplyContext
 from raftplug._util.foreign import type_name
 from raftplug.classes.ambient import fresh
-from raftplug.classes.capture import Capture
+from raftplug.classes.atomic import ATTRIBUTES_TAG, TIMERS_TAG, Atomic
 from raftplug.classes.definition import definition_of
 from raftplug.classes.evolution import edits, provisional
 from raftplug.classes.evolution.additions import Additions
@@ -26,24 +24,20 @@ from raftplug.classes.snapshots import Loader, packed_header
 from raftplug.classes.timers import InitialTimers, Timers
 from raftplug.classes.tracking import collector
 from raftplug.classes.tracking.carried import reached
-from raftplug.classes.tracking.commit import MASK, Admit, Commit, roll_back
+from raftplug.classes.tracking.commit import Commit
 from raftplug.classes.tracking.constants import Constants
 from raftplug.classes.tracking.containers import TrackedDict
-from raftplug.classes.tracking.current import Entry, here
+from raftplug.classes.tracking.current import here
 from raftplug.classes.tracking.records import Record
 from raftplug.classes.tracking.sharing import counterparts
-from raftplug.classes.tracking.sizes import Size
 from raftplug.errors import InvalidArgument, InvalidTransition
 
 T = TypeVar("T")
 
 _logger = logging.getLogger("raftplug")
-_ATTRIBUTES_TAG, _TIMERS_TAG = 2, 3
-_FACTOR, _PRIME = 1_000_003, (1 << 40) - 87
-_PRIME_32: Final = (1 << 32) - 5
 
 
-class State:
+class State(Atomic):
     """The state of one object.  One thread at a time changes it.
 
     A state has a version and a shape of its own, which only log entries change: see `Shaper`.  What the shape of a
@@ -53,54 +47,25 @@ class State:
     Args:
         subject: the object, not yet initialized.
         initialize: calls its `__init__`.
-
-    Attributes:
-        rules: those of the present entry; `follow` sets them.
-        version: see above.
-        interface: that of the class at this version; see `Definition`.
-        chain: the checksum of all changes so far.
-        effects: the checksum of the changes since the owner last reset it.
-        changes: likewise, with the detail of `Commit` and the order of the calls.
-        log: the undo log of the present call; None outside a call.
-        at: time and randomness of the present call; None in `__init__`.
-        captures: weak references to the snapshots that are being written.
-        size: None until `measured`, and after any change that is not a call.
-        admit: for `Commit.finish` while there is a size, which it must update.
-        emit: takes a message of the present call, and returns its id; None where there can be none.
-        serial: returns the serial number of the present call; None where that of `at` holds.
-        is_deleted: whether a call has asked for the deletion of its keyed object.
     """
-
-    interface: dict[str, Any]
-    aside: Aside
 
     def __init__(self, subject: Any, initialize: Callable[[], None]) -> None:
         self.subject, self._initialize = subject, initialize
         self.definition = definition_of(type(subject))
         self.types = self.definition.types
-        self.at: ApplyContext | None = None
-        self.random: Any = None
-        self.size: Size | None = None
-        self.admit: Admit | None = None
-        self.is_deleted = False
-        self.emit: Callable[[Any], str] | None = None
-        self.serial: Callable[[], int] | None = None
-        self.log: list[Entry] | None = None
-        self.captures: list[weakref.ref[Capture]] = []
+        self.at = self.random = self.size = self.admit = self.emit = self.serial = self.log = None
+        self.is_deleted, self.captures = False, []
         self.chain = self.effects = self.changes = 0
         self._has_untracked = False
         self._frozen = frozen_constants(type(subject), self.types)
         self._factories = Factories(self.types, {})
         resets = partial(provisional.reset, {*map(id, self._frozen.values())})
-        compiled = core.compiled_classes()
-        self._new_capture: type[Capture] = compiled.Capture if compiled else Capture
-        self._new_size: type[Size] = compiled.Size if compiled else Size
         self.commit = Commit(subject, self.types, lambda factory: self._factories.accepts(factory), resets)
         self.enter, self.rules = self.commit.enter, self.commit.rules
         self._noted = 0
         self._migrated: set[Any] = set()  # What it changed: names of attributes, and keys of `Aside.places`.
         self._constants = Constants(self.definition.constants)
-        self.timers = Timers(TrackedDict.empty(_TIMERS_TAG))
+        self.timers = Timers(TrackedDict.empty(TIMERS_TAG))
         self.version = self.definition.version
         attributes, timers = self.initial()
         self.begin(attributes, self.definition.version, timers)
@@ -110,10 +75,6 @@ class State:
     def members(self) -> frozenset[str]:
         """The names in the class."""
         return frozenset(dir(type(self.subject)))
-
-    def has_shape(self) -> bool:
-        """Whether only logged shapes add to the state."""
-        return "shape" in self.interface
 
     def follow(self, rules: Rules) -> None:
         """Apply these rules from now on."""
@@ -155,39 +116,9 @@ class State:
                 self.resume(parts, chain)
                 self.effects, self.changes, self._factories, self._noted, self.commit.count = rest
 
-    def parts(self) -> tuple[Any, ...]:
-        """What belongs to the present object rather than to its class; calls change the parts in place."""
-        commit = self.commit
-        rules = self.version, self.interface, self.types, self.aside, commit.hidden_attributes, commit.types
-        return vars(self.subject), self.timers, rules
-
-    def resume(self, parts: tuple[Any, ...], chain: int) -> None:
-        """Go on with the object that had these `parts` and this `chain`."""
-        commit = self.commit
-        commit.attributes, self.timers, rules = parts
-        self.version, self.interface, self.types, self.aside, commit.hidden_attributes, commit.types = rules
-        object.__setattr__(self.subject, "__dict__", commit.attributes)
-        self.chain, self.changes, self.size = chain, 0, None
-
-    def logged_timers(self) -> Timers:
-        """The timers as the leader's code has them; with a shape, those that only this code holds count too."""
-        if self.timers.held and self.has_shape():
-            return Timers(self.timers.table, self.interface.get("held", ()))
-        return self.timers
-
-    def measured(self) -> Size:
-        """Return `size`, after measuring the state if there is none; outside a call."""
-        if self.size is None:
-            roots, commit = [vars(self.subject), self.timers.table], self.commit
-            if self.has_shape():
-                self.size = self._new_size(roots, commit.types, commit.hidden_attributes)
-            else:
-                self.size = self._new_size(roots, self.definition.types)
-        return self.size
-
     def begin(self, attributes: dict[str, Any], version: int, timers: dict[Any, Any]) -> None:
         """Replace the state by a tracked copy of these attributes and timers."""
-        self._install(TrackedDict.empty(_ATTRIBUTES_TAG), TrackedDict.empty(_TIMERS_TAG))
+        self._install(TrackedDict.empty(ATTRIBUTES_TAG), TrackedDict.empty(TIMERS_TAG))
         self.version, self.chain, self.aside = version, 0, Aside({})
         self.interface = {
             **self.definition.interface,
@@ -224,40 +155,6 @@ class State:
             raise InvalidArgument(
                 f"{what} cannot be replicated: {error}; keep loggers, locks and connections outside the object"
             ) from None
-
-    def atomically(self, work: Callable[..., T], *arguments: Any) -> T:
-        """Call a function that may change the state.  If it raises, or stores an invalid value, nothing changes."""
-        if self.captures:
-            self.captures = [each for each in self.captures if each() is not None]
-            for reference in self.captures:
-                if (capture := reference()) is not None:
-                    capture.is_overtaken = True
-        log: list[Entry] = []
-        outer, here.state, self.log = here.state, self, log
-        try:
-            if self._constants.values:
-                work, arguments = self._watching_constants, (work, arguments)
-            result = fresh().run(work, *arguments) if self.rules.isolates else work(*arguments)
-            if (self.commit.hidden_attributes or self.commit.types.hidden) and self.has_shape():
-                provisional.undo_changes(log, self.commit)
-            checksum = self.commit.finish(log, self.admit if self.size else None) if log else 0
-        except BaseException:
-            roll_back(log)
-            raise
-        finally:
-            here.state, self.log = outer, None
-        if checksum:
-            self.count(checksum, self.commit.detail)
-            if self.commit.count - self._noted >= collector.LARGE:
-                self._noted = self.commit.count
-                collector.note(self, self._noted, False)
-        return result
-
-    def count(self, checksum: int, detail: int = 0) -> None:
-        """Add a change to the checksums."""
-        self.chain = (self.chain * _FACTOR + checksum) % _PRIME
-        self.effects = (self.effects + checksum) & MASK
-        self.changes = (self.changes * _FACTOR + checksum + detail) % _PRIME_32
 
     def migrate(self, step: Callable[[int], None], old: int) -> None:
         """Within a call in `upgrading`: run a step, and note what it changes."""
@@ -297,44 +194,20 @@ class State:
         finally:
             self.commit.known = None
 
-    def _watching_constants(self, work: Callable[..., T], arguments: tuple[Any, ...]) -> T:
-        self._constants.begin()
-        try:
-            return work(*arguments)
-        finally:
-            self._constants.end()
-
-    def _capture(self, is_small: bool) -> Capture:
-        commit = self.commit
-        attributes = dict.copy(vars(self.subject))
-        for name in commit.hidden_attributes:
-            attributes.pop(name, None)
-        roots = [attributes, self.timers.table]
-        return self._new_capture(
-            self.subject, roots, commit.types, self._factories, self._frozen, commit.check_key, self.aside, is_small
-        )
-
     def _header(self) -> bytes:
         interface = self.rules.stored(self.interface, self.types)
         return packed_header({"version": self.version, "chain": self.chain, "interface": interface})
 
-    def dump(self) -> bytes:
-        """The bytes of a small state, without their header."""
-        return b"".join(self._capture(True).parts(b"", int))
-
     def reader(self) -> Callable[[int, bytes], bool]:
         """A quick `load` for the `chain` and the `dump` of states like this one; it returns False if it cannot."""
         loader, rules = self.loader(iter([self._header()])), self.parts()[2]
-        additions = Additions(self.types, self.interface, False, True)
-        loader.completers = [] if self.has_shape() else [additions]
+        if self.has_shape():
+            return partial(self.load_next, loader, rules)
+        loader.completers = [additions := Additions(self.types, self.interface, False, True)]
 
         def read(chain: int, body: bytes) -> bool:
-            roots = [TrackedDict.empty(_ATTRIBUTES_TAG), TrackedDict.empty(_TIMERS_TAG)]
-            if loader.completers:
-                additions.clear()
-            is_whole = loader.load_next(body, self.subject, roots)
-            self.resume((roots[0], Timers(roots[1]), rules), chain)
-            return is_whole
+            additions.clear()
+            return self.load_next(loader, rules, chain, body)
 
         return read
 
@@ -368,7 +241,7 @@ class State:
 
     def read(self, loader: Loader, interface: dict[str, Any]) -> None:
         """Take the objects and the version of a snapshot."""
-        roots = [TrackedDict.empty(_ATTRIBUTES_TAG), TrackedDict.empty(_TIMERS_TAG)]
+        roots = [TrackedDict.empty(ATTRIBUTES_TAG), TrackedDict.empty(TIMERS_TAG)]
         self.commit.count = self._noted = loader.load(
             self.subject, roots, lambda count: collector.note(self, count, False)
         )

@@ -49,7 +49,9 @@ _PRAGMAS: Final = (
 _LAYOUT: Final = "PRAGMA page_size=1024; PRAGMA auto_vacuum=FULL;"
 _SPARE_BYTES: Final = 4 << 20  # The files may exceed the pages in use by this, and by one part in so many:
 _SPARE_SHARE: Final = 16
-ROWS_AT_ONCE: Final = 32
+_ROWS_AT_ONCE: Final = 32
+_MOST_PREFETCHED: Final = 64
+_UNREAD: Final = object()
 _FRAME_BYTES: Final = 32 << 10
 _SAMPLE_BYTES: Final = 1 << 10
 _LARGEST_FRAME: Final = 256 << 20
@@ -116,8 +118,8 @@ class Frames:
 class Store:
     """The tables of one replica.  It is empty unless `loading` is its first use.
 
-    Written rows wait until they fill a statement, or until another statement might miss them.  A statement costs as
-    much as several rows, and gives up the GIL.
+    A statement costs as much as several rows, and gives up the GIL.  So written rows wait until they fill one, or until
+    another statement might miss them; and rows can be read in advance.
 
     After an error of SQLite, which may have undone earlier changes, every use raises LocalFailure.
 
@@ -128,6 +130,7 @@ class Store:
     Attributes:
         changes: since the last commit, if the rows are in a file.
         size: the bytes of its pages at that commit.
+        lookups: how often `find` has needed a row of the file, until the owner resets it.
     """
 
     def __init__(self, path: Path | None = None, reset: Callable[[], bool] | None = None) -> None:
@@ -135,7 +138,8 @@ class Store:
         self._failure: LocalFailure | None = None
         self.changes, self.size = Changes(), 0
         self._waiting: dict[str, dict[bytes, Any]] = {each: {} for each in _TABLES}
-        self._room = 0  # Only smaller rows wait: none before the first use, or after a failure.
+        self._read: dict[str, dict[bytes, Any]] = {each: {} for each in _TABLES}  # By `prefetch`; None for no row.
+        self.lookups = 0
 
     @cached_property
     def _db(self) -> Connection:
@@ -163,7 +167,7 @@ class Store:
         class Closing(sqlite3.Connection):
             __del__ = sqlite3.Connection.close
 
-        db = Closing(self._path or ":memory:", isolation_level=None, check_same_thread=False)
+        db = Closing(self._path or ":memory:", isolation_level=None, check_same_thread=False, cached_statements=256)
         db.executescript(layout + _PRAGMAS)
         return db
 
@@ -175,6 +179,7 @@ class Store:
         """Execute a statement, and return its rows."""
         for table in _TABLES:
             self._flush(table)
+            self._read[table].clear()
         return self._execute(statement, values)
 
     def _execute(self, statement: str, values: Sequence[Any]) -> list[Any]:
@@ -187,7 +192,7 @@ class Store:
 
     def fail(self, cause: object) -> NoReturn:
         """Stop using the rows, and have the next start rebuild them."""
-        self._forget_waiting()
+        self._forget_rows()
         text = f"{self._path or 'a table in memory'}: {cause}"
         if self._reset is not None and getattr(cause, "sqlite_errorcode", 0) == _FULL:
             self._failure = OutOfSpace(text, self._reset)
@@ -231,9 +236,12 @@ class Store:
         self.changes = Changes()
         return _saved(self._db)[0] or b""
 
+    def _is_in_use(self) -> bool:
+        return self._failure is None and "_db" in vars(self)
+
     def committed(self) -> tuple[Connection, bytes, bytes | None] | None:
         """A reader of the last commit, with its head and its note; None unless the file is in use.  Any thread."""
-        if self._path is None or self._failure is not None or "_db" not in vars(self):
+        if self._path is None or not self._is_in_use():
             return None
         reader = self._connect()
         reader.execute("BEGIN")
@@ -305,17 +313,37 @@ class Store:
 
     def find(self, table: str, key: bytes) -> Any:
         """Return a whole row, or None."""
-        if (row := self._waiting[table].get(key)) is None:
-            for row in self._execute(_SELECT[table], (bytearray(key),)):
-                if type(row[5]) is not bytes or crc32(row[5], crc32(key)) != row[4]:
-                    self.fail("a row is damaged")
+        if (row := self._waiting[table].get(key)) is not None:
+            return row
+        self.lookups += 1
+        if (row := self._read[table].pop(key, _UNREAD)) is _UNREAD:
+            row = next(iter(self._execute(_SELECT[table], (bytearray(key),))), None)
+        if row is not None and (type(row[5]) is not bytes or crc32(row[5], crc32(key)) != row[4]):
+            self.fail("a row is damaged")
         return row
+
+    def prefetch(self, table: str, keys: list[bytes]) -> None:
+        """Read the small ones of these rows with one statement, for `find`; forget those that were read before."""
+        before, waiting = self._read[table], self._waiting[table]
+        read = self._read[table] = {key: before[key] for key in keys if key in before}
+        wanted = [key for key in keys[:_MOST_PREFETCHED] if key not in read and key not in waiting]
+        if len(wanted) > 1:
+            wanted += wanted[:1] * (-len(wanted) % 4)  # For fewer prepared statements.
+            rows = self._execute(_select(table, len(wanted)), [*map(bytearray, wanted)])
+            read.update(dict.fromkeys(wanted))
+            for row in rows:
+                read[row[0]] = _UNREAD if row[5] is None else row
 
     def upsert(self, table: str, row: Sequence[Any]) -> None:
         """Store a whole row."""
         waiting = self._waiting[table]
         waiting[row[0]] = row
-        if len(waiting) == ROWS_AT_ONCE or len(row[5]) >= self._room:
+        self._read[table].pop(row[0], None)
+        if (
+            len(waiting) == _ROWS_AT_ONCE
+            or len(row[5]) >= _FRAME_BYTES
+            or (len(waiting) == 1 and not self._is_in_use())
+        ):
             self._flush(table)
 
     def _flush(self, table: str) -> None:
@@ -324,10 +352,9 @@ class Store:
             if self._path is not None:
                 self.changes.keys[table].update(waiting)
             self._write(table, [*waiting.values()])
-            self._room = _FRAME_BYTES
 
-    def _forget_waiting(self) -> None:
-        self._waiting, self._room = {each: {} for each in _TABLES}, 0
+    def _forget_rows(self) -> None:
+        self._waiting, self._read = {each: {} for each in _TABLES}, {each: {} for each in _TABLES}
 
     def delete(self, table: str, key: bytes) -> None:
         if self._path is not None:
@@ -335,8 +362,8 @@ class Store:
         self.run(f"DELETE FROM {table} WHERE key = ?", key)
 
     def _write(self, table: str, rows: list[Any]) -> None:
-        for first in range(0, len(rows), ROWS_AT_ONCE):
-            some = rows[first : first + ROWS_AT_ONCE]
+        for first in range(0, len(rows), _ROWS_AT_ONCE):
+            some = rows[first : first + _ROWS_AT_ONCE]
             values = [*chain.from_iterable(some)]
             for blob in (slice(0, None, 6), slice(5, None, 6)):  # For bytes, sqlite3 would look for an adapter.
                 values[blob] = map(bytearray, values[blob])
@@ -344,7 +371,7 @@ class Store:
 
     def close(self) -> None:
         """Forget the changes since the last commit."""
-        self._forget_waiting()
+        self._forget_rows()
         if "_db" in vars(self):
             vars(self).pop("_db").close()
 
@@ -353,12 +380,16 @@ class Table:
     """One table of a store.  Keys are ordered by their UTF-8 bytes."""
 
     def __init__(self, store: Store, name: str) -> None:
-        self._run, self._name = store.run, name
+        self._store, self._run, self._name = store, store.run, name
         self._find, self._upsert, self._delete = store.find, store.upsert, store.delete
 
     def get(self, key: str) -> Row | None:
         row = self._find(self._name, key.encode())
         return None if row is None else tuple.__new__(Row, (row[1], row[2], row[3], row[5]))
+
+    def prefetch(self, keys: list[str]) -> None:
+        """`get` follows for these keys."""
+        self._store.prefetch(self._name, [*map(str.encode, keys)])
 
     def put(self, key: str, due: int | None, tag: int, size: int, body: bytes) -> None:
         name = key.encode()
@@ -393,6 +424,12 @@ class Table:
             tag, key = row[0]
             found[tag] = key.decode()
         return found
+
+
+@cache
+def _select(table: str, count: int) -> str:
+    body = f"CASE WHEN length(body) < {_FRAME_BYTES} THEN body END"
+    return f"SELECT key, due, tag, size, crc, {body} FROM {table} WHERE key IN ({','.join('?' * count)})"
 
 
 @cache

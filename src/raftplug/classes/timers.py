@@ -1,17 +1,20 @@
 """The timers of a `Replicated` object: calls of its methods at a later logged time."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 from zlib import crc32
 
+from raftplug import core
+from raftplug.classes.tracking.collector import give_turn
+from raftplug.core import _cy as cython
+
 _LAST: Final = 0  # The key of the last id that was given.
 _WALL: Final = 4  # The position of an alarm's time.
 
 
+@cython.cclass
 class Timers:
     """The timers are a part of the state, so a failed call sets and cancels none.  The heaps are only an index.
 
@@ -21,20 +24,28 @@ class Timers:
         held: the methods that only a later version has.  Their timers wait for it.
     """
 
-    def __init__(self, table: dict[Any, Any], held: Collection[str] = ()) -> None:
+    table: dict[Any, Any] = cython.declare(object, visibility="readonly")
+    held: Collection[str] = cython.declare(object, visibility="public")
+    _heap: list[tuple[int, int]] = cython.declare(list, visibility="readonly")
+    _alarms: list[tuple[int, int]]
+
+    def __init__(self, table: Any, held: Collection[str] = ()) -> None:
         self.table, self.held = table, held
-        self._heap: list[tuple[int, int]] = []
-        self._alarms: list[tuple[int, int]] = []
+        self._heap, self._alarms = [], []
         if table:
             self._index()
 
+    @cython.cfunc
     def _index(self) -> None:
         self._heap[:] = self._alarms[:] = []
         for id, timer in self.table.items():
+            if cython.compiled and not id % 4_096:
+                give_turn()
             if id != _LAST and timer[1] not in self.held:
                 self._push(id, timer)
 
-    def _push(self, id: int, timer: tuple[Any, ...]) -> None:
+    @cython.cfunc
+    def _push(self, id: int, timer: Any) -> None:
         if len(timer) > _WALL:
             heapq.heappush(self._alarms, (timer[_WALL], id))
         else:
@@ -47,7 +58,7 @@ class Timers:
         self.set(id, (due_us, name, args, tuple(kwargs.items()), *wall_us))
         return id
 
-    def set(self, id: int, timer: tuple[Any, ...]) -> None:
+    def set(self, id: int, timer: Any) -> None:
         """Store a timer under its id, within a call."""
         self.table[id] = timer
         self._push(id, timer)
@@ -67,20 +78,24 @@ class Timers:
         """The timers, in no particular order."""
         return (timer for id, timer in self.table.items() if id != _LAST)
 
+    @cython.ccall
     def first(self) -> tuple[int, int] | None:
         """The time and the id of the next timer on logged time; outside a call."""
         return self._first(self._heap, 0) if self._heap else None
 
+    @cython.ccall
     def first_alarm(self) -> tuple[int, int] | None:
         """Likewise, on the wall clock."""
         return self._first(self._alarms, _WALL) if self._alarms else None
 
+    @cython.ccall
     def ready(self, time_us: int, wall_us: int) -> int | None:
         """The id of the timer of either kind that has been due the longest; outside a call."""
-        firsts = (self.first(), time_us), (self.first_alarm(), wall_us)
+        firsts = [(self.first(), time_us), (self.first_alarm(), wall_us)]
         due = [(first[0] - now_us, first[1]) for first, now_us in firsts if first and first[0] <= now_us]
         return min(due)[1] if due else None
 
+    @cython.cfunc
     def _first(self, heap: list[tuple[int, int]], place: int) -> tuple[int, int] | None:
         if len(heap) > 2 * len(self.table) + 1_000:
             self._index()
@@ -115,3 +130,7 @@ class InitialTimers(Timers):
         self.ids[key] = -1 - crc32((self._late[key] or key).encode()) if key in self._late else id
         self.table[self.ids[key]] = self.table.pop(id)
         return self.ids[key]
+
+
+if not cython.compiled:
+    core.use_compiled(globals())

@@ -74,19 +74,32 @@ def _extension(name: str) -> ModuleType:
     return module
 
 
-@cache
-def compiled_classes() -> ModuleType | None:
-    """The compiled parts of `raftplug.classes`; None on the Python core, or if they are missing or stale."""
-    try:
-        return _extension("_classes") if __getattr__("name") == "cython" else None
-    except _Unusable as reason:
-        warnings.warn(f"Replicated classes run in pure Python: {reason}", RuntimeWarning, stacklevel=2)
-        return None
-
-
 def _compiled() -> SimpleNamespace:
     module = _extension("_core")
     return SimpleNamespace(name="cython", **{each: getattr(module, each) for each in (*PYTHON_MODULES, *COMPILED_ONLY)})
+
+
+@cache
+def compiled_classes() -> ModuleType | None:
+    """The compiled parts of `raftplug.classes`; None on the Python core, or if they are missing or stale.
+
+    It does not choose the core: importing a class must neither warn, nor keep a program from setting RAFTPLUG_CORE.
+    """
+    if (globals().get("name") or _wanted()) == "python":
+        return None
+    try:
+        return _extension("_classes")
+    except _Unusable:
+        return None
+
+
+def use_compiled(namespace: dict[str, Any]) -> None:
+    """At the end of a module in the manifest's `CLASS_SOURCES`: replace its classes by the compiled ones."""
+    if (compiled := compiled_classes()) is not None:
+        own = [
+            key for key, each in namespace.items() if type(each) is type and each.__module__ == namespace["__name__"]
+        ]
+        namespace.update({key: getattr(compiled, key) for key in own})
 
 
 @cache
@@ -106,9 +119,13 @@ def load(name: str) -> SimpleNamespace:
         raise InvalidArgument(f"core 'cython' cannot be used: {reason}") from None
 
 
+def _wanted() -> str:
+    return os.environ.get("RAFTPLUG_CORE", "").strip().lower() or "auto"
+
+
 def _choose() -> tuple[str, str]:
     """The name of the core to use, and the reason in a sentence."""
-    wanted = os.environ.get("RAFTPLUG_CORE", "").strip().lower() or "auto"
+    wanted = _wanted()
     if wanted not in ("auto", "cython", "python"):
         raise InvalidArgument(f"invalid RAFTPLUG_CORE={wanted}: use auto, cython or python")
     if wanted != "auto":

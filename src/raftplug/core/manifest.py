@@ -61,8 +61,19 @@ SOURCES: Final = {
 }
 """Each compiled file, in the order of inclusion, and the attributes of a core that it defines."""
 
-CLASS_SOURCES: Final = ("_classes.pyx", "classes/tracking/sizes.py", "classes/capture.py")
-"""The files of the second extension, `raftplug._classes`."""
+CLASS_SOURCES: Final = (
+    "_classes.pyx",
+    "classes/tracking/sizes.py",
+    "classes/tracking/commit.py",
+    "classes/snapshots.py",
+    "classes/capture.py",
+    "classes/timers.py",
+    "classes/atomic.py",
+    "classes/execution.py",
+    "classes/keyed/cache.py",
+    "classes/keyed/execution.py",
+)
+"""The files of the second extension, `raftplug._classes`, which imports no module that imports one of them."""
 
 COUNTERPARTS: Final = {
     "_core.pyx": "core/log.py",

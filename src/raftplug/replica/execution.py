@@ -354,7 +354,8 @@ class Execution:
     def _begin_look(self, until: cython.longlong) -> None:
         self._look_began = self._clock()
         looks = self._reads.refresh_term(self.applied)
-        self._job.run(lambda: self._applier.look(looks, until), self._end_look)
+        queries = [read.query for read in self._reads.looking]
+        self._job.run(lambda: self._applier.look(looks, until, queries), self._end_look)
 
     @cython.cfunc
     def _begin_entries(self, until: cython.longlong) -> None:

@@ -12,7 +12,7 @@ from unittest import mock
 
 import pydantic
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import raftplug
@@ -20,6 +20,7 @@ from raftplug import logged
 from raftplug.classes.tracking import sizes
 from raftplug.errors import QuotaExceeded
 from support.carts import Cart, Cart2, Driven
+from support.cores import in_python_core, running
 from support.plain_classes import Color, Item, Point
 from support.statements import Tracked
 
@@ -92,11 +93,6 @@ class Graph(raftplug.Replicated):
         logged.call_later(1, self.repeat)
 
 
-def interpreted(*arguments):
-    with mock.patch("raftplug.core.compiled_classes", return_value=None):
-        return Driven(*arguments)
-
-
 def shown(driven):
     return driven.machine.state_sizes()["state"]
 
@@ -112,13 +108,15 @@ SLOTS = st.integers(0, 2)
 OPS = st.sampled_from(["new", "new", "link", "link", "link", "take", "drop", "name", "key", "later", "fail"])
 STEPS = st.lists(st.tuples(OPS, SLOTS, SLOTS, st.integers(0, 9)).map(list), min_size=1, max_size=5)
 CALLS = st.lists(st.tuples(STEPS, st.sampled_from([None, None, None, None, -99, 0, 60])), min_size=8, max_size=30)
+GARBAGE = ("link", 0, None), ("new", 7, None), ("new", 0, -99)  # A dropped cycle, and then growth over the quota.
 
 
+@example([([["new", 0, 0, 0]], None)] * 5 + [([[op, 0, 0, number]], room) for op, number, room in GARBAGE], False)
 @given(CALLS, st.booleans())
 def test_size_and_refusals_follow_a_fresh_measurement(calls, is_search_slow):
     one = Driven(Graph)
     with mock.patch.multiple(
-        sizes, _MOST_STEPS=1, _FEWEST_STEPS=1, _STEPS_PER_CALL=1, _STEPS_PER_OBJECT=0 if is_search_slow else 4
+        running(sizes), _MOST_STEPS=1, _FEWEST_STEPS=1, _STEPS_PER_CALL=1, _STEPS_PER_OBJECT=0 if is_search_slow else 4
     ):
         for steps, room in calls:
             free, digest = reloaded(one), one.machine.digest()
@@ -181,48 +179,67 @@ def test_values_of_other_libraries_count_as_stored(graph):
     assert shown(graph) > 1_000
 
 
-def test_call_walks_a_bounded_part_of_a_large_state():
-    one = interpreted(Graph)
-    one.call("", "ring", 0, 10_000)
-    one.call("", "turn", 0)
-    one.at.max_state_bytes = shown(one)
+def walks():
+    """How many objects are walked by turns of a large ring, and by a refusal in a large collection."""
+    ring, tree, found = Driven(Graph), Driven(Graph), []
+    ring.call("", "ring", 0, 10_000)
+    ring.call("", "turn", 0)
+    ring.at.max_state_bytes = shown(ring)
+    for key in range(3_000):
+        tree.call("", "child", key)
+    tree.at.max_state_bytes = 1
     with mock.patch.object(sizes.Size, "_values", autospec=True, side_effect=sizes.Size._values) as walked:
         for _ in range(100):
-            one.call("", "turn", 0)
-    assert walked.call_count < 3_000
+            ring.call("", "turn", 0)
+        found.append(walked.call_count)
+        walked.reset_mock()
+        tree.call("", "put", 5, None)
+        assert tree.outcome("call", "", "child", 5)[0] == "QuotaExceeded"
+    return [*found, walked.call_count]
 
 
-def test_refusal_does_not_walk_the_collection_of_a_removed_child():
-    one = interpreted(Graph)
-    for key in range(3_000):
-        one.call("", "child", key)
-    one.at.max_state_bytes = 1
-    with mock.patch.object(sizes.Size, "_values", autospec=True, side_effect=sizes.Size._values) as walked:
-        one.call("", "put", 5, None)
-        assert one.outcome("call", "", "child", 5)[0] == "QuotaExceeded"
-    assert walked.call_count < 10
+def test_a_call_walks_a_bounded_part_of_a_large_state_and_a_refusal_not_the_collection_of_a_removed_child():
+    by_calls, by_refusal = in_python_core(walks)
+    assert by_calls < 3_000 and by_refusal < 10
 
 
-@given(CALLS)
-@settings(max_examples=40)
-def test_both_cores_give_equal_sizes_checksums_and_snapshots(calls):
+def history(runs):
+    """All that replicas compare or store after each of these calls, of a single instance and of keyed objects."""
+    found = [type(Driven(Graph).machine.state.commit).__module__]
+    for calls in runs:
+        with tempfile.TemporaryDirectory() as directory:
+            for one in Driven(Graph), Driven(Graph, Path(directory), cache_objects=1):
+                for number, (steps, room) in enumerate(calls):
+                    one.at.max_state_bytes = 0 if room is None else max(1, shown(one) + room)
+                    outcome = one.outcome("call", "ab"[number % 2], "edit", steps)
+                    one.sleep(0.7)
+                    stored = one.snapshot() if one.directory is None else [one.machine.state.dump()]
+                    found.append(repr([outcome, shown(one), one.machine.digest(), one.machine.take_changes(), stored]))
+                one.machine.store.close()
+    return found
+
+
+def test_both_cores_give_equal_sizes_checksums_and_snapshots():
+    if raftplug.core.compiled_classes() is None:
+        pytest.skip("this process runs the Python core")
+    runs = []
+    settings(max_examples=40)(given(CALLS)(lambda calls: runs.append(calls)))()
+    compiled, interpreted = history(runs), in_python_core(history, runs)
+    assert (compiled[0], interpreted[0]) == ("raftplug._classes", "raftplug.classes.tracking.commit")
+    assert compiled[1:] == interpreted[1:] and len(compiled) > 500
+
+
+@pytest.mark.parametrize("work", ["measure", "track", "load"])
+def test_compiled_code_lets_other_threads_run_while_it_handles_a_large_state(work):
     if (compiled := raftplug.core.compiled_classes()) is None:
         pytest.skip("this process runs the Python core")
-    one, other = Driven(Graph), interpreted(Graph)
-    for steps, room in calls:
-        one.at.max_state_bytes = other.at.max_state_bytes = 0 if room is None else max(1, shown(one) + room)
-        assert one.outcome("call", "", "edit", steps) == other.outcome("call", "", "edit", steps)
-        assert (shown(one), one.machine.digest()) == (shown(other), other.machine.digest())
-        assert one.snapshot() == other.snapshot()
-    assert (type(one.machine.state.size), type(other.machine.state.size)) == (compiled.Size, sizes.Size)
-
-
-def test_compiled_code_lets_other_threads_run_while_it_measures_a_large_state():
-    if (compiled := raftplug.core.compiled_classes()) is None:
-        pytest.skip("this process runs the Python core")
+    one = Driven(Graph)
     with mock.patch.object(compiled, "give_turn") as turns:
-        Driven(Graph).call("", "put", 0, [0] * 50_000)
-    assert turns.call_count >= 10
+        one.call("", "put", 0, [0] * 50_000 if work == "measure" else [[] for _ in range(40_000)])
+        if work == "load":
+            turns.reset_mock()
+            one.machine.state.load(one.machine.state.capture())
+    assert turns.call_count >= (10 if work == "measure" else 19)
 
 
 def test_periodic_timer_runs_over_the_quota():

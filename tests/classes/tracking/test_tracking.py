@@ -27,7 +27,9 @@ import raftplug
 from raftplug import errors, heaps
 from raftplug._base.protocol import NO_MACHINE_VERSION
 from raftplug._machine.adapters import attached, driven
+from raftplug.classes import atomic
 from raftplug.classes.tracking import collector
+from support.cores import running
 from support.plain_classes import Color, Item, Model, Pair, Point, Right, Slotted, restored, snapshot_of
 from support.statements import NAMES, STATEMENTS, Tracked, Untracked, execute, outcome, state, statement
 
@@ -463,7 +465,7 @@ def test_untracked_changes_get_one_warning(caplog):
 
 
 def test_the_collector_learns_of_a_state_that_grows_between_snapshots(monkeypatch):
-    monkeypatch.setattr("raftplug.classes.state.collector", watcher := Mock(LARGE=5))
+    monkeypatch.setattr(running(atomic), "collector", watcher := Mock(LARGE=5))
     Holder().run("s.value = [[] for _ in range(9)]")
     watcher.note.assert_called_once()
 

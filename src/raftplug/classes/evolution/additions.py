@@ -9,9 +9,8 @@ from typing import Any
 from zlib import crc32
 
 from raftplug.classes.scan.scan import Scan
-from raftplug.classes.tracking.commit import MASK
 from raftplug.classes.tracking.containers import tracked_copy
-from raftplug.classes.tracking.current import here, warn
+from raftplug.classes.tracking.current import MASK, here, warn
 from raftplug.classes.tracking.records import Record
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.shapes import EXTRA, PRIVATE, Shape, is_constant, needs_arguments, shape_of

@@ -9,8 +9,8 @@ from zlib import crc32
 
 from raftplug.classes.evolution.shapes import Defaults
 from raftplug.classes.snapshots import Loader
-from raftplug.classes.tracking.commit import MASK
 from raftplug.classes.tracking.containers import TrackedDict
+from raftplug.classes.tracking.current import MASK
 from raftplug.classes.tracking.records import Record
 from raftplug.typed.shapes import EXTRA, PRIVATE, UNSET, Shape
 from raftplug.typed.types import Types

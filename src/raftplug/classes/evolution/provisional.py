@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftplug.classes.evolution.additions import is_pure
-from raftplug.classes.tracking.commit import Commit, roll_back
-from raftplug.classes.tracking.containers import TrackedDict
+from raftplug.classes.tracking.containers import TrackedDict, roll_back
 from raftplug.classes.tracking.current import Entry
 from raftplug.classes.tracking.records import Record
 from raftplug.typed.shapes import Shape, rejoined, without
+
+if TYPE_CHECKING:
+    from raftplug.classes.tracking.commit import Commit
 
 T = TypeVar("T")
 

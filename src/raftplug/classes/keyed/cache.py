@@ -1,22 +1,22 @@
 """`Cache`: the objects in memory.  The table always has the right keys and deadlines, but may have older bodies."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
-from itertools import islice
 from typing import Any, Final
 
-from raftplug.classes.store import ROWS_AT_ONCE
-from raftplug.classes.tracking.sizes import Size
+from raftplug import core
+from raftplug.core import _cy as cython
+
+if not cython.compiled:
+    from raftplug.classes.tracking.sizes import Size
 
 # A snapshot or a checkpoint begins by writing the changed objects, which must not take an election timeout.
 _MOST_CHANGED: Final = 2_000
 _MOST_CHANGED_BYTES: Final = 4 << 20
 
 
-@dataclass(slots=True)
+@cython.final
+@cython.cclass
 class Loaded:
     """An object in memory.
 
@@ -30,12 +30,18 @@ class Loaded:
 
     parts: tuple[Any, ...]
     edition: int
-    chain: int
-    due: int | None
-    size: int
-    measured: Size | None = None
+    chain: cython.longlong
+    due: Any
+    size: int = cython.declare(cython.longlong, visibility="public")
+    measured: Size | None
+
+    def __init__(self, parts: tuple[Any, ...], edition: int, chain: int, due: int | None, size: int) -> None:
+        self.parts, self.edition, self.chain, self.due, self.size = parts, edition, chain, due, size
+        self.measured = None
 
 
+@cython.final
+@cython.cclass
 class Cache:
     """Keeps the objects that were used last.
 
@@ -44,52 +50,68 @@ class Cache:
         write: stores an object in the table.
     """
 
+    _most: cython.longlong
+    _most_bytes: cython.longlong
+    _write: Callable[[str, Loaded], None]
+    _objects: Any
+    _changed: Any
+    _bytes: cython.longlong
+    _changed_bytes: cython.longlong
+
     def __init__(self, most: int, most_bytes: int, write: Callable[[str, Loaded], None]) -> None:
         self._most, self._most_bytes, self._write = most, most_bytes, write
-        self._objects: OrderedDict[str, Loaded] = OrderedDict()
-        self._changed: OrderedDict[str, Loaded] = OrderedDict()
+        self._objects, self._changed = OrderedDict(), OrderedDict()
         self._bytes = self._changed_bytes = 0
 
+    @cython.ccall
+    def has(self, key: str) -> cython.bint:
+        return key in self._objects
+
+    @cython.ccall
     def get(self, key: str) -> Loaded | None:
-        loaded = self._objects.get(key)
+        loaded: Loaded | None = self._objects.get(key)
         if loaded is not None:
             self._objects.move_to_end(key)
         return loaded
 
+    @cython.ccall
     def add(self, key: str, loaded: Loaded) -> None:
         """Add an object as the table has it."""
         self._objects[key] = loaded
         self._bytes += loaded.size
         self._trim()
 
-    def change(self, key: str, loaded: Loaded, growth: int) -> None:
+    @cython.ccall
+    def change(self, key: str, loaded: Loaded, growth: cython.longlong) -> None:
         """A cached object has changed, and its size by `growth`."""
         self._bytes += growth
         self._changed_bytes += growth if key in self._changed else loaded.size
         self._changed[key] = loaded
-        if len(self._changed) > _MOST_CHANGED:
-            self.save(*islice(self._changed, ROWS_AT_ONCE))
-        while self._changed_bytes > _MOST_CHANGED_BYTES and len(self._changed) > 1:
+        while len(self._changed) > (_MOST_CHANGED if self._changed_bytes <= _MOST_CHANGED_BYTES else 1):
             self.save(next(iter(self._changed)))
         if self._bytes > self._most_bytes:
             self._trim()
 
-    def save(self, *keys: str) -> None:
-        """Write those of these objects that have changed."""
-        for key in keys:
-            if key in self._changed:
-                self._write(key, self._changed[key])
-                self._changed_bytes -= self._changed.pop(key).size
+    @cython.ccall
+    def save(self, key: str) -> None:
+        """Write an object if it has changed."""
+        loaded: Loaded | None = self._changed.get(key)
+        if loaded is not None:
+            self._write(key, loaded)
+            del self._changed[key]
+            self._changed_bytes -= loaded.size
 
     def save_all(self) -> None:
-        self.save(*sorted(self._changed))
+        for key in sorted(self._changed):
+            self.save(key)
 
+    @cython.ccall
     def remove(self, key: str) -> None:
         """Write an object if it has changed, and forget it."""
-        if key in self._changed:
-            self.save(key)
-        if key in self._objects:
-            self._bytes -= self._objects.pop(key).size
+        self.save(key)
+        loaded: Loaded | None = self._objects.pop(key, None)
+        if loaded is not None:
+            self._bytes -= loaded.size
 
     def clear(self) -> None:
         """Forget all objects, with their changes."""
@@ -97,6 +119,11 @@ class Cache:
         self._changed.clear()
         self._bytes = self._changed_bytes = 0
 
+    @cython.cfunc
     def _trim(self) -> None:
         while len(self._objects) > (self._most if self._bytes <= self._most_bytes else 1):
             self.remove(next(iter(self._objects)))
+
+
+if not cython.compiled:
+    core.use_compiled(globals())

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import shutil
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import astuple, dataclass, field
-from enum import Enum
 from hashlib import blake2b
 from itertools import takewhile
 from pathlib import Path
-from struct import Struct
 from typing import Any, Final
-from zlib import crc32
 
 from raftplug import codec
 from raftplug._base.protocol import SUPPORTED
@@ -29,8 +25,10 @@ from raftplug.arguments import whole
 from raftplug.classes import calls, changes
 from raftplug.classes.base import Replicated
 from raftplug.classes.evolution.shapes import ClassShape, interface_at
-from raftplug.classes.keyed.cache import Cache, Loaded
+from raftplug.classes.execution import ALL
+from raftplug.classes.keyed.cache import Cache
 from raftplug.classes.keyed.editions import Editions
+from raftplug.classes.keyed.execution import PREFIX, KeyedExecutor
 from raftplug.classes.keyed.patches import PATCH, Patches
 from raftplug.classes.keyed.steps import Step, Steps
 from raftplug.classes.keyed.transactions import Transaction
@@ -38,26 +36,20 @@ from raftplug.classes.ledger.ledger import Ledger
 from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.rules import PRESENT
 from raftplug.classes.store import FILE, Frames, Row, Store, Table, opening
-from raftplug.classes.tracking.containers import TRACKED
-from raftplug.classes.tracking.current import Entry, here
-from raftplug.classes.tracking.sizes import UNLIMITED
-from raftplug.errors import InvalidArgument, LocalFailure, QuotaExceeded, TooLarge
+from raftplug.classes.tracking.current import here
+from raftplug.errors import InvalidArgument
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
-from raftplug.typed.shapes import is_value_class, shape_of
 
-LARGEST_OBJECT: Final = 1 << 20
 _OPTIONS: Final = {"cache_objects": 10_000, "cache_bytes": 16 << 20}
-_PREFIX: Final = Struct("<Q")  # Of a row's body: `chain`.
-_ROW_BYTES: Final = 32
 _TIMERS_AT_ONCE: Final = 250
+_READ_AT_ONCE: Final = 50
 _SWEPT_AT_ONCE: Final = 50
 _BYTES_AT_ONCE: Final = 256 << 10
 _SWEEP_PAUSE_US: Final = 100_000
 _SWEEP_AGAIN_US: Final = 60_000_000
 _RETRY_US: Final = 5_000_000
 _FREE_BYTES: Final = 64 << 20
-_FACTOR, _PRIME = 1_000_003, (1 << 61) - 1
 
 
 @dataclass(slots=True)
@@ -91,8 +83,8 @@ class _Group:
     failure: str | None = None
 
 
-class KeyedMachine(ReplicatedMachine):
-    """Puts the object of each request into the carrier, and executes the request as for a single instance."""
+class KeyedMachine(KeyedExecutor, ReplicatedMachine):
+    """The objects of a group.  One instance of their class, the *carrier*, takes the state of each in turn."""
 
     def open(self, directory: Path, options: Mapping[str, int]) -> None:
         """Begin without objects, after `start`."""
@@ -121,7 +113,7 @@ class KeyedMachine(ReplicatedMachine):
 
     def _initial(self) -> list[Any]:
         self.state.resume(*self._fresh)
-        return [self._editions.current(), _PREFIX.pack(self.state.chain) + self._editions.dump()]
+        return [self._editions.current(), PREFIX.pack(self.state.chain) + self._editions.dump()]
 
     def close(self) -> None:
         self.store.close()
@@ -131,13 +123,9 @@ class KeyedMachine(ReplicatedMachine):
 
     # Requests
 
-    def _route(self, transition: Any, at: ApplyContext) -> Any:
-        if type(transition) is dict:  # `match` would add a tenth to a call.
-            if "key" in transition and "call" in transition:
-                key = calls.checked_key(transition["key"])
-                return self._changing(key, at, ReplicatedMachine._route, transition["call"])
-            if calls.DELETE in transition:
-                return self._delete(calls.checked_key(transition[calls.DELETE]), at)
+    def _apply_to_group(self, transition: Any, at: ApplyContext) -> Any:
+        if type(transition) is dict and calls.DELETE in transition:
+            return self._delete(calls.checked_key(transition[calls.DELETE]), at)
         match transition if self.state.rules.has_transactions else None:
             case {calls.ATOMICALLY: requests}:
                 return Transaction(self, requests).execute(at)
@@ -145,25 +133,13 @@ class KeyedMachine(ReplicatedMachine):
                 return self._once(transition, Transaction(self, requests).execute, at)
         raise self._unaddressed(transition)
 
-    def _read(self, request: Any) -> Any:
-        if type(request) is dict and "key" in request and "call" in request:
-            try:
-                self._enter(calls.checked_key(request["key"]), 0)
-                return super()._read(request["call"])
-            finally:
-                here.key = None
+    def _ask_group(self, request: Any) -> Any:
         match request:
             case {calls.KEYS: [str(prefix), str(after), limit]}:
                 return self._table.keys(prefix, after, whole(limit, "limit", 1, calls.MOST_KEYS))
             case {calls.COUNT: None}:
                 return self._group.objects
         raise self._unaddressed(request)
-
-    def _unaddressed(self, request: Any) -> ValueError:
-        return ValueError(
-            f'this group has one {type_name(self)} per key: use raftplug.objects, or send {{"key": KEY, "call": '
-            f"[METHOD, ARGUMENT, ...]}}, not {short(request)}"
-        )
 
     def _delete(self, key: str, at: ApplyContext) -> bool:
         self._cache.remove(key)
@@ -178,66 +154,28 @@ class KeyedMachine(ReplicatedMachine):
             at.touch("/" + key)
         return row is not None
 
-    def _count(self, change: bytes) -> None:
-        self._changes = crc32(change, self._changes)
-        self._group.chain = (self._group.chain * _FACTOR + crc32(change) + 1) % _PRIME
+    def _unaddressed(self, request: Any) -> ValueError:
+        return ValueError(
+            f'this group has one {type_name(self)} per key: use raftplug.objects, or send {{"key": KEY, "call": '
+            f"[METHOD, ARGUMENT, ...]}}, not {short(request)}"
+        )
 
     def effects_for(self, is_sealed: bool, protocol: int = SUPPORTED) -> Callable[[], int]:
         self.state.follow(rules_of_log(True, protocol))  # No release without seals runs keyed objects.
         return self.take_changes
 
-    def take_changes(self) -> int:
-        changes, self._changes = self._changes, 0
-        return changes
-
-    take_effects = take_changes
+    def take_effects(self) -> int:
+        return self.take_changes()
 
     def digest(self) -> bytes:
         return b"%d %d" % (self._group.version, self._group.chain)
 
     # One object
 
-    def _enter(self, key: str, time_us: int) -> Loaded:
-        """Put an object into the carrier; if it does not exist, one that was made at this time.
-
-        Raises:
-            MigrationFailed: it is stored at an earlier version, and stays so.
-        """
-        here.key, self._topic = key, "/" + key
-        loaded = self._cache.get(key)
-        if loaded is None:
-            row = self._table.get(key)
-            try:
-                loaded = self._load(key, row, time_us)
-            except MigrationFailed:
-                raise
-            except Exception as raised:  # As a result, it would depend on this replica's cache.
-                raise LocalFailure(f"the object {short(key)} cannot be loaded: {described(raised)}") from raised
-            if row is not None:
-                self._cache.add(key, loaded)
-        self.state.resume(loaded.parts, loaded.chain)
-        return loaded
-
-    def _load(self, key: str, row: Row | None, time_us: int) -> Loaded:
-        state, group = self.state, self._group
-        due, edition, size, body = row or (None, group.initial[0], 0, group.initial[1])
-        known = self._read_body(edition, body)
-        if row is None:
-            state.timers.delay(time_us)
-        if not known:
-            for upgrade in group.upgrades:
-                self._migrate(key, *upgrade)
-            self._catch_up(key, self._steps.after(self._editions.header(edition)["steps"]))
-        if state.version < state.definition.version:
-            state.keep_early()
-        return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size)
-
-    def _read_body(self, edition: int, body: bytes) -> int | None:
-        """As `Editions.load`.  An upgrade from before the first shape has the rules of its time."""
-        group, by_shapes = self._group, self._steps.count > 0
-        if by_shapes and group.upgrades:
-            by_shapes = self._editions.header(edition)["version"] >= group.upgrades[-1][-1] - 1
-        return self._editions.load(edition, _PREFIX.unpack_from(body)[0], body[_PREFIX.size :], by_shapes)
+    def _convert_loaded(self, key: str, edition: int) -> None:
+        for upgrade in self._group.upgrades:
+            self._migrate(key, *upgrade)
+        self._catch_up(key, self._steps.after(self._editions.header(edition)["steps"]))
 
     def _catch_up(self, key: str, steps: list[Step]) -> None:
         """Take the carrier's object through steps, as of their entries."""
@@ -259,71 +197,6 @@ class KeyedMachine(ReplicatedMachine):
             at.set_tick(Tick(time_us, wall_us, blake2b(seed + key.encode(), digest_size=8).digest(), version))
             self._upgrade(at)
 
-    def _changing(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> Any:
-        """Call `work(self, argument, at)` with an object in the carrier, and keep what it has changed."""
-        state = self.state
-        try:
-            loaded = self._loaded = self._enter(key, at.time_us)
-            size, due, state.size = loaded.size, loaded.due, loaded.measured
-            measured = loaded.measured = state.measured()
-            self._is_changed = state.is_deleted = False
-            result = work(self, argument, at)
-            if self._is_changed:
-                loaded.size = _ROW_BYTES + len(key) + measured.settle()
-                self._keep(key, loaded, size, due)
-                if self._group.failure:
-                    self._hasten_sweep(key, at)
-            if state.is_deleted:
-                self._delete(key, at)
-            return result
-        finally:
-            here.key = state.size = None
-
-    def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
-        if copies and any(_may_not_dump(value) for value, _ in copies.values()):
-            self._editions.dump()  # Later, its failure could no longer be the call's.
-        had = self._loaded.size
-        room = min(self._quota - self._used() + had, LARGEST_OBJECT) if self._quota else UNLIMITED
-        size, left = self.state.measured(), room - _ROW_BYTES - len(here.key or "")
-        if not size.admit(log, copies, left) or (not had and size.settle() > left):
-            if room < LARGEST_OBJECT:
-                raise QuotaExceeded("the objects would exceed their quota: delete some, or raise max_state_bytes")
-            raise TooLarge(
-                f"the object would exceed the limit of {LARGEST_OBJECT:,} bytes: spread its data over several keys; "
-                "nothing was changed"
-            )
-        self._is_changed = True
-
-    def _keep(self, key: str, loaded: Loaded, size: int, due: int | None) -> None:
-        """The carrier's object has changed; it had this size and this deadline."""
-        state, group = self.state, self._group
-        loaded.chain = state.chain
-        self._count(b"%d %d %b" % (state.chain, state.changes, key.encode()))
-        group.objects += not size
-        group.size += loaded.size - size
-        if state.timers.table:
-            timers = state.logged_timers()
-            if (first := timers.first()) is not None:
-                loaded.due = min(first[0], loaded.due or first[0])
-                group.due = min(first[0], group.due or first[0])
-            if (first := timers.first_alarm()) is not None:
-                self.ledger.alarms.set(key, first[0])
-        if size:
-            self._cache.change(key, loaded, loaded.size - size)
-            if loaded.due != due:
-                self._cache.save(key)
-        else:
-            self._write(key, loaded)
-            self._cache.add(key, loaded)
-
-    def _write(self, key: str, loaded: Loaded) -> None:
-        self.state.resume(loaded.parts, loaded.chain)
-        try:
-            body = self._editions.dump()
-        except Exception as raised:
-            raise LocalFailure(f"the object {short(key)} cannot be stored: {described(raised)}") from raised
-        self._table.put(key, loaded.due, loaded.edition, loaded.size, _PREFIX.pack(loaded.chain) + body)
-
     # Timers and upgrades
 
     def due(self) -> int | None:
@@ -339,11 +212,14 @@ class KeyedMachine(ReplicatedMachine):
         ringing = self.ledger.alarms.ringing(at.wall_us, _TIMERS_AT_ONCE) if self.state.rules.has_alarms else []
         if ringing or (group.due is not None and group.due <= at.time_us):
             timers, size, random = _TIMERS_AT_ONCE, _BYTES_AT_ONCE, at.random()
-            for key in dict.fromkeys([*ringing, *self._table.due(at.time_us, timers)]):
+            keys = [*dict.fromkeys([*ringing, *self._table.due(at.time_us, timers)])]
+            for number, key in enumerate(keys):
+                if not number % _READ_AT_ONCE:
+                    self._table.prefetch(keys[number : number + _READ_AT_ONCE])
                 if key in ringing:
                     self.ledger.alarms.remove(key)  # `_keep` sets its next one.
                 try:
-                    timers -= self._changing(key, at, KeyedMachine._wake, (timers, random))
+                    timers -= self._changing(key, at, self._wake, (timers, random))
                     size -= self._loaded.size
                 except MigrationFailed:
                     size -= self._set_aside(key)
@@ -352,10 +228,6 @@ class KeyedMachine(ReplicatedMachine):
             group.due = self._table.first_due()
         if group.sweep_due is not None and group.sweep_due <= at.time_us:
             self._sweep(at)
-
-    def _wake(self, allowed: tuple[int, Any], at: ApplyContext) -> int:
-        self._loaded.due, self._is_changed = None, True
-        return self._run_timers(at, *allowed)
 
     def _set_aside(self, key: str) -> int:
         """Let the timers of an object wait until a sweep migrates it.  Return its size."""
@@ -372,14 +244,14 @@ class KeyedMachine(ReplicatedMachine):
             if steps.failed is not None and at.time_us < steps.again_us:
                 group.sweep_due = at.time_us + _RETRY_US
                 with suppress(MigrationFailed):
-                    self._changing(steps.failed, at, KeyedMachine._convert, None)
+                    self._changing(steps.failed, at, self._convert, None)
                 return
             steps.swept = steps.count
         group.sweep_due = at.time_us + _SWEEP_PAUSE_US
         keys = self._table.keys("", group.swept, _SWEPT_AT_ONCE)
         for group.swept in keys:
             try:
-                self._changing(group.swept, at, KeyedMachine._convert, None)
+                self._changing(group.swept, at, self._convert, None)
                 size -= self._loaded.size
             except MigrationFailed as error:
                 group.failures, group.failure = group.failures + 1, f"object {short(group.swept)}: {error}"
@@ -431,7 +303,7 @@ class KeyedMachine(ReplicatedMachine):
                 self._add_step(Step(shape, at.time_us))
             self._start_objects_with(shape)
             self._check("")
-        self._count(b"%d %d" % (shape.checksum(), _PREFIX.unpack_from(self._group.initial[1])[0]))
+        self._count(b"%d %d" % (shape.checksum(), PREFIX.unpack_from(self._group.initial[1])[0]))
 
     @contextmanager
     def _changing_group(self) -> Iterator[None]:
@@ -466,14 +338,14 @@ class KeyedMachine(ReplicatedMachine):
         fields = {"fields": steps.common.get("fields", {})}
         if shape.version == group.version:
             interface = interface_at(fields, shape, False)
-            body = _PREFIX.pack(shape.chain) + shape.initial
+            body = PREFIX.pack(shape.chain) + shape.initial
             group.initial = steps.base = [self._editions.number(shape.version, interface), body]
         else:
             here.key = ""
             self._read_body(*steps.base)
             state.shaper.reshape(shape, 0)
             interface = state.interface | {"fields": fields["fields"] | state.interface["fields"]}
-            group.initial = [self._editions.current(), _PREFIX.pack(state.chain) + self._editions.dump()]
+            group.initial = [self._editions.current(), PREFIX.pack(state.chain) + self._editions.dump()]
         steps.describe(shape, interface)
 
     def upgraded(self, at: ApplyContext) -> None:
@@ -506,7 +378,7 @@ class KeyedMachine(ReplicatedMachine):
             else:
                 self._add_step(Step(shape, at.time_us, upgrade))
             if not is_last:
-                group.initial = [self._editions.current(), _PREFIX.pack(state.chain) + self._editions.dump()]
+                group.initial = [self._editions.current(), PREFIX.pack(state.chain) + self._editions.dump()]
                 if shape is not None:
                     self._steps.base = group.initial
                     self._steps.describe(shape, state.interface)
@@ -514,7 +386,7 @@ class KeyedMachine(ReplicatedMachine):
                 group.initial = self._initial()
             else:
                 self._start_objects_with(shape)
-        at.touch(self.ALL)
+        at.touch(ALL)
 
     # Snapshots
 
@@ -583,7 +455,7 @@ class KeyedMachine(ReplicatedMachine):
                 self._load_for_check(key, row, edition, body)
                 self.state.load(self.state.capture(), by_shapes=True)
             else:
-                self._editions.check(edition, body[_PREFIX.size :])
+                self._editions.check(edition, body[PREFIX.size :])
         except Exception as raised:
             if stops(raised) or row is None:
                 raise
@@ -609,9 +481,6 @@ class KeyedMachine(ReplicatedMachine):
 
     # Reports
 
-    def _used(self) -> int:
-        return self._group.size + self.ledger.receipts.size
-
     def state_sizes(self) -> Any:
         return {"state": self._used(), "history": self.ledger.backlog.size}
 
@@ -625,14 +494,6 @@ class KeyedMachine(ReplicatedMachine):
         is_migrating = bool(self._group.upgrades) or self._steps.has_upgrades()
         yield Gauge("objects_migrating", is_migrating, help="1 while objects may have an earlier version.")
         yield from self.ledger.gauges()
-
-
-def _may_not_dump(value: Any) -> bool:
-    """Whether a value is of a kind that calls accept, and that snapshots check more strictly."""
-    kind = type(value)
-    if kind in TRACKED:
-        return kind is defaultdict and not isinstance(value.default_factory, type)
-    return is_value_class(kind) and not isinstance(value, Enum) and not shape_of(kind).is_whole
 
 
 class _Factory:

@@ -16,7 +16,6 @@ from raftplug._machine.apply_context import ApplyContext, Tick
 from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short
 from raftplug.classes import calls
-from raftplug.classes.machine import ReplicatedMachine
 from raftplug.classes.store import Row
 from raftplug.errors import _FAILED_CALL, InvalidArgument, TooLarge
 
@@ -74,7 +73,7 @@ class Transaction:
                 if call is None:
                     results.append(machine._delete(key, at))
                 else:
-                    results.append(machine._changing(key, at, ReplicatedMachine._apply, call))
+                    results.append(machine._changing(key, at, machine._apply, call))
                 if kept_bytes + max(0, machine._group.size - had) > MOST_BYTES:
                     raise TooLarge(f"the objects of these calls exceed {MOST_BYTES:,} bytes: nothing was changed")
                 if (result_bytes := result_bytes + len(codec.encode(results[-1:]))) >= LARGEST_RESULT - 2:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import starmap
 from typing import Any, Final
 
 from raftplug import codec, core
@@ -45,7 +46,7 @@ class Receipts:
         Raises:
             IdempotencyConflict: the first call was another one.
         """
-        name = f"{len(owner)} {owner}{once.key}"
+        name = _name(owner, once.key)
         row = self._table.get(name)
         if row is not None and (row.due or 0) > at.time_us:
             return _repeat(row, once)
@@ -71,6 +72,10 @@ class Receipts:
         keep(_RESULT, data := core.encode(result), len(data))
         return result
 
+    def prefetch(self, wanted: list[tuple[str, str]]) -> None:
+        """Calls follow with these owners and idempotency keys."""
+        self._table.prefetch([*starmap(_name, wanted)])
+
     def expire(self, at: ApplyContext) -> None:
         """Remove some of those whose time is over."""
         if self.due is None or self.due > at.time_us:
@@ -80,6 +85,10 @@ class Receipts:
             self._table.delete(name)
         first = self._table.first_due()
         self.due = None if first is None or first >= BEYOND else first + _GRACE_US
+
+
+def _name(owner: str, key: str) -> str:
+    return f"{len(owner)} {owner}{key}"
 
 
 def _repeat(row: Row, once: Once) -> Any:

@@ -15,6 +15,8 @@ from weakref import WeakKeyDictionary
 
 LARGE: Final = 50_000
 """Objects from which on a state counts as large."""
+TURN: Final = 4_096
+"""Values that are handled without giving other threads a turn."""
 _SLOW_S: Final = 0.03
 
 

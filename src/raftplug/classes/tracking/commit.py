@@ -7,8 +7,6 @@ Its values are fixed, since stored records hold them.  A second sum, the *detail
 the changes of one sequence, the classes of new objects, and which of the objects that entered by one path is meant.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import defaultdict
 from collections.abc import Callable
@@ -22,15 +20,17 @@ from zlib import crc32
 
 import msgpack
 
-from raftplug import codec
+from raftplug import codec, core
 from raftplug._compat.earlier_types import earlier_types
 from raftplug._util.foreign import short, type_name
-from raftplug.classes.rules import LOCAL
+from raftplug.classes.rules import LOCAL, Rules
 from raftplug.classes.tracking import nested
 from raftplug.classes.tracking.carried import CarriedValue
+from raftplug.classes.tracking.collector import TURN, give_turn
 from raftplug.classes.tracking.containers import TRACKED, Keyed, Spliced, TrackedDefaultDict, TrackedDeque, option_of
-from raftplug.classes.tracking.current import GONE, Entry, Tracked
+from raftplug.classes.tracking.current import GONE, MASK, Entry, Tracked
 from raftplug.classes.tracking.records import Record, new_record, retire
+from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, UpgradePending
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.sets import in_order, sorted_key
@@ -38,23 +38,11 @@ from raftplug.typed.shapes import is_frozen_attrs, shape_of
 from raftplug.typed.stored import standard_name
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
 
-MASK: Final = (1 << 32) - 1
 MACHINE_TAG: Final = 1
+_DEPTH: Final = codec.DEPTH
 _AS_THEY_ARE: Final = frozenset({*ATOMS, *SCALARS} - {datetime, time})
 
 Admit = Callable[[list[Entry], dict[int, tuple[Any, Any]]], None]
-
-
-def roll_back(log: list[Entry]) -> None:
-    """Undo the changes of a call."""
-    deleted: dict[int, tuple[Keyed, set[Any]]] = {}
-    for target, place, old in reversed(log):
-        if old is not GONE and isinstance(target, Keyed) and target._get(place, GONE) is GONE:
-            deleted.setdefault(id(target), (target, set()))[1].add(place)
-        target._undo_(place, old)
-    for target, keys in deleted.values():
-        target.restore_order(keys)
-        target.settle()
 
 
 def immutable_form(value: Any, types: Types) -> dict[str, Any]:
@@ -88,6 +76,8 @@ def _has_built_in_base(kind: Any) -> bool:
     return has_base and not is_other and is_dataclass(kind)
 
 
+@cython.final
+@cython.cclass
 class Commit:
     """Ends the calls of one machine.
 
@@ -110,31 +100,57 @@ class Commit:
             which one kept its machine, and whether a call has used such a machine.
     """
 
+    types: Types = cython.declare(object, visibility="public")
+    attributes: Any = cython.declare(object, visibility="public")
+    hidden_attributes: frozenset[str] = cython.declare(object, visibility="public")
+    count: int = cython.declare(cython.longlong, visibility="public")
+    known: dict[str, list[str]] | None = cython.declare(object, visibility="public")
+    detail: int = cython.declare(object, visibility="readonly")
+    rules: Rules = cython.declare(object, visibility="public")
+    is_initial: bool = cython.declare(cython.bint, visibility="public")
+    has_nested: bool = cython.declare(cython.bint, visibility="readonly")
+    holds_apart: Any = cython.declare(object, visibility="public")
+    has_called_apart: bool = cython.declare(cython.bint, visibility="public")
+    _subject: Any
+    _accepts: Callable[[Any], bool]
+    _resets: Callable[..., dict[str, Any]]
+    _origin: cython.longlong
+    _twins: dict[int, int]  # By tag, the number of new objects in this entry.
+    _referred: cython.longlong  # The origins of the objects in the value that was packed last.
+    _class_sums: dict[type, int]
+    _details: dict[Any, int]
+    _finalized: list[Any]  # Copied objects that have a `__del__`.
+    _pack: Any
+    _check_known: Any
+    _copies: dict[int, tuple[Any, Any]]  # By the id of a new value: the value, and its tracked copy.
+    _unfilled: list[tuple[Any, Any]]  # A tracked copy, and its ordinary content.
+    _sums: set[int]
+    _shrunk: list[Keyed]  # Containers from which keys were deleted.
+    _steps: cython.longlong
+
     def __init__(
         self, subject: Any, types: Types, accepts: Callable[[Any], bool], resets: Callable[..., dict[str, Any]]
     ) -> None:
-        self.attributes: Any = None
-        self.hidden_attributes: frozenset[str] = frozenset()
+        self.attributes = self.holds_apart = self.known = None
+        self.hidden_attributes = frozenset()
         self.count = self.detail = 0
         self.types, self.rules = types, LOCAL
         self.is_initial = self.has_nested = self.has_called_apart = False
-        self.holds_apart: Any = None
         self._subject, self._accepts, self._resets = subject, accepts, resets
-        self._origin = 0
-        self._twins: dict[int, int] = {}  # By tag, the number of new objects in this entry.
-        self._referred = 0  # The origins of the objects in the value that was packed last.
-        self._class_sums: dict[type, int] = {}
-        self._details: dict[Any, int] = {}
-        self._finalized: list[Any] = []  # Copied objects that have a `__del__`.
+        self._origin = self._referred = self._steps = 0
+        self._twins, self._class_sums, self._details, self._copies = {}, {}, {}, {}
+        self._finalized, self._unfilled, self._shrunk, self._sums = [], [], [], set()
         self._pack = msgpack.Packer(default=self._form, strict_types=True).pack
-        self.known: dict[str, list[str]] | None = None
         self._check_known = msgpack.Packer(default=self._known_form, strict_types=True).pack
-        self._copies: dict[int, tuple[Any, Any]] = {}  # By the id of a new value: the value, and its tracked copy.
-        self._unfilled: list[tuple[Any, Any]] = []  # A tracked copy, and its ordinary content.
-        self._sums: set[int] = set()
-        self._shrunk: list[Keyed] = []  # Containers from which keys were deleted.
 
-    def enter(self, origin: int) -> None:
+    @cython.cfunc
+    def _step(self) -> None:
+        self._steps += 1
+        if cython.compiled and not self._steps % TURN:
+            give_turn()
+
+    @cython.ccall
+    def enter(self, origin: cython.longlong) -> None:
         """New objects come from the entry at this index; with 0, their tags do not tell."""
         self._origin = origin
         self._twins.clear()
@@ -143,6 +159,7 @@ class Commit:
         """At the end of the present call, store the second of each pair in place of the first; the key is its id."""
         self._copies.update(pairs)
 
+    @cython.ccall
     def finish(self, log: list[Entry], admit: Admit | None = None) -> int:
         """Track the new values in a call's changes, and return the checksum.
 
@@ -188,13 +205,15 @@ class Commit:
             return place in self.hidden_attributes
         return isinstance(target, Record) and place in self.types.hidden.get(target.__class__, ())
 
-    def _take(self, log: list[Entry], counts: bool) -> None:
+    @cython.cfunc
+    def _take(self, log: list[Entry], counts: cython.bint) -> None:
         pack, sums, inserted = self._pack, self._sums, 0
         for target, place, old in log:
+            self._step()
             tag, origin, sequence = target._tag_ if counts else None, 0, None
             if tag is not None and tag > MASK:
                 tag, origin = tag & MASK, tag >> 32
-            kind = type(target)  # `isinstance` would call the `__class__` property of a record.
+            kind: Any = type(target)  # `isinstance` would call the `__class__` property of a record.
             if issubclass(kind, Keyed):
                 if type(place) not in _AS_THEY_ARE:
                     self.check_key(place)
@@ -208,7 +227,7 @@ class Commit:
                 elif value is old and isinstance(value, Tracked):
                     continue  # As by `self.items += [item]`.
                 else:
-                    change = [place, self._track(value, self._tag(tag, place))]
+                    change = [place, self._track(value, self._tag(tag, place), _DEPTH)]
                     target._put(place, change[1])
                 if old is GONE:
                     inserted += 1
@@ -220,7 +239,7 @@ class Commit:
                 fields = target._content_()
                 if place in fields and fields[place] is old.get(place) and isinstance(fields[place], Tracked):
                     continue
-                tracked = self._track_fields(fields, tag, target.__class__)
+                tracked = self._track_fields(fields, tag, target.__class__, _DEPTH)
                 if tracked is not fields:
                     target._fill_(tracked)
                 change = [place, tracked[place]] if place in tracked else [place]
@@ -239,6 +258,7 @@ class Commit:
         if self._unfilled:
             self._fill()
 
+    @cython.cfunc
     def _redo_splices(self, log: list[Entry]) -> None:
         """Put tracked copies into the sequences.  Later splices have moved the items, so all are repeated."""
         splices = [entry for entry in log if issubclass(type(entry[0]), Spliced)]
@@ -247,21 +267,26 @@ class Commit:
         for target, (start, items), old in splices:
             target.replace(start, len(old), [self._copies.get(id(each), (0, each))[1] for each in items])
 
+    @cython.cfunc
     def _tag(self, tag: int | None, key: Any) -> int | None:
         return None if tag is None else crc32(key.encode() if type(key) is str else self._pack(key), tag)
 
+    @cython.cfunc
     def _with_origin(self, tag: int | None) -> int | None:
         if tag is None or not self._origin:
             return tag
         number = self._twins[tag] = self._twins.get(tag, 0) + 1
         return tag | ((self._origin + number * 0x9E3779B) & 0xFFFFFFF) << 32
 
-    def _track_items(self, items: Any, tag: int | None, start: int = 0) -> Any:
+    @cython.cfunc
+    def _track_items(self, items: Any, tag: int | None, start: int) -> Any:
         if _AS_THEY_ARE.issuperset(map(type, items)):
             return items
-        return [self._track(each, tag and (31 * tag + number) & MASK) for number, each in enumerate(items, start + 1)]
+        numbered = enumerate(items, start + 1)
+        return [self._track(each, tag and (31 * tag + number) & MASK, _DEPTH) for number, each in numbered]
 
-    def _track_fields(self, fields: Any, tag: int | None, kind: Any = None, depth: int = codec.DEPTH) -> Any:
+    @cython.cfunc
+    def _track_fields(self, fields: Any, tag: int | None, kind: Any, depth: int) -> Any:
         """Return `fields` itself if no value needs a tracked copy, else a new dict."""
         if _AS_THEY_ARE.issuperset(map(type, fields.values())):
             return fields
@@ -271,6 +296,7 @@ class Commit:
                 copies[key] = self._track(value, None if key in hidden else self._tag(tag, key), depth)
         return {**fields, **copies} if copies else fields
 
+    @cython.cfunc
     def _keeps(self, value: Tracked) -> bool:
         """Whether the state holds this object itself: a `Replicated` one may become a record."""
         if value._tag_ != MACHINE_TAG or type(value) in STANDS_FOR or value is self._subject:
@@ -278,9 +304,11 @@ class Commit:
         self.has_nested = True
         return not (nested.nests(self.rules, self.is_initial) and self.types.name_of(type(value)))
 
-    def _track(self, value: Any, tag: int | None, depth: int = codec.DEPTH) -> Any:
+    @cython.cfunc
+    def _track(self, value: Any, tag: int | None, depth: int) -> Any:
         """Return what the state holds in place of a value.  A mutable copy is filled later, which permits cycles."""
         kind: Any = type(value)
+        self._step()
         if kind in _AS_THEY_ARE or (isinstance(value, Tracked) and self._keeps(value)):
             return value
         known = self._copies.get(id(value))
@@ -313,13 +341,15 @@ class Commit:
         self._copies[id(value)] = value, made
         return made
 
-    def _fields_of(self, value: Any, kind: type) -> dict[str, Any]:
+    @cython.cfunc
+    def _fields_of(self, value: Any, kind: Any) -> Any:
         """The fields to store of a new record."""
         if kind in self.types.hidden and self.rules.has_shapes and not self.is_initial:
             return self._resets(value, shape_of(kind), self.types.hidden[kind])
         return shape_of(kind).read(value)
 
-    def _immutable(self, value: Any, kind: type, tag: int | None, depth: int) -> Any:
+    @cython.cfunc
+    def _immutable(self, value: Any, kind: Any, tag: int | None, depth: int) -> Any:
         if depth <= 0:
             raise InvalidTransition("tuples or frozen objects are nested too deep to be stored")
         if kind is tuple:
@@ -349,7 +379,7 @@ class Commit:
         is_kept = self.rules.keeps_frozen and not has_more and all(map(is_, tracked.values(), fields.values()))
         return value if is_kept else shape.build(tracked)
 
-    def check_key(self, key: Any, depth: int = codec.DEPTH, types: Types | None = None) -> None:
+    def check_key(self, key: Any, depth: int = _DEPTH, types: Types | None = None) -> None:
         """A key must not change, and must mean the same after a snapshot."""
         kind: Any = type(key)
         if kind in _AS_THEY_ARE or kind is CarriedValue:
@@ -384,15 +414,17 @@ class Commit:
         for each in parts:
             self.check_key(each, depth - 1, types)
 
+    @cython.cfunc
     def _fill(self) -> None:
         for made, content in self._unfilled:  # It grows meanwhile.
+            self._step()
             tag = made._tag_ and made._tag_ & MASK
             if isinstance(made, Record):
                 kind = made.__class__
-                content = self._track_fields(content, tag, kind)
+                content = self._track_fields(content, tag, kind, _DEPTH)
                 form: Any = dict(sorted(self.types.visible(content, kind).items()))
             elif isinstance(made, Spliced):
-                content = form = self._track_items(content if type(content) is list else list(content), tag)
+                content = form = self._track_items(content if type(content) is list else list(content), tag, 0)
             else:
                 if not _AS_THEY_ARE.issuperset(map(type, content)):
                     for key in content:
@@ -405,7 +437,8 @@ class Commit:
                 if isinstance(made, set):
                     content = form = list(in_order(content))
                 else:
-                    content = form = self._track_fields(content if type(content) is dict else {**content}, tag)
+                    fields = content if type(content) is dict else {**content}
+                    content = form = self._track_fields(fields, tag, None, _DEPTH)
             made._fill_(content)
             data = self._pack(form)
             if tag is not None:
@@ -417,6 +450,7 @@ class Commit:
         self.count += len(self._unfilled)
         self._unfilled = []
 
+    @cython.cfunc
     def _class_sum(self, made: Any) -> int:
         kind = type(made)
         if kind not in self._class_sums:
@@ -450,3 +484,7 @@ class Commit:
                 self._referred = (1_000_003 * self._referred + ((tag or 0) >> 32)) & MASK
             return {0: tag and tag & MASK}
         return immutable_form(value, self.types)
+
+
+if not cython.compiled:
+    core.use_compiled(globals())

@@ -8,7 +8,7 @@ from enum import Enum
 from operator import index, is_
 from typing import Any, ClassVar, Final
 
-from raftplug.classes.tracking.current import GONE, Tracked, changing, may_change
+from raftplug.classes.tracking.current import GONE, Entry, Tracked, changing, may_change
 from raftplug.classes.tracking.records import new_record
 from raftplug.typed.sets import HOLDS_SETS, SortedSet, in_order, sorted_key
 from raftplug.typed.shapes import has_fields, shape_of
@@ -111,6 +111,18 @@ class Keyed(Container):
         changing(self)
         for key in list(self):
             self._remove(key)
+
+
+def roll_back(log: list[Entry]) -> None:
+    """Undo the changes of a call."""
+    deleted: dict[int, tuple[Keyed, set[Any]]] = {}
+    for target, place, old in reversed(log):
+        if old is not GONE and isinstance(target, Keyed) and target._get(place, GONE) is GONE:
+            deleted.setdefault(id(target), (target, set()))[1].add(place)
+        target._undo_(place, old)
+    for target, keys in deleted.values():
+        target.restore_order(keys)
+        target.settle()
 
 
 class _Mapping(Keyed):

@@ -11,6 +11,8 @@ from raftplug.errors import ReadOnlyState
 
 GONE: Final[Any] = object()
 """In the undo log: there was no value."""
+MASK: Final = (1 << 32) - 1
+"""The bits of a checksum, and of the path in a tag."""
 MIRRORED: Final = -1
 """The tag of a mirror's value, which belongs to no state."""
 

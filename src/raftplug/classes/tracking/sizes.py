@@ -16,8 +16,8 @@ from numbers import Number
 from typing import Any, Final
 from uuid import UUID
 
-from raftplug import codec
-from raftplug.classes.tracking.collector import give_turn
+from raftplug import codec, core
+from raftplug.classes.tracking.collector import TURN, give_turn
 from raftplug.classes.tracking.containers import Container, Keyed, Spliced, TrackedDict
 from raftplug.classes.tracking.current import GONE, Entry
 from raftplug.classes.tracking.records import Record
@@ -40,7 +40,6 @@ _STEPS_PER_OBJECT: Final = 4  # A new object pays for the steps that would find 
 _STEPS_PER_CALL: Final = 0.125
 _FEWEST_STEPS: Final = 16
 _MOST_STEPS: Final = 2_000  # Of those that earlier calls paid for.
-_TURN: Final = 4_096  # Values that are weighed without giving other threads a turn.
 _set: Final = object.__setattr__
 _zeros: Final = count(1 << 32, 1 << 32)
 
@@ -80,10 +79,11 @@ class Size:
         self._suspects = {}  # By id, the objects that have lost a reference, but not their last.
         self._search = None
         self._touched = None  # The objects whose counts have changed during the search.
-        self.spent, self._turn = [], _TURN
+        self.spent, self._turn = [], TURN
         self.total, self._credit = 0, 0.0
         self.hold(roots)
 
+    @cython.ccall
     def admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]], room: int) -> bool:
         """Count a finished call, unless it grows the state beyond `room`: then return False for a rollback."""
         before = self.total
@@ -109,7 +109,8 @@ class Size:
         if self.total > room and self.total > before:
             if self._suspects or self._search:
                 self.hold(old)
-                before -= self.total - self.settle()  # The garbage of earlier calls.
+                unsettled = self.total  # Compiled code would read the attribute only after the call.
+                before -= unsettled - self.settle()  # The garbage of earlier calls.
                 self.release(old)
             if self.settle() > max(room, before):
                 self.hold(old)
@@ -221,7 +222,7 @@ class Size:
             if cython.compiled:
                 self._turn -= 1
                 if not self._turn:
-                    self._turn = _TURN
+                    self._turn = TURN
                     give_turn()
             kind = type(each)
             if kind is str:
@@ -235,6 +236,8 @@ class Size:
                 objects.append(each)
             elif kind is bytes:
                 size += len(each)
+            elif kind is tuple:
+                size += self._weigh([*each], objects)
             else:
                 size += self._weigh_other(each, objects)
         return size
@@ -243,7 +246,7 @@ class Size:
         """Equal keys weigh the same, whatever their classes, since a call may delete one by the other."""
         if isinstance(value, str):
             return len(str.encode(value, errors="replace"))
-        if type(value) is not tuple and self._types.stored_name(type(value)):
+        if self._types.stored_name(type(value)):
             size = len(codec.encode(self._types.encode_stored(value)))
             return size & _COARSE if isinstance(value, Number) else size
         if isinstance(value, (tuple, frozenset)):
@@ -255,6 +258,7 @@ class Size:
         fields = self._types.visible(shape.read(value), type(value))
         return _OBJECT_BYTES + self._weigh([*fields, *fields.values()], objects)
 
+    @cython.ccall
     def settle(self) -> int:
         """Finish the search for cycles, and return the exact size."""
         while self._suspects or self._search:
@@ -317,3 +321,7 @@ class Size:
 
 def _stored(items: Iterable[Any], copies: dict[int, tuple[Any, Any]]) -> list[Any]:
     return [copies[id(each)][1] if id(each) in copies else each for each in items]
+
+
+if not cython.compiled:
+    core.use_compiled(globals())

@@ -61,6 +61,8 @@ if not cython.compiled:
 _logger = logging.getLogger("raftplug")
 _RUN_ENTRIES: Final = 1_024
 _STRETCH_ENTRIES: Final = 64
+_FEWEST_EXPECTED: Final = 4  # So many requests for keyed objects are worth reading their rows together.
+_EXPECTED_READS: Final = 16
 _LONG_RUN_US: Final = 50_000
 _DIGEST_BYTES: Final = 16
 _MACHINE_DIGEST_BYTES: Final = 64
@@ -163,6 +165,7 @@ class Applier:
     _raised: list[int]
     _tracks: cython.bint
     _has_time: cython.bint
+    _is_keyed: cython.bint
     _transition: Any
     _run_first: cython.longlong
     _run_end: cython.longlong
@@ -238,6 +241,7 @@ class Applier:
         self.used_parts = ()
         self._raised = []  # The positions of the job's entries on which the machine raised.
         self._tracks, self._has_time = self.abilities.tracks, self.abilities.has_time
+        self._is_keyed = self.abilities.is_keyed
         self._transition = None  # The machine's method, during a job.
         self._run_first = self._run_end = 0  # The indexes of the present run are in [first, end); 0 between jobs.
         self._batch = None  # The first and the last index of the batch that the machine has.
@@ -315,6 +319,8 @@ class Applier:
             if self._digest_entries:  # Taken at the same indexes everywhere: no run reaches beyond one.
                 end = min(end, done + self._digest_entries - self.applied % self._digest_entries)
             self._run_first, self._run_end = first + done, first + end
+            if self._is_keyed and end - done >= _FEWEST_EXPECTED:
+                self.machine.expect(map(_transition_in, entries[done:end]))
             if self._batches or first + done <= self.on_disk or first == self.skipped:
                 for kind, _, payload in entries[done:end]:
                     outcomes.append(self._take(first + len(outcomes), kind, payload))
@@ -707,10 +713,17 @@ class Applier:
 
     # ------------------------------------------------------------------ reads
 
-    def look(self, looks: Sequence[Query], until: int) -> list[tuple[Any, BaseException | None]]:
-        """Answer reads, one at least, until the clock says `until`: the value or the exception of each."""
+    def look(
+        self, looks: Sequence[Query], until: int, queries: Sequence[bytes] = ()
+    ) -> list[tuple[Any, BaseException | None]]:
+        """Answer reads, one at least, until the clock says `until`: the value or the exception of each.
+
+        `queries` has the encoded query of each, as far as it is known.
+        """
         found: list[tuple[Any, BaseException | None]] = []
         for look in looks:
+            if self._is_keyed and not len(found) % _EXPECTED_READS and len(queries) >= len(found) + _FEWEST_EXPECTED:
+                self.machine.expect(map(_decoded_or_none, queries[len(found) : len(found) + _EXPECTED_READS]))
             try:
                 found.append((look(self.machine), None))
             except BaseException as raised:  # A read changes nothing: whatever it raises is its answer.
@@ -947,6 +960,21 @@ class Applier:
             log_raised(_logger, raised, "group %s: register_transition_state, or get_id, raised", self._group)
             return
         self.told.append((identity, state))
+
+
+def _transition_in(entry: tuple[int, int, bytes]) -> Any:
+    """The transition in an entry, or None."""
+    kind, _, payload = entry
+    try:
+        if kind == SESSION_TRANSITION:
+            return decode(decode_transition(payload)[4])
+        return decode(payload) if kind == TRANSITION else None
+    except MalformedMessage:
+        return None
+
+
+def _decoded_or_none(query: bytes) -> Any:
+    return _transition_in((TRANSITION, 0, query))
 
 
 def _noticing(pieces: Iterator[bytes], damage: list[RaftplugError]) -> Iterator[bytes]:

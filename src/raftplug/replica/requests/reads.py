@@ -67,26 +67,28 @@ class Read:
     Attributes:
         index: the entry that must be applied first; 0 while it is unknown, and for a stale read.
         is_plain: whether `look` only calls the machine's `query`.
+        query: the encoded argument of that call, if another process asks; else empty.
     """
 
     look: Query | None = cython.declare(object, visibility="readonly")
     deadline: int = cython.declare(cython.longlong, visibility="public")
     index: int = cython.declare(cython.longlong, visibility="readonly")
     is_plain: bool = cython.declare(cython.bint, visibility="readonly")
+    query: bytes = cython.declare(bytes, visibility="readonly")
     _finish: Any
 
     def __init__(self, look: Query | None, finish: Finish, deadline: int, is_plain: bool = False) -> None:
         self.look = look
         self.is_plain = is_plain
         self.deadline = deadline
-        self.index = 0
+        self.index, self.query = 0, b""
         self._finish = finish
 
     @cython.ccall
     def answer(self, error: Any, value: Any = None) -> None:
         """Answer; only the first answer counts."""
         finish, self._finish = self._finish, None
-        self.look = None  # The rules may hold the read for longer.
+        self.look, self.query = None, b""  # The rules may hold the read for longer.
         if finish is not None:
             finish(error, value)
 
@@ -208,6 +210,7 @@ class Reads:
 
         deadline = now + _REMOTE_TIMEOUTS * self._election_us
         read = Read(lambda machine: self._results.ask(machine, query), finish, deadline, True)
+        read.query = query
         self._admit(read, consistency, len(query))
         if read.is_open():
             self._remote[key] = read, caller, now
