@@ -22,6 +22,7 @@ _NOTE: Final = Struct("<QQI8s")  # Index, term, the log's checksum, and the id o
 SHARED_FIELDS: Final = 5  # Of the agreement: those of a snapshot.  The others hold only for the code that made it.
 _DELAY_US: Final = 250_000  # From an entry to its checkpoint.  A replay takes no longer, whatever the entries cost.
 _DELAY_SHARE: Final = 2  # The delay is at least so many times the duration of the last checkpoint …
+_BUSY_SHARE, _BUSY_DELAY_US = 16, 1_000_000  # … and so many up to this, since later changes share its pages …
 _NOTE_BYTES_PER_US: Final = 2  # … and keeps the writes of a large table of sessions below this rate.
 
 
@@ -110,7 +111,9 @@ class Checkpoints:
                 note = b"".join([place, *contents(configuration.plain(), sessions, STREAM, (), agreement)])
                 applier.machine.checkpoint(index, term, note)
                 self._note_bytes = len(note)
-                self._delay_us = max(_DELAY_US, _DELAY_SHARE * (clock() - began), len(note) // _NOTE_BYTES_PER_US)
+                took_us = clock() - began
+                busy_us = max(_DELAY_SHARE * took_us, min(_BUSY_SHARE * took_us, _BUSY_DELAY_US))
+                self._delay_us = max(_DELAY_US, busy_us, len(note) // _NOTE_BYTES_PER_US)
             if is_final:
                 applier.machine.store.sync()
                 self.final = index

@@ -85,7 +85,9 @@ class Compaction:
         self._standing = context.standing
         self._settings = context.settings
         self._touch = context.touch
-        self._steps = SnapshotSteps(context, checkpoints.are_kept)
+        self._steps = SnapshotSteps(
+            context, checkpoints.are_kept, applier.abilities.tracks and not checkpoints.are_kept
+        )
         self._applier = applier
         self._job = job
         self._store = store

@@ -25,6 +25,7 @@ _AHEAD: Final = 4  # Bytes of snapshot per byte of applied entries: the log grow
 _AHEAD_ON_DISK: Final = 16  # The disk holds that growth three times: beside each of two snapshots, and in SQLite's log.
 _OWED_BYTES: Final = 64 << 10  # A pause ends when the snapshot is behind by so much.
 _PAUSE_US: Final = 5_000  # Between two steps while the group is busy.
+_OBJECTS_PAUSE_US: Final = 1_000  # The same for Python objects, of which a step takes only a few KB.
 _BUSY_US: Final = 50_000  # How long a group counts as busy after an entry.
 
 
@@ -34,13 +35,15 @@ class SnapshotSteps:
     Args:
         context: see `Context`.
         is_on_disk: whether the state is.
+        has_objects: whether it is one `Replicated` instance.
 
     Attributes:
         is_running: whether a step has begun and not ended.
     """
 
-    def __init__(self, context: Context, is_on_disk: bool = False) -> None:
+    def __init__(self, context: Context, is_on_disk: bool = False, has_objects: bool = False) -> None:
         self._ahead = _AHEAD_ON_DISK if is_on_disk else _AHEAD
+        self._pause_us = _OBJECTS_PAUSE_US if has_objects else _PAUSE_US
         self.is_running = False
         self._context = context
         self._raft = context.raft
@@ -93,7 +96,7 @@ class SnapshotSteps:
             pace.judge()
             if error is None:
                 making.hand_over(pieces)
-                making.paused_until = self._clock() + _PAUSE_US if is_busy else 0
+                making.paused_until = self._clock() + self._pause_us if is_busy else 0
             then(error)
 
         self.is_running, self._applied = True, applied
