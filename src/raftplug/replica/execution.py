@@ -280,6 +280,7 @@ class Execution:
             return False
         until: cython.longlong = self._clock()
         until += _THREAD_BUDGET_US if self._job.pace.on_thread else self._applier.budget_us
+        until += self._job.pace.slack_us
         while self._begin(until):
             if not self.has_work():
                 return False

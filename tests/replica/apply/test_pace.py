@@ -114,3 +114,20 @@ def test_what_a_thread_computes_and_how_often_it_waits_is_told_apart() -> None:
     slept, later, _ = used(True)
     assert slept - computed < 20_000 and later > waits
     assert 0 <= used(True)[0] - used(False)[0] < 20_000, "not much older"
+
+
+@pytest.mark.parametrize(("waits", "slack_us"), [(0, 30_000), (1, 0)])
+def test_time_without_a_processor_lengthens_the_next_jobs_for_a_while(core: Any, waits: int, slack_us: int) -> None:
+    now, used = [1], [0, 0, 0]
+    measured = core.Pace(lambda: now[0], 50_000, lambda _: tuple(used))
+    measured.begin()
+    now[0], used[0], used[1] = now[0] + 31_000, 1_000, waits
+    measured.end()
+    assert measured.slack_us == slack_us
+    for _ in range(200):
+        measured.begin()
+        measured.end()
+    assert measured.slack_us == 0
+    now[0] += 10**6
+    measured.begin(1)
+    assert measured.slack_us == 50_000

@@ -57,6 +57,8 @@ class MachineJob:
     _job: Callable[[], Any] | None
     _then: Callable[[Any], None] | None
     _result: Any
+    _clock: Callable[[], int]
+    _asked_at: cython.longlong
     _name_entry: Callable[[BaseException], None]
 
     def __init__(
@@ -81,6 +83,7 @@ class MachineJob:
         self._job = None
         self._then = None
         self._result = None
+        self._clock, self._asked_at = context.environment.clock, 0
         self._standing = context.standing
 
     @cython.ccall
@@ -93,11 +96,12 @@ class MachineJob:
 
         self._job, self._then = job, then
         self.since = self._raft.now
+        self._asked_at = self._clock() if self.pace.on_thread else 0
         self._executor(self._run, self._end)
 
     def _run(self) -> None:
         assert self._job is not None
-        self.pace.begin()
+        self.pace.begin(self._asked_at)
         self._result = self._job()
         self.pace.end()
 

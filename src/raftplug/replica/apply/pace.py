@@ -6,6 +6,9 @@ The clock shows it, if the thread gave up the CPU by itself: at once, if one job
 delayed, else after many jobs in a row of which each waited long enough to be slow.  A thread that waits for the
 interpreter lock gives up the CPU, too: so the delay that another thread of the process saw meanwhile, which only wakes
 at regular times, is subtracted.
+
+On a busy host a job spends most of its time without a processor.  That time is added to the budget of the next jobs:
+otherwise each would end after a few entries, and batches would shrink just when their fixed costs hurt most.
 """
 
 import time
@@ -20,6 +23,7 @@ BACK_US: Final = 5_000_000
 _MOST_BACK_US: Final = 320_000_000
 _AGAIN_US: Final = 60_000_000  # A machine that is slow so soon after it came back stays away for twice as long.
 _IN_A_ROW: Final = 8
+_FADING = cython.declare(cython.longlong, 16)  # Each job takes one part in so many off the slack.
 _RETRY_US: Final = 1_000_000  # Where no thread could be started, the next attempt is made after so long.
 
 Used = Callable[[bool], tuple[int, int, int]]
@@ -63,11 +67,13 @@ class Pace:
         on_thread: whether the machine belongs in a thread of its own.
         took_ms: the time of the entry, read or capture that sent it there.
         is_pinned: whether it belongs there however fast it is.
+        slack_us: how long recent jobs had to wait for a processor; `patience_us` at most.
     """
 
     on_thread: bool = cython.declare(cython.bint, visibility="readonly")
     took_ms: int = cython.declare(cython.longlong, visibility="readonly")
     is_pinned: bool = cython.declare(cython.bint, visibility="public")
+    slack_us: int = cython.declare(cython.longlong, visibility="readonly")
     row: int = cython.declare(cython.longlong, visibility="readonly")
     _clock: Callable[[], int]
     _patience_us: cython.longlong
@@ -86,7 +92,7 @@ class Pace:
 
     def __init__(self, clock: Callable[[], int], patience_us: int, used: Used | None = None) -> None:
         self.on_thread = self.is_pinned = False
-        self.took_ms = 0
+        self.took_ms = self.slack_us = 0
         self._clock = clock
         self._patience_us = patience_us
         self._used = used or (lambda _: (clock(), 0, 0))
@@ -99,9 +105,12 @@ class Pace:
         self._retry_at = 0
 
     @cython.ccall
-    def begin(self) -> None:
-        """A job begins, in this thread."""
+    def begin(self, asked_at: cython.longlong = 0) -> None:
+        """A job begins, in this thread; `asked_at` is when another thread handed it over, if one did."""
         self._began = self._seen = self._clock()
+        self.slack_us -= (self.slack_us + _FADING - 1) // _FADING
+        if asked_at:
+            self._note_delay(self._began - asked_at)
         self._cpu, self._waits, self._held_up_us = self._used(False)
         self._cpu_began = self._cpu
 
@@ -127,7 +136,14 @@ class Pace:
             idle = took - (cpu - self._cpu_began) - (held_up_us - self._held_up_us)
             if waits > self._waits and idle > SLOW_US:
                 self._waited_us = idle
+            if waits == self._waits or self.on_thread:  # There, it also waits for the loop's thread to get one.
+                self._note_delay(took - (cpu - self._cpu_began))
         self.row = self.row + 1 if self._waited_us else 0
+
+    @cython.cfunc
+    def _note_delay(self, delay_us: cython.longlong) -> None:
+        if delay_us > SLOW_US:
+            self.slack_us = max(self.slack_us, min(delay_us, self._patience_us))
 
     @cython.ccall
     def judge(self) -> cython.bint:
