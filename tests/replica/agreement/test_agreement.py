@@ -73,6 +73,24 @@ def test_a_member_that_cannot_load_the_state_of_other_code_votes_and_names_that_
     assert fleet.values() == [2, 2, 2]
 
 
+def test_a_state_that_does_not_load_is_not_reported_as_copied_and_has_its_own_remedy(core, caplog):
+    class Picky(Bank):
+        def set_snapshot(self, snapshot):
+            raise ValueError("no such state")
+
+    caplog.set_level("INFO", "raftplug")
+    fleet = Fleet(core)
+    fleet.deploy(doubling, *fleet.followers)
+    fleet.machines[fleet.first].__class__ = Picky
+    caplog.clear()
+    fleet.add(10)
+    fleet.until(lambda: "code_needed" in fleet.problems(fleet.first))
+    details = fleet.driver(fleet.first).status()["problem_details"]
+    (remedy,) = (each["remedy"] for each in details if each["code"] == "code_needed")
+    assert "can load" in remedy and "accept_changed_outcomes" not in remedy
+    assert "has copied" not in caplog.text
+
+
 @pytest.mark.parametrize("is_field", [False, True])
 def test_a_rollout_of_a_version_hands_out_no_number_twice(core, is_field):
     before, after = make_dataclass("Account", []), make_dataclass("Account", [("seq", int, 0)] * is_field)

@@ -29,6 +29,10 @@ _EQUAL_CODE: Final = (
     "member that is down, or restore that environment. To give up those outcomes instead, start the nodes once with "
     "the setting accept_changed_outcomes."
 )
+_UNLOADED: Final = (
+    "Start this node with code that can load the state, such as the named one. If this node has the newer code, roll "
+    "it back and correct the edit; otherwise complete the rollout."
+)
 
 
 class Agreement:
@@ -154,7 +158,7 @@ class Agreement:
         is_stranded = self._healing.is_stranded and verifier.needed is not None
         if is_stranded and verifier.needed is not None and own is not None:
             text = f"{own.cause or own}, and no member has a state to copy"
-            remedy = None if own.is_edit else _EQUAL_CODE
+            remedy = _UNLOADED if self._standing.has(Status.UNLOADED) else None if own.is_edit else _EQUAL_CODE
             self.problem = Problem("code_needed", f"needs the code {verifier.needed.label}: {text}", remedy)
         elif self.sealer.is_blocked:
             text = f"it may have answered the callers of entry {verifier.next_change()} and later ones"

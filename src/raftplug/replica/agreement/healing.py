@@ -129,9 +129,9 @@ class Healing:
         self._context.standing.change(Status.UNLOADED, self._refused is not None, lambda: Diverged(need))
         if self._began is not None:
             text = "group %s: this replica has copied the state at entry %d, as %s (%d bytes)"
-            _logger.info(
-                text, self._context.group, index, "changed rows" if self._is_patched else "a whole", self._size
-            )
+            form = "changed rows" if self._is_patched else "a whole"
+            if self._refused is None:
+                _logger.info(text, self._context.group, index, form, self._size)
             now = self._context.environment.clock()
             is_repeated = self._began - self._ended_at < self._pause_us() + (self._heartbeat_us << _DOUBLINGS)
             self._repeats = min(self._repeats + 1, _DOUBLINGS) if is_repeated else 0
