@@ -8,12 +8,14 @@ from raftplug.problems import Problem, columns
 from raftplug.wire.overview import GroupRow
 
 VOTERS = [1, 2, 3]
+STOPS_LEADER = ("code_needed", "apply_stuck", "entry_held")
 
 
 def answer(id, code, down):
     problems = [Problem(code, code)] if code else []
     own = [[code, code, ""]] if code and not code.startswith("disk_") else []
-    state = "failed" if code == "group_failed" else "degraded" if own or down else "ok"
+    is_failed = code == "group_failed" or (id == 1 and code in STOPS_LEADER)
+    state = "failed" if is_failed else "degraded" if own or down else "ok"
     rows = [list(GroupRow("other", state, "kv", 1, 1, 1, VOTERS, 3 - len(down), own))]
     return {
         "id": id,
@@ -49,6 +51,12 @@ def test_the_shown_group_and_the_others_are_judged_alike(troubles, expected):
     status = merge_status("g", {id: answer(id, troubles.get(id), down) for id in VOTERS if id not in down}, down)
     assert (status["obstacle"] or {}).get("code") == expected
     assert unavailable(status) == ["other"] * bool(expected)
+
+
+@pytest.mark.parametrize("code", [*STOPS_LEADER, "group_failed"])
+def test_the_headline_and_the_table_of_groups_count_the_same_voters(code):
+    status = merge_status("g", {id: answer(id, code if id == 1 else None, ()) for id in VOTERS}, set())
+    assert status["groups"][0]["up"] == status["quorum"]["reachable"] == 3 - (code == "group_failed")
 
 
 def test_the_leader_is_believed_if_it_misses_voters_that_the_client_hears():

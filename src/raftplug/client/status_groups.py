@@ -71,8 +71,8 @@ def merge_groups(
         elif best.state == "ok" and (problems or any(views[id].state != "ok" for id in best.voters if id in views)):
             best = best._replace(state="degraded")
         if best.up is not None:  # A node with a failed replica is still heard.
-            running = [id for id in best.voters if id not in views or views[id].state != "failed"]
-            best = best._replace(up=min(best.up, sum("directory_empty" not in codes.get(id, ()) for id in running)))
+            running = [id for id in best.voters if {"group_failed", "directory_empty"}.isdisjoint(codes.get(id, ()))]
+            best = best._replace(up=min(best.up, len(running)))
         merged.append((best, problems))
     merged.sort(key=lambda each: rank(each[0]))
     count = max([len(merged), *(summary.total for summary in summaries.values())]) if summaries else None
