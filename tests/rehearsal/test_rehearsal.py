@@ -181,6 +181,12 @@ def test_a_failure_names_its_step_and_objects(backup, group, name, step, text):
     assert all(each in shown.stderr for each in (text, *failed["failures"])), shown.stderr
 
 
+def test_a_traceback_shows_only_the_frames_of_the_user(backup):
+    shown = rehearse(backup, "--group", "one=support.carts:Cart2").stderr
+    (frame,) = (line for line in shown.splitlines() if line.startswith("  File "))
+    assert "carts.py" in frame and frame.endswith("in migrate")
+
+
 def test_an_impossible_rehearsal_has_its_own_exit_code(backup, tmp_path):
     data = backup.read_bytes()
     (tmp_path / "cut").write_bytes(data[:-1])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
+import traceback
 from contextlib import redirect_stdout
 from dataclasses import asdict
 from itertools import islice
@@ -11,6 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from raftplug._machine.adapters import MigrationFailed
+from raftplug._util.foreign import described
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, MalformedMessage, StorageError
 
@@ -19,6 +23,18 @@ if TYPE_CHECKING:
     from raftplug.rehearsal.steps import Report
 
 _MOST_SHOWN: Final = 20
+
+
+class _UserTraceback(logging.Handler):
+    """Prints a log record, and of its traceback only the frames outside raftplug."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        output.note(record.getMessage())
+        if record.exc_info and (error := record.exc_info[1]) is not None:
+            error = (error.__cause__ if type(error) is MigrationFailed else None) or error
+            frames = traceback.walk_tb(error.__traceback__)
+            own = (each for each in frames if str(each[0].f_globals.get("__name__")).partition(".")[0] != "raftplug")
+            click.echo("".join(traceback.StackSummary.extract(own).format()) + output.clean(described(error)), err=True)
 
 
 @click.command("rehearse")
@@ -57,6 +73,8 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
     from raftplug.rehearsal.replica import groups_in
     from raftplug.rehearsal.steps import rehearse
 
+    logger, handler = logging.getLogger("raftplug"), _UserTraceback(logging.WARNING)
+    logger.addHandler(handler)
     named, reports = dict(each.partition("=")[::2] for each in groups), []
     try:
         with groups_in(sys.stdin.buffer if file == "-" else file) as found, redirect_stdout(sys.stderr):
@@ -72,6 +90,8 @@ def command(file: str, groups: tuple[str, ...], machine: str | None, pairs: tupl
                     reports.append(rehearse(each, names[each.group], given.get(each.group, {}), progress))
     except (MalformedMessage, StorageError) as error:
         raise InvalidArgument(str(error)) from None
+    finally:
+        logger.removeHandler(handler)
     is_ok = all(each.error is None for each in reports)
     if as_json:
         output.emit_json({"ok": is_ok, "groups": [{"ok": each.error is None, **asdict(each)} for each in reports]})
