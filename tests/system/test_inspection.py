@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from raftplug import codec
+from raftplug import Node, codec
 from raftplug._base.constants import TRANSITION
 from raftplug.cli import main
 from raftplug.core import log as log_module
 from raftplug.core.log import Log
 from raftplug.storage.disk import DirectoryStorage
 from raftplug.storage.interface import Write
+from support.carts import Cart
 from support.snapshots import snapshot_of
 
 
@@ -48,6 +49,17 @@ def test_the_log_of_a_stopped_node_is_shown_and_left_as_it_is(stopped: Path) -> 
     assert "40" in CliRunner().invoke(main, ["log", str(stopped), "--group", "g"]).stdout
     assert CliRunner().invoke(main, ["log", str(stopped), "--group", "other"]).exit_code == 2
     assert files(stopped) == before
+
+
+def test_a_log_without_entries_to_show_says_why(stopped: Path, tmp_path: Path) -> None:
+    with Node(
+        "n1", peers=["n1"], url="memory://log", data_dir=tmp_path / "clean", groups={"g": Cart()}, bootstrap=True
+    ) as node:
+        node.propose(["add", "tea"])
+    done = CliRunner().invoke(main, ["log", str(tmp_path / "clean"), "--group", "g"])
+    assert done.exit_code == 0 and "snapshot has replaced the entries up to" in done.stderr, done.output
+    assert "ends at 40" in CliRunner().invoke(main, ["log", str(stopped), "--group", "g", "--from", "41"]).stderr
+    assert not CliRunner().invoke(main, ["log", str(stopped), "--group", "g"]).stderr
 
 
 def test_a_sound_directory_is_verified_and_left_as_it_is(stopped: Path) -> None:

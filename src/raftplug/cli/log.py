@@ -27,9 +27,9 @@ _COLUMNS: Final = ("index", "term", "kind", "value")
 def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
     """Show the Raft log of a stopped node.
 
-    DIR is the node's data directory. Compacted entries are not shown. The last entries may be uncommitted:
-    one node's log does not show which are. A note marks the entry at which the node stopped, and entries that are
-    marked or skipped (see `raftplug skip`).
+    DIR is the node's data directory. Entries that a snapshot has replaced are not shown; after a clean stop, that may
+    be all of them. The last entries may be uncommitted: one node's log does not show which are. A note marks the entry
+    at which the node stopped, and entries that are marked or skipped (see `raftplug skip`).
 
     \b
     Example:
@@ -72,6 +72,10 @@ def command(data_dir: Path, group: str, first: int, as_json: bool) -> None:
         for row in rows:
             remark = f"  ({notes[row[0]]})" if row[0] in notes else ""
             click.echo(line.format(*row[:3], output.as_json(row[3])) + remark)
+        if asked > log.last_index:
+            output.note(f"no entries to show: the log ends at {log.last_index}")
+        elif asked < first:
+            output.note(f"a snapshot has replaced the entries up to {first - 1}, so they cannot be shown")
 
 
 def _notes(record: GroupOutcomes, log: Any) -> dict[int, str]:
