@@ -694,7 +694,7 @@ def test_a_member_that_lost_its_disk_does_not_count_under_its_old_id(core: Any) 
     world.run(20_000)
     assert world.leader() is None  # Else what was acknowledged is gone.
     world.cut = set()
-    with pytest.raises(WrongDirectory, match=f"raftplug members remove {wiped}"):
+    with pytest.raises(WrongDirectory, match=f"raftplug members replace {wiped} {wiped}"):
         world.run(20_000)
 
 

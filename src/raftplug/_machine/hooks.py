@@ -152,7 +152,7 @@ def raftplug_diverged(group: str, node: int | str, replica: int | str, index: in
 def raftplug_lost_entries(group: str, node: int | str, replica: int | str, acknowledged: int) -> None:
     """Observe that a replica has lost entries that it had acknowledged: its disk is damaged or older.
 
-    Its node stops, and must be replaced: remove the member, then add it with a new data directory.
+    Its node stops, and needs a new data directory: see `raftplug members replace`.
 
     Args:
         group: name of the group.

@@ -181,7 +181,7 @@ def test_a_new_directory_that_is_founded_under_a_known_id_stops_and_says_what_to
     for node in ("n1", "n2"):  # Whoever leads sends all of its log.
         world.restart(node)
     world.wipe("n3")
-    with pytest.raises(WrongDirectory, match="raftplug members remove n3"):
+    with pytest.raises(WrongDirectory, match="raftplug members replace n3 n3"):
         world.run(5_000)
     assert world.raft("n3").commit == 0
 

@@ -74,7 +74,7 @@ def test_an_older_file_is_refused_and_its_node_stops_with_the_error_that_says_wh
         world.restart(id)
     world.restart("n1", older)
     assert world.incarnation("n1")[0] == 2  # One below the last that was heard.
-    with pytest.raises(WrongDirectory, match="raftplug members remove n1"):
+    with pytest.raises(WrongDirectory, match="raftplug members replace n1 n1"):
         world.run(2_000)
     del world.nodes["n1"]
     assert any(OLDER in loop.refused for loop in world.nodes.values())
@@ -163,7 +163,7 @@ def test_an_older_file_is_refused_however_often_it_was_started(world: World) -> 
         older_storage = MemoryStorage("n1", world.uuid, rows=older)
     assert older_storage.identity.boot > world.incarnation("n1")[0]
     world.restart("n1", older)
-    with pytest.raises(WrongDirectory, match="raftplug members remove n1"):
+    with pytest.raises(WrongDirectory, match="raftplug members replace n1 n1"):
         world.run(2_000)
     assert any(OLDER in loop.refused for loop in world.nodes.values())
 
@@ -177,7 +177,7 @@ def test_an_older_file_whose_first_frame_says_too_little_is_asked_and_refused(wo
         MemoryStorage("n1", world.uuid, rows=older)
     world.cut.add(world.leader(world.names[0]))  # The answer to the other one is all that its frame holds.
     world.restart("n1", older)
-    with pytest.raises(WrongDirectory, match="raftplug members remove n1"):
+    with pytest.raises(WrongDirectory, match="raftplug members replace n1 n1"):
         world.run(2_000)
 
 
@@ -235,7 +235,8 @@ def test_a_follower_that_lost_what_it_acknowledged_is_reported_and_stops(
         (name, {key: each[key] for key in ("replica", "acknowledged") if key in each}) for name, each in world.events
     ]
     text = f"{follower} has lost entries that it had acknowledged, up to {acknowledged}"
-    assert any(text in problem for problem in world.driver(leader, group).status()["problems"])
+    (problem,) = (each for each in world.driver(leader, group).status()["problems"] if text in each)
+    assert f"raftplug members replace {follower} {follower}" in problem
     assert any(text in record.getMessage() and record.levelname == "ERROR" for record in caplog.records)
     del world.nodes[follower]
     assert world.result(world.propose(leader, 1, group=group)) is not None

@@ -73,8 +73,8 @@ class Handshake:
             if kind == DISPLACED and body == incarnation(self.sender.directory_id, self.sender.nonce):
                 raise WrongDirectory(
                     f"the others know {id} by another data directory; this one is new, or old, or a copy, and may "
-                    f"lack what that one acknowledged. If that one is lost: raftplug members remove {id}, "
-                    f"then start with join=True on a new directory, and raftplug members add {id}; "
+                    f"lack what that one acknowledged. If that one is lost, run `raftplug members replace {id} {id}`, "
+                    "and while it waits, start with join=True on a new directory; "
                     "or start with auto_join=True on a new directory. Keep this one until the node has caught up"
                 )
             if kind == RENEW:

@@ -109,8 +109,8 @@ class DirectoryIds:
     def _loss(self, member: Id) -> str:
         return (
             f"{member} has lost entries that it had acknowledged, up to {self.lost[member]}: its disk is damaged or "
-            f"older. Replace it: raftplug members remove {member}, start it with join=True on a new data directory, "
-            f"and raftplug members add {member}; keep its old directory until it has caught up"
+            f"older. Run `raftplug members replace {member} {member}`, and while it waits, start that node with "
+            "join=True on a new data directory; keep its old directory until it has caught up"
         )
 
     def enter_term(self) -> None:
@@ -216,6 +216,6 @@ class DirectoryIds:
         if not self.joined and raft.configuration.cluster_id and raft.is_displaced():
             raise WrongDirectory(
                 f"group {self._group!r} was founded with another data directory of {raft.id}: if that one is lost, "
-                f"raftplug members remove {raft.id}, then start with join=True on a new directory, and raftplug "
-                f"members add {raft.id}; or start with auto_join=True, which does all that"
+                f"run `raftplug members replace {raft.id} {raft.id}`, and while it waits, start with join=True on a "
+                "new directory; or start with auto_join=True, which does all that"
             )
