@@ -11,7 +11,7 @@ from itertools import permutations
 from typing import Any, Final
 
 from raftplug._base.ids import NO_CLUSTER, Id, listed
-from raftplug.identity.lineage import Ground, prevails, restored_mark, split_ids
+from raftplug.identity.lineage import Ground, is_copy, prevails, restored_mark, split_ids
 from raftplug.wire.cluster_key import Key, other_key
 from raftplug.wire.description import other_name
 from raftplug.wire.directory_record import NodeRecord, is_authentic, read_record
@@ -157,11 +157,13 @@ class Discovery:
         alive = sorted(key for key, when_ms in newest.items() if last - when_ms <= _DEAD_MS)
         if self.names != NO_CLUSTER:
             alive = [key for key in alive if key[0] == self.names]
+        # A restored cluster has no id until its first election, but its records already name the one that it replaces.
+        sides = {key: [*clusters[key].values()] for key in alive}
+        pairs = [(a, b) for a, b in permutations(sides, 2) if a[1] and (b[1] or is_copy(sides[b], sides[a]))]
+        parents = {old for old, new in pairs if prevails(sides[new], sides[old]) in _REPLACES}
+        alive = [key for key in alive if key not in parents]
         # A node that knows no cluster id belongs to a founded cluster of its names, or holds no acknowledged data.
         alive = [key for key in alive if key[1]] or alive
-        sides = {key: [*clusters[key].values()] for key in alive if key[1]}
-        parents = {old for old, new in permutations(sides, 2) if prevails(sides[new], sides[old]) in _REPLACES}
-        alive = [key for key in alive if key not in parents]
         if len(alive) > 1 and not alive[0][1]:
             some, others = (listed(map(str, clusters[key])) for key in alive[:2])
             self.conflict = (

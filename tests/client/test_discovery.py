@@ -1,0 +1,20 @@
+"""Which cluster a new client chooses from the records of the directory."""
+
+import pytest
+
+from raftplug.client.discovery import Discovery
+from raftplug.identity.lineage import restored_mark
+
+OLD, NEW, RESTORED_MS = b"o" * 16, b"n" * 16, 2_000
+
+
+@pytest.mark.parametrize("does_old_run", [False, True])
+def test_a_restored_cluster_is_chosen_before_its_first_election_unless_the_old_one_runs(does_old_run):
+    at = RESTORED_MS + (1_000 if does_old_run else -1_000)
+    old = {"id": "n3", "cluster": "1" * 32, "founded": OLD.hex(), "groups": ["a"], "leader": {"a": "n3"}, "at": at}
+    restored = {"id": "n1", "cluster": "2" * 32, "groups": ["a"], "at": 3_000, "claim": [False, 2_500, False, 1, ""]}
+    restored["replaces"] = restored_mark(OLD, RESTORED_MS).hex()
+    discovery = Discovery("a", ())
+    discovery.update([old, restored], lambda: True)
+    discovery.update([old] if does_old_run else [old, restored | {"founded": NEW.hex()}], lambda: True)
+    assert (discovery.cluster_id, discovery.gone, discovery.conflict) == (OLD if does_old_run else NEW, None, None)
