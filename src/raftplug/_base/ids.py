@@ -132,7 +132,7 @@ def names_digest(group: str, peers: Sequence[Id]) -> bytes:
     Two clusters with the same names have the same digest; `cluster_id_of` tells them apart.
 
     Args:
-        group: the name of the group that bootstraps the cluster.
+        group: the names of all groups with which the cluster is bootstrapped, sorted and joined by commas.
         peers: the ids of its first voters, in any order.
     """
     members = sorted(peers, key=_order)

@@ -385,7 +385,7 @@ class Client(forks.OfOneProcess):
         """Return the group's state machine and versions: {"machine", "machine_version", "protocol", "epoch"}.
 
         "machine" is the state machine's name.  This costs one request to one node, which need not lead and may lag.
-        A value is None if that node does not report it; a node of release 0.1.1 reports none.
+        A value is None if that node does not report it.
 
         Raises:
             Unavailable: no node answered in time.
@@ -398,9 +398,9 @@ class Client(forks.OfOneProcess):
         return self._submit(self._loop.info, timeout)
 
     def upgrade_protocol(self, timeout: float | None = 10.0) -> None:
-        """Upgrade the group to protocol 2, and wait for it.  This requires that no member runs release 0.1.1 or older.
+        """Upgrade the group to protocol 2, and wait for it.  Every member must support that protocol.
 
-        Call it before a transition that 0.1.1 would execute differently.  After a success, later calls return
+        Call it before a transition that needs it: see docs/upgrading.md.  After a success, later calls return
         immediately.
 
         Raises:
@@ -451,7 +451,7 @@ class Client(forks.OfOneProcess):
         yet) or "removed".  The nodes are those that are configured for it.
 
         Raises:
-            InvalidArgument: the leader runs a release before 0.3.0.
+            InvalidArgument: the leader does not support this request.
             Unavailable: no leader answered in time.
         """
         return self._admin().groups(timeout)

@@ -177,7 +177,7 @@ class Identity:
 
     Args:
         node: id of the node.
-        names_digest: of the names of its cluster's first members, 16 bytes: see `ids.names_digest`.
+        names_digest: the address of its cluster's frames, 16 bytes: see `ids.names_digest`.
         directory_id: random, 16 bytes, created with the data directory.
         boot: number of times that the directory was opened, including this one.
         nonce: random, 63 bits, new at each opening: distinguishes a copied directory from the original.
