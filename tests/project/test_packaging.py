@@ -176,3 +176,9 @@ def test_the_installed_version_is_the_projects(project: dict[str, Any]) -> None:
     if raftplug.__version__ == "0":
         pytest.skip("raftplug is not installed, only found")
     assert raftplug.__version__ == project["version"]
+
+
+def test_each_plugin_ships_the_license():
+    for file in ROOT.glob("plugins/*/pyproject.toml"):
+        assert tomllib.loads(file.read_text())["project"]["license-files"] == ["LICENSE"]
+        assert file.with_name("LICENSE").read_text() == (ROOT / "LICENSE").read_text()
