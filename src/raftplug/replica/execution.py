@@ -531,4 +531,5 @@ class Execution:
         self._waits.touch_all()
         self._states.forget(index)
         self._proposals.cover(index)
-        self._on_event("raftplug_snapshot", index=index, kind="installed")
+        if not self._standing.has(Status.UNLOADED):
+            self._on_event("raftplug_snapshot", index=index, kind="installed")

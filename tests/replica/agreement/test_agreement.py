@@ -89,6 +89,7 @@ def test_a_state_that_does_not_load_is_not_reported_as_copied_and_has_its_own_re
     (remedy,) = (each["remedy"] for each in details if each["code"] == "code_needed")
     assert "can load" in remedy and "accept_changed_outcomes" not in remedy
     assert "has copied" not in caplog.text
+    assert "installed" not in [each["kind"] for name, each in fleet.events if name == "raftplug_snapshot"]
 
 
 @pytest.mark.parametrize("is_field", [False, True])
