@@ -362,3 +362,11 @@ def test_the_help_of_restore_says_that_clients_do_not_follow() -> None:
     """Why: see test_client.py::test_a_client_stays_with_the_cluster_that_it_found."""
     text = " ".join(succeeded(invoke("restore", "--help")).stdout.split())
     assert "has a new cluster ID" in text and "restart every client" in text
+
+
+@pytest.mark.parametrize(("peers", "warns"), [("old2,old1", False), ("old1,old2,old3", True), ("old1", True)])
+def test_restore_warns_if_the_peers_differ_from_the_backups_voters(tmp_path: Path, peers: str, warns: bool) -> None:
+    written(tmp_path / "file")
+    arguments = ("restore", str(tmp_path / "file"), "--peers", peers, "--data-dir", str(tmp_path / "new"), "--id")
+    refused(invoke(*arguments, "n4"), 2, "the same --peers on every host", "repeat the restore")
+    assert ("the backup's voters are old1, old2," in succeeded(invoke(*arguments, "old1")).stderr) == warns

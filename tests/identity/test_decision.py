@@ -98,3 +98,10 @@ def test_a_record_that_is_not_renewed_stops_a_node_only_if_it_proves_a_recovery(
     for replaces in (b"", OURS):
         observed = Observed({node("n2", THEIRS, replaces=replaces): life})
         assert isinstance(decide(USED, Declared(id="n1", groups=["a"]), observed), Refuse) == bool(replaces)
+
+
+@pytest.mark.parametrize("disk", [BLANK, Disk(Stage.USED, node("n1", b""))])
+def test_a_refusal_names_only_running_nodes_as_running(disk):
+    lives = {node("n8", THEIRS, THERE): Life.RUNNING, node("n9", THEIRS, THERE): Life.SILENT}
+    verdict = decide(disk, Declared(id="n1", groups=["a"]), Observed(lives, Life.SILENT))
+    assert "a running cluster, with node n8, already serves" in str(verdict)

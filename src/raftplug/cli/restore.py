@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from raftplug._base.ids import Id
+from raftplug._base.ids import Id, listed
 from raftplug.cli import options, output
 
 
@@ -59,6 +59,11 @@ def command(
     with output.progress(f"restore of {id}") as progress:
         restored = restore(
             sources, data_dir, id=id, peers=peers, group=only or None, settings=Settings.load(), progress=progress
+        )
+    if (old := set(map(str, restored.old_voters))) and old != set(map(str, peers)):
+        output.note(
+            f"warning: the backup's voters are {listed(old)}, but the new cluster's are {listed(map(str, peers))}; "
+            f"if that is not intended, remove {data_dir} and restore with the same --peers on every host"
         )
     groups = list(restored.groups)
     if as_json:

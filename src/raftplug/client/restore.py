@@ -43,12 +43,16 @@ backup.  The nodes need not agree on it: the highest one wins."""
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The result of `restore`: the directory, the id of its cluster, the first group's snapshot, and all groups."""
+    """The result of `restore`: the directory, the id of its cluster, the first group's snapshot, and all groups.
+
+    `old_voters` are the nodes that voted in any of these groups when the backup was made.
+    """
 
     data_dir: str
     cluster: bytes
     snapshot: StoredSnapshot
     groups: tuple[dict[str, Any], ...] = field(default=(), compare=False)
+    old_voters: frozenset[Id] = field(default=frozenset(), compare=False)
 
 
 def restore(
@@ -83,7 +87,10 @@ def restore(
     system.require_posix()
     voters = check_ids(peers)
     if check_id(id) not in voters or len(set(voters)) != len(voters):
-        raise InvalidArgument(f"name every node of the new cluster once in peers=, {id!r} among them")
+        raise InvalidArgument(
+            f"name every node of the new cluster once in peers=, {id!r} among them. Use the same peers= on every host, "
+            "and repeat the restore on hosts that were restored with another list: each list makes a separate cluster"
+        )
     directory = path_of(data_dir)
     with os_errors(directory, "read"):
         owner.refuse_planted(directory)
@@ -115,11 +122,13 @@ def restore(
                 fill(storage, backup.group, backup.snapshot, backup.reader(), configuration, piece_bytes, progress)
                 for backup in backups
             ]
-            parents = {core.Configuration.from_plain(each.reader().configuration).cluster_id for each in backups}
+            originals = [core.Configuration.from_plain(each.reader().configuration) for each in backups]
+            parents = {each.cluster_id for each in originals}
             marks = [restored_mark(id, int(1000 * time.time())) for id in sorted(parents - {b""})]
             storage.set_cluster_id(NO_CLUSTER, b"".join(marks))
             storage.commit([Write(backup.group, max(backup.snapshot.term, term), None) for backup in backups], [])
-        return Restored(directory, uuid, made[0], tuple(backup.describe() for backup in backups))
+        old_voters = frozenset(voter for each in originals for voter in each.voters)
+        return Restored(directory, uuid, made[0], tuple(backup.describe() for backup in backups), old_voters)
 
 
 def seekable(file: File, name: str, directory: str, stack: contextlib.ExitStack) -> BinaryIO:

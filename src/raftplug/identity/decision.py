@@ -51,7 +51,7 @@ def decide(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
     elif disk.stage is Stage.USED:
         verdict = _restored(disk, declared, observed, rivals)
     elif not (declared.join or declared.auto_join):
-        verdict = _if_running(observed, rivals, _served(declared, rivals, disk.stage))
+        verdict = _if_running(observed, rivals, _served(declared, observed.having(Life.RUNNING, rivals), disk.stage))
     else:
         verdict = None
     return verdict or (_founder(disk, declared, observed, here) if disk.founders else Restart())
@@ -220,7 +220,8 @@ def _restored(disk: Disk, declared: Declared, observed: Observed, rivals: Side) 
         return Restart(has_rivals=observed.having(Life.SILENT, rivals) != rivals)
     if outlived := [node for node in rivals if is_outlived([own], [node])]:
         return _give_way(f"the cluster of {_ids(outlived)} claims {_what(declared)}: {Ground.ORIGINAL}")
-    return _if_running(observed, rivals, _served(declared, rivals, disk.stage, lasts=bool(own.replaces)))
+    running = observed.having(Life.RUNNING, rivals)
+    return _if_running(observed, rivals, _served(declared, running, disk.stage, lasts=bool(own.replaces)))
 
 
 def _give_way(reason: str, lasts: bool = True) -> Refuse:
