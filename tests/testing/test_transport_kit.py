@@ -152,3 +152,14 @@ def test_a_wrong_transport_fails_the_check_that_is_meant_for_it(
     monkeypatch.setattr(kit, "_PATIENCE_S", 2.0)
     (found,) = run([each for each in checks_of(kind) if each.name == check])
     assert found.result == FAILED, found
+
+
+class ReturnsNone(MemoryCluster):
+    def receive_messages(self) -> Any:
+        return super().receive_messages() or None
+
+
+def test_a_transport_that_receives_none_fails_before_any_node_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kit, "Node", None)
+    reasons = {outcome.why.partition(":")[0] for outcome in run(checks_of(ReturnsNone))}
+    assert reasons == {"ReturnsNone.receive_messages returns None"}

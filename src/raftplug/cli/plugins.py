@@ -147,7 +147,7 @@ def _service_checks(plugins: Plugins, url: str, machine: str, chosen: dict[str, 
 
 
 def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[list[str]]:
-    from raftplug.testing.kits import run
+    from raftplug.testing.kits import FAILED, run
 
     try:
         checks = make if isinstance(make, str) else make()
@@ -158,6 +158,8 @@ def _run(part: str, make: Callable[[], list[Check] | str] | str) -> Iterator[lis
         yield [part, "it can be checked", "skipped", checks]
         return
     for outcome in run(checks):
+        if outcome.result == FAILED:  # The table comes last, and further checks may take minutes to fail.
+            output.note(f"{part}: {outcome.check}: failed: {outcome.why}")
         yield [part, *outcome]
 
 

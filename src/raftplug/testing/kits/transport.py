@@ -16,7 +16,7 @@ import os
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 from unittest import SkipTest
@@ -102,6 +102,10 @@ class _Network:
         made.set_members(frozenset(_NODES) - {own_id})
         if not is_client(own_id) and made.own_address() is not None:
             self.announce(made, {"id": own_id, "cluster": (cluster or self.id).hex()})
+        received: object = made.receive_messages()
+        if not isinstance(received, Iterable):
+            name = f"{type(opened).__name__}.receive_messages"
+            raise CheckFailed(f"{name} returns {short(received)}: a list is wanted, empty if nothing has arrived")
         return made
 
     def announce(self, node: Cluster, record: dict[str, Any]) -> None:
@@ -115,6 +119,7 @@ class _Network:
     @contextlib.contextmanager
     def nodes(self) -> Iterator[Callable[[Id], Node]]:
         """Yield a function that starts or restarts a node; a node that fails is a failure of the check."""
+        self.close_one(self.open(_NODES[0]))  # A fault that `open` finds would make the nodes' callers wait in vain.
         started: list[Node] = []
         with tempfile.TemporaryDirectory(prefix="raftplug-kit-") as top, contextlib.ExitStack() as stack:
 
