@@ -47,3 +47,13 @@ def test_a_node_that_does_not_answer_has_a_code(peers, code):
     row = codec.decode(codec.encode(status))["nodes"][1]
     assert codes(row) == [code, "redis_error"]
     assert row["problem_details"][0]["remedy"] == CODES[code].remedy
+
+
+def test_status_prints_a_row_for_a_silent_learner_without_counting_it_as_a_voter(capsys):
+    row = {"id": "n1", "role": "leader", "term": 1, "voters": ["n1"], "learners": ["n55"], "peers": [["n55", 9, True]]}
+    status = merge_status("g", {"n1": row}, set())
+    assert [node["id"] for node in status["nodes"]] == ["n1"]
+    _show(status, False)
+    headline, _, _, learner, remedy = capsys.readouterr().out.splitlines()[:5]
+    assert "1 of 1 up" in headline and learner.split()[:2] == ["n55", "learner"]
+    assert remedy.startswith("remedy for n55 [node_down]") and "members remove n55" in remedy

@@ -50,6 +50,7 @@ def command(target: options.Target, timeout: float, as_json: bool, watch: bool, 
     An unresponsive node is retried until --timeout, unless the other nodes have lost contact with it too. Its row shows
     "no answer here, but n1 hears it" (running, but unreachable from this client), "down" (unreachable from all
     responding nodes) or "no answer" (state unknown). The code and remedy of each problem follow the table.
+    With --json, unresponsive learners are under "silent_learners" instead of "nodes".
 
     A second table shows each node's sizes: the state and its quota (max_state_bytes), the state machine's history, the
     log, the last snapshot, and the results cached in sessions. With --json they are bytes, under "sizes".
@@ -103,11 +104,12 @@ def _show(status: dict[str, Any], as_json: bool) -> None:
         output.emit_json(status)
         return
     click.echo(output.clean(headline(status)))
-    rows = [{**node, "problems": list(map(output.with_options, node["problems"]))} for node in status["nodes"]]
+    members = [*status["nodes"], *(status.get("silent_learners") or ())]
+    rows = [{**node, "problems": list(map(output.with_options, node["problems"]))} for node in members]
     if rows:
         output.table(_COLUMNS, [[row.get(column) for column in _COLUMNS] for row in rows])
     remedies: dict[str, list[str]] = {}
-    for node in status["nodes"]:
+    for node in members:
         for remedy in dict.fromkeys(f"[{each.code}]: {each.remedy}" for each in problems_in(node)):
             remedies.setdefault(remedy, []).append(str(node["id"]))
     for remedy, ids in remedies.items():

@@ -131,6 +131,9 @@ def merge_status(
         "nodes": nodes,
         **_cluster(rows, reference, merge_groups(rows, summaries, missing, of_nodes)),
     }
+    # These are apart from "nodes", whose readers take a row without an answer for a voter.
+    if absent := sorted(set(learners).difference(rows), key=_order):
+        status["silent_learners"] = [_learner_row(id, rows, (ages_ms or {}).get(id)) for id in absent]
     views = views_of_groups(summaries) | {group: {id: _view(group, id, row) for id, row in rows.items()}}
     return with_conflicts(status, filter(None, (conflict_in(name, views[name]) for name in sorted(views))))
 
@@ -252,6 +255,14 @@ def _silent_row(
     about_us = [Problem(each.code, f"{_OURS}{each}", each.remedy) for each in coded("transport", problems)]
     found = columns(fitted([Problem(code, text), *about_us], like))
     return {**dict.fromkeys(COLUMNS), "id": id, "contact_ms": contact_ms, **found}
+
+
+def _learner_row(id: Id, rows: Mapping[Id, dict[str, Any]], age_ms: float | None) -> dict[str, Any]:
+    """The row of a learner that did not answer."""
+    row = _silent_row(id, rows, age_ms, (), {})
+    remedy = f"Check that it runs. If its id is mistyped, or it is gone for good, run `raftplug members remove {id}`."
+    found = columns(Problem(each.code, each, remedy) for each in problems_in(row))
+    return {**row, **found, "role": "learner", "liveness": _state(rows, id)}
 
 
 def _peer_states(row: Mapping[str, Any]) -> list[dict[str, Any]]:
