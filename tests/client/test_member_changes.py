@@ -112,3 +112,8 @@ def test_no_request_has_a_negative_timeout():
     script = Script(members(), ChangeRefused("moved"), members())
     script.admin.change_members("remove", "c", timeout=0.01)
     assert script.timeouts == [0.01, 0.01, 0, 0]
+
+
+def test_a_timeout_of_a_new_member_says_how_to_remove_a_mistyped_id():
+    with pytest.raises(Unconfirmed, match=r"`raftplug members remove d`.*\w$"):
+        Script(members(learners="d", joining="d")).admin.change_members("replace", "c", "d", timeout=0.1)

@@ -145,7 +145,10 @@ class Admin:
             if as_known(id, members["voters"]) in members["voters"] and not members["outgoing"]:
                 return members
             if self._clock.monotonic() >= until:
-                raise Unconfirmed(f"{id} has not caught up yet, and becomes a voter when it has: is it running?")
+                raise Unconfirmed(
+                    f"{id} has not caught up yet, and becomes a voter when it has. If the id is mistyped, run "
+                    f"`raftplug members remove {id}`. Otherwise check that the node is running"
+                )
             self._clock.sleep(_POLL_S)
 
     def _replace(self, ids: tuple[Id, ...], until: float, force: bool, dry_run: bool) -> dict[str, list[Id]]:
