@@ -12,12 +12,14 @@ import time
 import tracemalloc
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raftplug import Client, Node, core, errors
 from raftplug._base.ids import names_digest
 from raftplug._base.settings import Settings
+from raftplug.cli.backup import _await_leader
 from raftplug.client.backup import Archive, Backup, Writer
 from raftplug.client.backup import verified as groups_in
 from raftplug.client.groups import served_groups
@@ -370,3 +372,10 @@ def test_restore_warns_if_the_peers_differ_from_the_backups_voters(tmp_path: Pat
     arguments = ("restore", str(tmp_path / "file"), "--peers", peers, "--data-dir", str(tmp_path / "new"), "--id")
     refused(invoke(*arguments, "n4"), 2, "the same --peers on every host", "repeat the restore")
     assert ("the backup's voters are old1, old2," in succeeded(invoke(*arguments, "old1")).stderr) == warns
+
+
+@pytest.mark.parametrize("timeout", [1, 60])
+def test_the_error_of_a_backup_without_a_leader_names_stale(timeout: float) -> None:
+    client = Mock(members=Mock(side_effect=Unavailable("no leader answered")))
+    with pytest.raises(Unavailable, match=r"no leader answered: .*--stale"):
+        _await_leader(client, "g", timeout)

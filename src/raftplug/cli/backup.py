@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from raftplug.client.groups import Placement
 
 _QUIET_S: Final = 3.0  # Longer than an ordinary election.
+_WITHOUT_LEADER: Final = "see `raftplug status`, or back up a survivor with --stale"
 _STATUS_S: Final = 3.0
 
 
@@ -85,7 +86,7 @@ def command(
                     if len(groups) == 1:
                         raise
                     raise type(error)(
-                        f"group {group}: {error}; to leave it out, name the others with --group"
+                        f"group {group}: {error}; to leave the group out, name the others with --group"
                     ) from None
     if stale:
         output.note("warning: no quorum has confirmed this backup, so it may lack the newest writes")
@@ -128,13 +129,13 @@ def _await_leader(client: Client, group: str, timeout: float) -> float:
     """Wait until the group has a leader, and say so if that takes long.  Returns what is left of the timeout."""
     until = time.monotonic() + timeout
     try:
-        client.members(min(_QUIET_S, timeout))
-    except Unavailable:
-        if timeout <= _QUIET_S:
-            raise
-        output.note(
-            f"group {group} has no leader; waiting up to {timeout:.0f} s (--timeout): see `raftplug status`, "
-            "or back up a survivor with --stale"
-        )
-        client.members(max(0.0, until - time.monotonic()))
+        try:
+            client.members(min(_QUIET_S, timeout))
+        except Unavailable:
+            if timeout <= _QUIET_S:
+                raise
+            output.note(f"group {group} has no leader; waiting up to {timeout:.0f} s (--timeout): {_WITHOUT_LEADER}")
+            client.members(max(0.0, until - time.monotonic()))
+    except Unavailable as error:
+        raise type(error)(f"{error}: {_WITHOUT_LEADER}") from None
     return max(0.0, until - time.monotonic())
