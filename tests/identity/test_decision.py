@@ -105,3 +105,9 @@ def test_a_refusal_names_only_running_nodes_as_running(disk):
     lives = {node("n8", THEIRS, THERE): Life.RUNNING, node("n9", THEIRS, THERE): Life.SILENT}
     verdict = decide(disk, Declared(id="n1", groups=["a"]), Observed(lives, Life.SILENT))
     assert "a running cluster, with node n8, already serves" in str(verdict)
+
+
+def test_the_first_remedy_beside_a_recovered_cluster_is_to_join_it():
+    disk = Disk(Stage.USED, node("n1"), Place.SAME)
+    text = str(decide(disk, Declared(id="n1", groups=["a"]), running(node("n2", THEIRS, replaces=OURS))))
+    assert text.index("recovered") < text.index("start the node on an empty one") < text.index("take_over")

@@ -156,6 +156,8 @@ def _member(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
             if declared.auto_join and disk.may_move and own.claim.is_empty and not _misnamed(declared, theirs):
                 return Join(theirs[0].names)
             text = f"the cluster of {_ids(theirs)} claims {_what(declared)}: {ground}"
+            if ground is Ground.DESCENT:
+                text += ". To join that cluster, move this data directory away and start the node on an empty one"
             return _give_way(text, lasts=ground not in (Ground.DATA, Ground.GROWTH))
         if observed.having(Life.SILENT, theirs) == theirs:
             continue
