@@ -27,7 +27,7 @@ _KEEP_BOTH: Final = (
 CODES: Final = {
     "node_down": _Code(
         "The node does not answer, and no other node hears it.",
-        "Restart it on its data directory, or start it if it has never run. If its data is lost, use "
+        "Restart it on its data directory, or start it if it has never run. If its data or its host is lost, use "
         "`raftplug members replace`.",
     ),
     "node_silent": _Code(
@@ -231,8 +231,10 @@ CODES: Final = {
 
 _ON_EMPTY: Final = "start it on an empty one: it joins by itself while a quorum runs"
 _REMEDIES: Final = {
+    ("node_down", "no_quorum"): "Restart it on its data directory, or start it if it has never run. No new directory "
+    'can join without a quorum: if the data of a majority is lost, follow "Lost quorum" in docs/recovery.md.',
     ("node_down", "auto_join"): "Restart it on its data directory, or start it if it has never run. "
-    f"If its data is lost, {_ON_EMPTY}.",
+    f"If its data is lost, {_ON_EMPTY}. If its host is lost, start a new node and use `raftplug members replace`.",
     ("voter_dead", "auto_join"): f"Restart that node, or reconnect it. If its data directory is lost, {_ON_EMPTY}.",
     ("entries_lost", "auto_join"): f"If the others have a quorum, stop that member, move its data directory away, "
     f"and {_ON_EMPTY}.",
@@ -242,7 +244,7 @@ _REMEDIES: Final = {
     ("node_unreachable", "redis"): "Check its connection to Redis.",
     ("node_unreachable", "tcp"): "Check its listen and advertise options, its firewall, and its limit of open files.",
 }
-"""Remedies that replace the usual one, by code and by the node's transport or option."""
+"""Remedies that replace the usual one, by code and by the node's transport, option or lack of a quorum."""
 
 
 class Problem(str):
@@ -277,8 +279,8 @@ def coded(code: str, texts: Iterable[str]) -> list[Problem]:
 
 
 def fitted(problems: Iterable[Problem], row: Mapping[str, Any]) -> list[Problem]:
-    """Adapt the usual remedies to the fields "transport" and "auto_join" of a node's status."""
-    traits = str(row.get("transport")), "auto_join" if row.get("auto_join") is True else ""
+    """Adapt the usual remedies to the fields "transport", "no_quorum" and "auto_join" of a node's status."""
+    traits = str(row.get("transport")), *(flag for flag in ("no_quorum", "auto_join") if row.get(flag) is True)
 
     def fit(problem: Problem) -> Problem:
         for trait in traits:

@@ -42,7 +42,7 @@ def test_a_problem_without_valid_details_keeps_its_text(details):
     ("peers", "code"), [([], "node_silent"), ([[2, 9, True]], "node_down"), ([[2, 9, False]], "node_unreachable")]
 )
 def test_a_node_that_does_not_answer_has_a_code(peers, code):
-    rows = {1: {"voters": [1, 2], "peers": peers, **columns([])}}
+    rows = {id: {"voters": [1, 2, 3], "peers": peers, **columns([])} for id in (1, 3)}
     status = merge_status("g", rows, {2}, problems=[Problem("redis_error", "OOM")])
     row = codec.decode(codec.encode(status))["nodes"][1]
     assert codes(row) == [code, "redis_error"]

@@ -75,10 +75,12 @@ def merge_status(
         if name is not None and name not in rows and count >= needed:
             leader_id = name
     nodes, empty = [], set(empty).difference(rows)
+    missing = {id for id in voters if not (id in rows or is_heard(rows, id))}
+    like = {**reference, "no_quorum": needed is not None and len(set(voters) - missing - empty) < needed}
     for id in sorted({*rows, *voters} if rows else silent, key=_order):
         row = rows.get(id)
         if row is None:
-            silent_row = _silent_row(id, rows, (ages_ms or {}).get(id), problems, reference)
+            silent_row = _silent_row(id, rows, (ages_ms or {}).get(id), problems, like)
             if id in empty:
                 is_lost = needed is not None and len(set(voters) - empty) < needed
                 silent_row |= columns(fitted([_LOST_WITH_QUORUM if is_lost else _LOST], reference))
@@ -112,7 +114,6 @@ def merge_status(
             node["liveness"] = _state(rows, node["id"])
     # A node that at least one other node hears counts as reachable, unless its replica has stopped.
     codes = {node["id"]: {each.code for each in problems_in(node)} for node in nodes}
-    missing = {id for id in voters if not (id in rows or is_heard(rows, id))}
     running = [id for id in voters if id not in missing | empty and "group_failed" not in codes.get(id, ())]
     reachable = len(running) if voters or not rows else None
     obstacle = judge(voters, leader_id, missing, codes) or _obstacle_at(leader)

@@ -153,6 +153,7 @@ def test_a_service_that_accepts_no_connections_is_a_problem(tmp_path, monkeypatc
 def test_no_remedy_names_redis_on_another_transport_or_replace_with_auto_join(transport):
     usual = [Problem(code, "") for code in CODES if not code.startswith("redis_")]
     remedies = [each.remedy for each in fitted(usual, {"transport": transport, "auto_join": True})]
+    remedies = [each.partition("If its host is lost")[0] for each in remedies]  # Only the operator removes an id.
     assert [each for each in remedies if re.search("Redis|members replace|set auto_join", each)] == []
 
 
@@ -161,12 +162,14 @@ def test_no_remedy_names_redis_on_another_transport_or_replace_with_auto_join(tr
     [
         ({"peers": [[2, 9, True]], "auto_join": False}, "members replace"),
         ({"peers": [[2, 9, True]], "auto_join": True}, "joins by itself"),
+        ({"peers": [[2, 9, True]], "auto_join": True}, "members replace"),
+        ({"peers": [[2, 9, True]], "auto_join": True, "voters": [1, 2]}, "Lost quorum"),
         ({"peers": [[2, 9, False]], "transport": "redis"}, "Redis"),
         ({"peers": [[2, 9, False]], "transport": "tcp"}, "advertise"),
     ],
 )
 def test_the_remedy_for_a_silent_node_follows_the_nodes_that_answer(row, advice):
-    silent = merge_status("g", {1: {"voters": [1, 2], **row}}, {2})["nodes"][1]
+    silent = merge_status("g", dict.fromkeys([1, 3], {"voters": [1, 2, 3], **row}), {2})["nodes"][1]
     assert advice in problems_in(silent)[0].remedy
 
 
