@@ -136,7 +136,7 @@ def test_peers_that_differ_from_the_stored_membership_are_warned_of(cluster: Clu
     cluster.kill("n1")
     where = ("--id", "n1", "--machine", "kv", "--data-dir", str(cluster.directory / "n1"))
     node = cluster.begin("node", *where, "--peers", "n2,n9")
-    node.wait_for_line("^n1: .*differs from the stored membership")
+    node.wait_for_line("^n1: .*differs from the stored membership.*harmless")
     assert re.search(r" WARNING n1: .*membership", node.stderr())
     node.wait_for_line("node of group")
 

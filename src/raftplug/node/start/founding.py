@@ -156,7 +156,10 @@ class Founding:
         for group in self.declared.groups if peers and not self.declared.join else ():
             stored = chosen_core.Configuration.from_plain(codec.decode(storage.configuration(group)))
             if stored.voters and set(peers) != set(stored.members()):
-                text = "peers= differs from the stored membership %s of group %s, which takes precedence"
+                text = (
+                    "peers= differs from the stored membership %s of group %s, which takes precedence; "
+                    "this is harmless after a change of members or a restore"
+                )
                 _logger.warning(text, stored.members(), group)
 
     def check_added(self, carried: Collection[str], is_listed: Callable[[str], bool]) -> None:
