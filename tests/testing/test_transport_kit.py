@@ -11,6 +11,7 @@ import pytest
 
 from raftplug import Cluster, hookimpl
 from raftplug._base.ids import Id
+from raftplug.cli import new_plugin
 from raftplug.plugins import Plugins
 from raftplug.testing.kits import FAILED, PASSED, Check, run
 from raftplug.testing.kits import transport as kit
@@ -18,6 +19,7 @@ from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.transport.memory import MemoryCluster, MemoryHub
 from support import servers
 from support.pages import PLUGIN_GUIDE
+from support.processes import invoke, succeeded
 
 redis_server = servers.redis_server
 
@@ -163,3 +165,14 @@ def test_a_transport_that_receives_none_fails_before_any_node_starts(monkeypatch
     monkeypatch.setattr(kit, "Node", None)
     reasons = {outcome.why.partition(":")[0] for outcome in run(checks_of(ReturnsNone))}
     assert reasons == {"ReturnsNone.receive_messages returns None"}
+
+
+def test_plugins_check_warns_if_it_checked_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    plugin = {"name": "bus", "errors": [], "machines": [], "transports": ["bus"], "services": []}
+    monkeypatch.setattr("raftplug.cli.plugins._listing", lambda plugins: [plugin])
+    assert "nothing of bus was checked: give --url bus://" in succeeded(invoke("plugins", "check", "bus")).stderr
+
+
+def test_the_readme_of_a_new_transport_passes_its_url_as_url(tmp_path: Path) -> None:
+    new_plugin.write(tmp_path / "raftplug-bus", "transport")
+    assert "--redis" not in (tmp_path / "raftplug-bus" / "README.md").read_text()

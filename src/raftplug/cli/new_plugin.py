@@ -271,7 +271,9 @@ _KINDS: Final = {
         _TRANSPORT,
         _TRANSPORT_TEST,
         " --url PART:///tmp/PART",
-        _NODE.replace("redis://localhost:6379", "PART:///tmp/PART").replace("machine PART", "machine NAME"),
+        _NODE.replace("--redis redis://localhost:6379", "--url PART:///tmp/PART").replace(
+            "machine PART", "machine NAME"
+        ),
     ),
     "service": (
         _IMPORTS.rstrip()

@@ -105,6 +105,9 @@ def check(
         output.emit_json({"plugin": name, "checks": [dict(zip(columns, row, strict=True)) for row in rows]})
     else:
         output.table(("part", "check", "result", "why"), rows)
+    if all(result == "skipped" for _, _, result, _ in rows):
+        reasons = "; ".join(dict.fromkeys(why for *_, why in rows)) or "it has no state machine, transport or service"
+        output.note(f"warning: nothing of {name} was checked: {reasons}")
     if any(result == "failed" for _, _, result, _ in rows):
         raise click.exceptions.Exit(1)
 
