@@ -100,7 +100,7 @@ def test_a_record_that_is_not_renewed_stops_a_node_only_if_it_proves_a_recovery(
         assert isinstance(decide(USED, Declared(id="n1", groups=["a"]), observed), Refuse) == bool(replaces)
 
 
-@pytest.mark.parametrize("disk", [BLANK, Disk(Stage.USED, node("n1", b""))])
+@pytest.mark.parametrize("disk", [Disk(Stage.BLANK, node("n1", b""), Place.SAME), Disk(Stage.USED, node("n1", b""))])
 def test_a_refusal_names_only_running_nodes_as_running(disk):
     lives = {node("n8", THEIRS, THERE): Life.RUNNING, node("n9", THEIRS, THERE): Life.SILENT}
     verdict = decide(disk, Declared(id="n1", groups=["a"]), Observed(lives, Life.SILENT))

@@ -169,7 +169,7 @@ def test_no_remedy_names_redis_on_another_transport_or_replace_with_auto_join(tr
     ],
 )
 def test_the_remedy_for_a_silent_node_follows_the_nodes_that_answer(row, advice):
-    silent = merge_status("g", dict.fromkeys([1, 3], {"voters": [1, 2, 3], **row}), {2})["nodes"][1]
+    silent = merge_status("g", {id: {"voters": [1, 2, 3], **row} for id in (1, 3)}, {2})["nodes"][1]
     assert advice in problems_in(silent)[0].remedy
 
 
