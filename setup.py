@@ -17,6 +17,10 @@ from setuptools.command.build_ext import build_ext
 
 PACKAGE = Path("src/raftplug")
 GENERATED = Path("build/cython")
+SLOW_PASSES = """
+    tree-dominator-opts thread-jumps tree-pta tree-dse dse tree-sink tree-bit-ccp shrink-wrap ipa-pure-const
+    inline-functions-called-once
+"""
 MANIFEST = runpy.run_path(str(PACKAGE / "core/manifest.py"))
 
 
@@ -60,10 +64,14 @@ def gcc_arguments() -> list[str]:
 
     It tracks no macros for warnings, and where there is memory to spare it hardly collects garbage, and takes 1.2 GB.
     The two passes of -O2 make one instruction of a number that is read or written byte by byte.
+    By default it also leaves out the passes that are slow on Cython's many jumps to error handling, and gain little.
     """
     flags = ["-Wno-misleading-indentation", "-ftrack-macro-expansion=0", "-fexpensive-optimizations", "-fstore-merging"]
     if "-W" not in os.environ.get("CFLAGS", ""):
         flags.append("-w")
+    if "-O" not in os.environ.get("CFLAGS", ""):
+        flags += [f"-fno-{each}" for each in SLOW_PASSES.split()]
+        flags.append('-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))')  # What runs once, at the import.
     if sys.platform != "linux" or failure_of("#ifdef __clang__\n#error not GCC\n#endif\nint probe;\n", flags):
         return []
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
