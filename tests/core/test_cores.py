@@ -434,7 +434,7 @@ def test_the_extension_knows_its_source_and_a_stale_one_is_not_used(
     from raftplug import _core
 
     assert manifest.source_hash(here) == _core.SOURCE_HASH
-    monkeypatch.setattr(cores, "source_hash", lambda directory: "another")
+    monkeypatch.setattr(cores, "source_hash", lambda *_: "another")
     monkeypatch.delenv("RAFTPLUG_CORE", raising=False)
     with pytest.warns(RuntimeWarning, match="older than its source"):
         assert cores._choose()[0] == "python"

@@ -19,6 +19,7 @@ import pytest
 from raftplug._base import constants
 from raftplug._base.settings import Settings
 from raftplug.testing.simulation import FAULTS
+from support import costs
 
 SOURCE = Path(__file__).parents[2] / "src" / "raftplug"
 
@@ -260,3 +261,9 @@ def test_the_code_that_a_page_names_is_there(page: str) -> None:
             owner, member = re.compile(rf"^(cdef )?class {match[1]}\b", re.MULTILINE), match[2]
             is_there = re.compile(rf"def {member}\b|\b{member}: |self\.{member} = ")
             assert any(owner.search(text) and is_there.search(text) for text in texts), name
+
+
+def test_the_list_of_costly_tests_names_only_tests_that_exist():
+    texts = functools.cache(lambda file: (ROOT / file).read_text())
+    names = [name.split("::") for name in costs.listed()]
+    assert names and not [parts for parts in names if f"def {parts[-1]}(" not in texts(parts[0])]

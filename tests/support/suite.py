@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from raftplug.transport.embedded_server import EmbeddedServer, NoRealServer
 
-pytest_plugins = ["raftplug.testing.fixtures"]
+pytest_plugins = ["raftplug.testing.fixtures", "support.costs"]
 NEEDS_SERVER = "needs a real server"
 # Each fixture that starts a server has one of these names, or uses one that has.
 SERVERS = {"server", "redis_server", "valkey_server", "start_server", "start_redis_cluster", "raftplug_redis"}

@@ -65,7 +65,9 @@ def writing(change: Callable[[Write], Write]) -> Methods:
 
 def loading(**changes: Any) -> Methods:
     """Loads something else than is stored."""
-    return {"load": lambda self, group: (found := _load(self, group)) and replace(found, **changes)}
+    return {
+        "load": lambda self, group, repair=False: (found := _load(self, group, repair)) and replace(found, **changes)
+    }
 
 
 def without(condition: Callable[[Write], Any]) -> Methods:
@@ -91,7 +93,9 @@ def in_one_thread(self: RecordStorage, writes: Any, heard: Any = None) -> None:
 
 
 BROKEN: dict[str, Methods] = {
-    "a new storage has no group": {"load": lambda self, group: _load(self, group) or StoredGroup(0, None, None, [], 1)},
+    "a new storage has no group": {
+        "load": lambda self, group, repair=False: _load(self, group, repair) or StoredGroup(0, None, None, [], 1)
+    },
     "created groups survive a kill": {"configuration": lambda self, group: b""},
     "groups are created all or none": {
         "create_all": lambda self, groups, configuration: [
