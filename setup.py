@@ -17,6 +17,7 @@ from setuptools.command.build_ext import build_ext
 
 PACKAGE = Path("src/raftplug")
 GENERATED = Path("build/cython")
+# Of GCC, on Cython's many jumps to error handling.  They speed up the rules, but not calls of Python's API.
 SLOW_PASSES = """
     tree-dominator-opts thread-jumps tree-pta tree-dse dse tree-sink tree-bit-ccp shrink-wrap ipa-pure-const
     inline-functions-called-once
@@ -59,18 +60,17 @@ def failure_of(text: str, flags: list[str]) -> str:
     return ""
 
 
-def gcc_arguments() -> list[str]:
+def gcc_arguments(name: str) -> list[str]:
     """Options that halve GCC's time for one large generated file.
 
     It tracks no macros for warnings, and where there is memory to spare it hardly collects garbage, and takes 1.2 GB.
     The two passes of -O2 make one instruction of a number that is read or written byte by byte.
-    By default it also leaves out the passes that are slow on Cython's many jumps to error handling, and gain little.
     """
     flags = ["-Wno-misleading-indentation", "-ftrack-macro-expansion=0", "-fexpensive-optimizations", "-fstore-merging"]
     if "-W" not in os.environ.get("CFLAGS", ""):
         flags.append("-w")
     if "-O" not in os.environ.get("CFLAGS", ""):
-        flags += [f"-fno-{each}" for each in SLOW_PASSES.split()]
+        flags += [f"-fno-{each}" for each in SLOW_PASSES.split() if name == "_classes"]
         flags.append('-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))')  # What runs once, at the import.
     if sys.platform != "linux" or failure_of("#ifdef __clang__\n#error not GCC\n#endif\nint probe;\n", flags):
         return []
@@ -137,8 +137,7 @@ def extensions() -> list[Extension]:
             raise SystemExit(f"raftplug: RAFTPLUG_REQUIRE_EXT=1, but the compiled core cannot be built: {reason}")
         print(f"\n*** raftplug: PURE PYTHON, several times slower: {reason} ***\n", file=sys.stderr)
         return []
-    arguments = compile_arguments() + gcc_arguments()
-    return [translated(name, arguments) for name in MANIFEST["EXTENSIONS"]]
+    return [translated(name, compile_arguments() + gcc_arguments(name)) for name in MANIFEST["EXTENSIONS"]]
 
 
 setup(ext_modules=extensions(), cmdclass={"build_ext": BuildCore})
