@@ -722,9 +722,10 @@ class Applier:
         """
         found: list[tuple[Any, BaseException | None]] = []
         for look in looks:
-            if self._is_keyed and not len(found) % _EXPECTED_READS and len(queries) >= len(found) + _FEWEST_EXPECTED:
-                self.machine.expect(map(_decoded_or_none, queries[len(found) : len(found) + _EXPECTED_READS]))
+            at: cython.longlong = len(found)
             try:
+                if self._is_keyed and not at % _EXPECTED_READS and len(queries) >= at + _FEWEST_EXPECTED:
+                    self.machine.expect(map(_decoded_or_none, queries[at : at + _EXPECTED_READS]))
                 found.append((look(self.machine), None))
             except BaseException as raised:  # A read changes nothing: whatever it raises is its answer.
                 if is_interrupt(raised):
