@@ -170,7 +170,8 @@ def test_a_transport_that_receives_none_fails_before_any_node_starts(monkeypatch
 def test_plugins_check_warns_if_it_checked_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     plugin = {"name": "bus", "errors": [], "machines": [], "transports": ["bus"], "services": []}
     monkeypatch.setattr("raftplug.cli.plugins._listing", lambda plugins: [plugin])
-    assert "nothing of bus was checked: give --url bus://" in succeeded(invoke("plugins", "check", "bus")).stderr
+    skipped = succeeded(invoke("plugins", "check", "bus"))
+    assert "nothing of bus was checked" in skipped.stderr and "give --url bus://" in skipped.stdout
 
 
 def test_the_readme_of_a_new_transport_passes_its_url_as_url(tmp_path: Path) -> None:

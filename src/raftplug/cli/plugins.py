@@ -106,8 +106,8 @@ def check(
     else:
         output.table(("part", "check", "result", "why"), rows)
     if all(result == "skipped" for _, _, result, _ in rows):
-        reasons = "; ".join(dict.fromkeys(why for *_, why in rows)) or "it has no state machine, transport or service"
-        output.note(f"warning: nothing of {name} was checked: {reasons}")
+        reason = "each row says why" if rows else "it has no state machine, transport or service"
+        output.note(f"warning: nothing of {name} was checked: {reason}")
     if any(result == "failed" for _, _, result, _ in rows):
         raise click.exceptions.Exit(1)
 
