@@ -253,9 +253,9 @@ class Size:
             return self._weigh([*value], objects)
         if isinstance(value, Decimal):
             return len(str(value)) & _COARSE
-        if isinstance(value, Enum) or not (shape := shape_of(type(value))).is_frozen:
+        if isinstance(value, Enum) or not shape_of(type(value)).is_frozen:
             return 0
-        fields = self._types.visible(shape.read(value), type(value))
+        fields = self._types.visible(shape_of(type(value)).read(value), type(value))
         return _OBJECT_BYTES + self._weigh([*fields, *fields.values()], objects)
 
     @cython.ccall
