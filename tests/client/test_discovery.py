@@ -18,3 +18,14 @@ def test_a_restored_cluster_is_chosen_before_its_first_election_unless_the_old_o
     discovery.update([old, restored], lambda: True)
     discovery.update([old] if does_old_run else [old, restored | {"founded": NEW.hex()}], lambda: True)
     assert (discovery.cluster_id, discovery.gone, discovery.conflict) == (OLD if does_old_run else NEW, None, None)
+
+
+@pytest.mark.parametrize("does_old_run", [False, True])
+def test_a_waiting_node_whose_clock_is_ahead_hides_no_cluster_that_renews_its_records(does_old_run):
+    """Found by `raftplug sim --seed 20816007`."""
+    old = {"id": "n1", "cluster": "1" * 32, "founded": OLD.hex(), "groups": ["a"], "leader": {"a": "n1"}, "at": 1_000}
+    waiting = {"id": "n6", "cluster": "1" * 32, "groups": ["a"], "at": 900_000}
+    discovery = Discovery("a", ())
+    discovery.update([old, waiting], lambda: True)
+    discovery.update([old | {"at": 4_000 if does_old_run else 1_000}, waiting | {"at": 903_000}], lambda: True)
+    assert (discovery.cluster_id, [*discovery.nodes]) == ((OLD, ["n1"]) if does_old_run else (b"", ["n6"]))

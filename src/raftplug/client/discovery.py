@@ -55,6 +55,7 @@ class Discovery:
         self._judged: list[_Judged] = []  # The directory at the last look …
         self._has_found = False  # … and whether it had records of this cluster.
         self._times: dict[tuple[bytes, Id], float] = {}  # Of each record, when this cluster last renewed one.
+        self._seen: dict[tuple[_Cluster, Id], float] = {}  # Of each record, at the last choice.
 
     def update(self, directory: Iterable[Any], is_complete: Callable[[], bool]) -> bool:
         """Read the directory.
@@ -154,7 +155,11 @@ class Discovery:
         """Choose the only cluster that runs, or set `conflict`."""
         newest = {key: max(node.when_ms for node in nodes.values()) for key, nodes in clusters.items()}
         last = max(newest.values(), default=0.0)
-        alive = sorted(key for key, when_ms in newest.items() if last - when_ms <= _DEAD_MS)
+        # One that renews a record runs, however far ahead another node's clock is.
+        times = {(key, node.id): node.when_ms for key, nodes in clusters.items() for node in nodes.values()}
+        renewed = {key for (key, id), when_ms in times.items() if when_ms > self._seen.get((key, id), when_ms)}
+        self._seen = times
+        alive = sorted(key for key, when_ms in newest.items() if last - when_ms <= _DEAD_MS or key in renewed)
         if self.names != NO_CLUSTER:
             alive = [key for key in alive if key[0] == self.names]
         # A restored cluster has no id until its first election, but its records already name the one that it replaces.
