@@ -7,7 +7,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftplug import core
-from raftplug.classes.tracking.collector import give_turn
+from raftplug.classes.tracking.collector import TURN, give_turn
 from raftplug.core import _cy as cython
 
 _LAST: Final = 0  # The key of the last id that was given.
@@ -38,8 +38,8 @@ class Timers:
     @cython.cfunc
     def _index(self) -> None:
         self._heap[:] = self._alarms[:] = []
-        for id, timer in self.table.items():
-            if cython.compiled and not id % 4_096:
+        for count, (id, timer) in enumerate(self.table.items(), 1):
+            if cython.compiled and not count % TURN:
                 give_turn()
             if id != _LAST and timer[1] not in self.held:
                 self._push(id, timer)
