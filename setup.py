@@ -5,6 +5,7 @@ RAFTPLUG_REQUIRE_EXT=1 makes a failure an error; RAFTPLUG_NO_EXT=1 asks for pure
 
 import gc
 import os
+import re
 import runpy
 import sys
 import sysconfig
@@ -17,12 +18,22 @@ from setuptools.command.build_ext import build_ext
 
 PACKAGE = Path("src/raftplug")
 GENERATED = Path("build/cython")
-# Of GCC, on Cython's many jumps to error handling.  They speed up the rules, but not calls of Python's API.
-SLOW_PASSES = """
-    tree-dominator-opts thread-jumps tree-pta tree-dse dse tree-sink tree-bit-ccp shrink-wrap ipa-pure-const
-    inline-functions-called-once
-"""
 MANIFEST = runpy.run_path(str(PACKAGE / "core/manifest.py"))
+
+# A fifth of all ways to an error in the C source.  No method runs on None: Python and compiled callers check first.
+SELF_IS_NONE = r"if \(unlikely\(\(\(PyObject \*\)__pyx_v_self\) == Py_None\)\) \{\n.*\n.*\n *\}"
+# Only the files up to the rules compute in C.  The others mostly call Python's API, and gain little from GCC's work.
+LESS_OPTIMIZED = """
+#ifdef RAFTPLUG_QUICK_BUILD
+#pragma GCC optimize("Og", "wrapv")
+#undef __Pyx_XDECREF
+#define __Pyx_XDECREF(object) Py_DecRef((PyObject *)(object))
+#endif
+{}
+#ifdef RAFTPLUG_QUICK_BUILD
+#pragma GCC reset_options
+#endif
+"""
 
 
 def why_not() -> str:
@@ -60,17 +71,18 @@ def failure_of(text: str, flags: list[str]) -> str:
     return ""
 
 
-def gcc_arguments(name: str) -> list[str]:
+def gcc_arguments() -> list[str]:
     """Options that halve GCC's time for one large generated file.
 
-    It tracks no macros for warnings, and where there is memory to spare it hardly collects garbage, and takes 1.2 GB.
+    It tracks no macros for warnings, and where there is memory to spare it hardly collects garbage, and takes 1 GB.
     The two passes of -O2 make one instruction of a number that is read or written byte by byte.
     """
     flags = ["-Wno-misleading-indentation", "-ftrack-macro-expansion=0", "-fexpensive-optimizations", "-fstore-merging"]
+    flags.append("-fno-plt")  # One jump less in each call of Python's API.
     if "-W" not in os.environ.get("CFLAGS", ""):
         flags.append("-w")
     if "-O" not in os.environ.get("CFLAGS", ""):
-        flags += [f"-fno-{each}" for each in SLOW_PASSES.split() if name == "_classes"]
+        flags += ["-DRAFTPLUG_QUICK_BUILD", "-Dinline=inline __attribute__((always_inline))"]  # Py_INCREF, at -Og too.
         flags.append('-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))')  # What runs once, at the import.
     if sys.platform != "linux" or failure_of("#ifdef __clang__\n#error not GCC\n#endif\nint probe;\n", flags):
         return []
@@ -101,6 +113,15 @@ class BuildCore(build_ext):
         super().run()
 
 
+def lightened(text: str) -> str:
+    """Cython's C source, with less work for the compiler.  What another version of Cython writes differently stays."""
+    text = re.sub(SELF_IS_NONE, "", text)
+    first, end = (text.find(f"\n/* #### Code section: {each}") for each in ("module_code", "module_exttypes"))
+    last_rule = text.rfind('core/raft.py":', first, end)
+    start = text.find('\n/* "', max(first, last_rule) + 1)  # Such a comment stands before each function.
+    return text[:start] + LESS_OPTIMIZED.format(text[start:end]) + text[end:] if 0 < first < start < end else text
+
+
 def translated(name: str, arguments: list[str]) -> Extension:
     """An extension with its C source.  That of an earlier build is kept if nothing differs, and is not compiled again.
 
@@ -119,6 +140,7 @@ def translated(name: str, arguments: list[str]) -> Extension:
         Cython.Build.cythonize([module], build_dir=str(GENERATED), force=True)
         gc.freeze()
         gc.enable()
+        source.write_text(lightened(source.read_text("utf-8")), "utf-8")
         stamp.write_text(inputs)
     macros = [("RAFTPLUG_SOURCE_HASH", f'"{source_hash}"')]
     return Extension(f"raftplug.{name}", [str(source)], define_macros=macros, extra_compile_args=arguments)
@@ -137,7 +159,8 @@ def extensions() -> list[Extension]:
             raise SystemExit(f"raftplug: RAFTPLUG_REQUIRE_EXT=1, but the compiled core cannot be built: {reason}")
         print(f"\n*** raftplug: PURE PYTHON, several times slower: {reason} ***\n", file=sys.stderr)
         return []
-    return [translated(name, compile_arguments() + gcc_arguments(name)) for name in MANIFEST["EXTENSIONS"]]
+    arguments = compile_arguments() + gcc_arguments()
+    return [translated(name, arguments) for name in MANIFEST["EXTENSIONS"]]
 
 
 setup(ext_modules=extensions(), cmdclass={"build_ext": BuildCore})

@@ -1,4 +1,4 @@
-# cython: language_level=3, binding=False, nonecheck=True, auto_pickle=False
+# cython: language_level=3, binding=False, nonecheck=True, auto_pickle=False, optimize.unpack_method_calls=False
 """The parts of `classes/` that work on each call or each value, compiled from the files that the Python core imports.
 
 It is an extension of its own, so that a process without a `Replicated` class loads nothing of that package.

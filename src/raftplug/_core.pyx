@@ -1,5 +1,5 @@
 # cython: language_level=3, binding=False, embedsignature=True, embedsignature.format=clinic
-# cython: nonecheck=True, auto_pickle=False
+# cython: nonecheck=True, auto_pickle=False, optimize.unpack_method_calls=False
 """The compiled core: the classes of `log.py` again as typed classes, and the rules of raft.py compiled with them.
 
 A log keeps its entries one after the other in its own memory, as they are sent; so replicating a range is one copy, and

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -101,7 +102,9 @@ def test_a_broken_compiler_is_an_error_when_the_extension_is_required(tree: Path
 def test_debug_information_is_built_only_if_it_is_asked_for(tree: Path, flags: str, has: bool) -> None:
     code = (
         "import runpy, setuptools, Cython.Build\n"
-        "Cython.Build.cythonize = lambda modules, **_: modules\n"
+        "import pathlib; pathlib.Path('build/cython/src/raftplug').mkdir(parents=True)\n"
+        "Cython.Build.cythonize = lambda modules, build_dir, force: "
+        "pathlib.Path(build_dir, modules[0].sources[0]).with_suffix('.c').touch()\n"
         "setuptools.setup = lambda ext_modules, **_: print(ext_modules[0].extra_compile_args)\n"
         "runpy.run_path('setup.py')"
     )
@@ -132,6 +135,17 @@ def test_a_build_is_reused_until_its_source_or_its_flags_change(tree):
     (tree / "src/raftplug/classes/capture.py").write_text("")
     assert translated() == ["_classes"]
     assert translated("-O2") == ["_core", "_classes"]
+
+
+def test_a_quick_build_optimizes_the_log_and_the_rules_and_spares_the_rest(tree):
+    """It fails if a new Cython writes its C otherwise: the build then still works, and takes longer."""
+    assert setup(tree, "--name", RAFTPLUG_REQUIRE_EXT="1").returncode == 0
+    for name, optimized, spared in ("_core", "4Raft_step", "6Driver_"), ("_classes", "", "6Timers_"):
+        text = (tree / f"build/cython/src/raftplug/{name}.c").read_text()
+        before, after = text.partition("Code section: module_code")[2].split("#pragma GCC optimize(")
+        functions, _ = after.split("#pragma GCC reset_options")
+        assert optimized in before and spared not in before and spared in functions
+        assert not re.search(r"\)__pyx_v_self\) == Py_None.*\n.*has no attribute", text)
 
 
 def test_without_extension_an_old_one_is_removed(tree: Path) -> None:
