@@ -5,11 +5,13 @@
     python tests/proof/mutation_gate.py --area driver --jobs 1      # those of tests/proof/mutants/driver.py
     python tests/proof/mutation_gate.py --only "no no-op"
     python tests/proof/mutation_gate.py --results gate.jsonl        # an interrupted run goes on where it was
+    python tests/proof/mutation_gate.py --remember                  # saves the seeds that killed
 
 `mutants/` holds the bugs.  Each runs on the Python core, unless it names the other one, from a copied tree that is
 first on the path (the child says where its modules came from, and that is checked).  First come seeds with only the
 faults that the bug is about, if it names some; then its tests, if it names some, else seeds that choose their own
-faults.
+faults.  Before all these comes the seed that `mutants/seeds.json` remembers, which spares most of the search.  If it no
+longer kills, because the simulator or the protocol has changed, the search goes on as without it.
 
 The mutants of the compiled core share one unoptimized build, in which the variable MUTANT switches one on.
 
@@ -57,6 +59,7 @@ SEEDS = 500
 FAULT_SEEDS = 100  # Of those with only the faults that a mutant names.
 PATIENCE_S = 900
 COMPILED = [mutant for mutant in MUTANTS if mutant.is_compiled]
+REMEMBERED = ROOT / "tests/proof/mutants/seeds.json"  # By the bug's name: its seed, and the faults of that seed.
 _BUILDING = threading.Lock()
 _SWITCH = """cimport cython
 cdef int MUTANT
@@ -130,13 +133,16 @@ def run(mutant: Mutant, seeds: int = SEEDS) -> dict[str, Any]:
         seeds: how many seeds it may take that choose their own faults.
 
     Returns:
-        {"name", "outcome": killed | survived | error, "by": simulator | tests | None, "seeds", "why", "took_s"}
+        {"name", "outcome": killed | survived | error, "by": simulator | tests | None, "seeds", "why", "took_s"},
+        and after a kill by the simulator "killer", as `REMEMBERED` has it.
     """
     began = time.monotonic()
     result: dict[str, Any] = {"name": mutant.name, "outcome": "survived", "by": None, "seeds": 0, "why": None}
     try:
         with _planted(mutant, mutant.core) as tree:
-            if mutant.faults:
+            if killer := json.loads(REMEMBERED.read_text()).get(mutant.name):
+                _run_seeds(tree, 1, killer[1:], mutant.core, result, killer[0])
+            if result["outcome"] == "survived" and mutant.faults:
                 _run_seeds(tree, min(seeds, FAULT_SEEDS), mutant.faults, mutant.core, result)
             if result["outcome"] == "survived" and mutant.tests:
                 _run_tests(tree, mutant.tests, mutant.core, result)
@@ -221,17 +227,19 @@ def _switched_core() -> bytes:
         return (tree / "so").read_bytes()
 
 
-def _run_seeds(tree: _Tree, count: int, faults: Sequence[str], core: str, result: dict[str, Any]) -> None:
+def _run_seeds(
+    tree: _Tree, count: int, faults: Sequence[str], core: str, result: dict[str, Any], first: int = 0
+) -> None:
     """Run seeds until one finds something, which it must not find without the bug."""
-    found = _child(tree, SEEDS_CHILD, ["0", str(count), *faults], core)
+    found = _child(tree, SEEDS_CHILD, [str(first), str(count), *faults], core)
     result["seeds"] += found["seeds"]
     if found["violation"]:
-        seed = found["seeds"] - 1
+        seed = first + found["seeds"] - 1
         with _planted(None, core) as clean:
             violation = _child(clean, SEEDS_CHILD, [str(seed), "1", *faults], core)["violation"]
         if violation is not None:
             raise _Failed(f"without the bug, seed {seed}, faults {','.join(faults) or 'its own'}: {violation}")
-        result |= {"outcome": "killed", "by": "simulator", "why": found["violation"]}
+        result |= {"outcome": "killed", "by": "simulator", "why": found["violation"], "killer": [seed, *faults]}
 
 
 def _run_tests(tree: _Tree, tests: tuple[str, ...], core: str, result: dict[str, Any]) -> None:
@@ -281,7 +289,17 @@ def _child(tree: _Tree, program: str, arguments: list[str], core: str = "python"
     return found
 
 
-def gate(mutants: Sequence[Mutant], seeds: int, jobs: int, file: Path | None = None) -> dict[str, Any]:
+def _remember(results: Sequence[dict[str, Any]]) -> None:
+    killers = json.loads(REMEMBERED.read_text()) | {
+        each["name"]: each["killer"] for each in results if "killer" in each
+    }
+    rows = [f" {json.dumps(each.name)}: {json.dumps(killers[each.name])}" for each in MUTANTS if each.name in killers]
+    REMEMBERED.write_text("{\n" + ",\n".join(rows) + "\n}\n")
+
+
+def gate(
+    mutants: Sequence[Mutant], seeds: int, jobs: int, file: Path | None = None, *, remember: bool = False
+) -> dict[str, Any]:
     """Run mutants, and with all of them the equivalent ones; what `file` says to be as it should is not run again.
 
     Returns:
@@ -307,6 +325,8 @@ def gate(mutants: Sequence[Mutant], seeds: int, jobs: int, file: Path | None = N
     with ThreadPoolExecutor(jobs) as pool:
         same = list(pool.map(one, EQUIVALENT if len(mutants) == len(MUTANTS) else ()))
         results = list(pool.map(one, mutants))
+    if remember:
+        _remember(results)
     killed = [result for result in results if result["outcome"] == "killed"]
     simulated = [result["seeds"] for result in killed if result["by"] == "simulator"]
     return {
@@ -333,12 +353,13 @@ def main() -> int:
     parser.add_argument("--area", action="append", choices=AREAS, help="only those of this area; may be repeated")
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--results", type=Path, help="append each result to this file; skip what it lists as killed")
+    parser.add_argument("--remember", action="store_true", help="save the seeds that killed in mutants/seeds.json")
     arguments = parser.parse_args()
     mutants = [mutant for area in arguments.area or AREAS for mutant in AREAS[area]]
     mutants = [each for each in mutants if any(part in each.name for part in arguments.only or [""])]
     if arguments.sample is not None:
         mutants = random.sample(mutants, min(arguments.sample, len(mutants)))
-    report = gate(mutants, arguments.seeds, arguments.jobs, arguments.results)
+    report = gate(mutants, arguments.seeds, arguments.jobs, arguments.results, remember=arguments.remember)
     print(json.dumps(report) if arguments.json else json.dumps(report, indent=2))
     return int(report["killed"] != report["planted"] or report["equivalent_survived"] != report["equivalent"])
 
