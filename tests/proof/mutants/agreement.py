@@ -8,6 +8,7 @@ TESTS = (
     "tests/replica/agreement/test_agreement.py::test_the_last_leader_with_a_code_yields_also_while_a_member_is_away",
     "tests/replica/agreement/test_agreement.py::test_a_leader_in_the_minority_executes_no_backlog_for_the_sake_of_a_session",
     "tests/replica/agreement/test_agreement.py::test_the_jobs_of_a_backlog_share_a_seal",
+    "tests/replica/agreement/test_agreement.py::test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant",
 )
 
 MUTANTS = tuple(
@@ -39,14 +40,6 @@ MUTANTS = tuple(
             "if trail.is_granted:",
             "if trail.is_granted or raft.role == LEADER:",
             "any",
-        ),
-        (
-            "reserve: any code has the grant",
-            VERIFIER,
-            "Verifier.has_grant",
-            " or grant.code.id != self.code.id",
-            "",
-            "clean",
         ),
         ("guard: the grant stays", SEALER, "Sealer._lead", "r.code == own and ", "", "paced"),
         (
@@ -90,6 +83,7 @@ MUTANTS = tuple(
 MUTANTS += tuple(
     Mutant(*fields, tests=TESTS)
     for fields in (
+        ("reserve: any code has the grant", VERIFIER, "Verifier.has_grant", " or grant.code.id != self.code.id", ""),
         ("yield: an absent voter does not count", SEALER, "Sealer._other_majority", "away.count(code)", "0"),
         (
             "yield: a session is opened meanwhile",

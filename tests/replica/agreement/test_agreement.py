@@ -140,6 +140,19 @@ def test_a_strict_answer_follows_its_committed_seal(core):
     assert raft.log.kind_at(raft.commit) == SEAL and fleet.acts() == [Act.REVOKE, Act.SEAL]
 
 
+def test_a_member_shows_no_outcome_of_its_own_while_other_code_has_the_grant(core):
+    fleet = Fleet(core)
+    del fleet.nodes[edited := fleet.followers[0]]  # A clean stop would have the grant revoked.
+    assert fleet.add(10) == 10
+    fleet.start(doubling, edited)
+    reads = []
+    for _ in range(1_000):
+        reads.append(fleet.read(edited, consistency=STALE))
+        fleet.run(1)
+    shown = {read.result(0) for read in reads if read.done() and not read.exception(0)}
+    assert shown - {0} == {10}
+
+
 def test_a_rolling_edit_and_its_rollback_keep_every_answer(core):
     fleet, told = Fleet(core), []
     for machine in (doubling, Bank):
