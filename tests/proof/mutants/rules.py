@@ -251,6 +251,7 @@ MUTANTS = (
         "Raft.change",
         " or self.commit < self.configuration_index or self.configuration.outgoing:",
         ":",
+        tests=(_STORY + "[python-one_change_at_a_time]",),
     ),
     Mutant(
         "members change before the no-op is committed",
