@@ -15,24 +15,13 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-RELEASE = "fa54a75"  # 0.3.0
+RELEASE = "1df5301"  # 0.4.0
 # Prefixes of test ids, by reason.
 EXCLUDED = {
     "checks the release's own source, manual or simulator": ["tests/project/", "tests/proof/"],
-    "a wrong result: the reader saw a mixture of two snapshots, and now gets an error": [
-        "plugins/raftplug-sqlite/tests/test_sql_applications.py::test_a_reader_that_loses_its_snapshot_goes_on"
-    ],
-    "a wrong result: a rollout lost what calls wrote to new attributes, which earlier code now carries": [
-        "tests/classes/test_versions.py::test_replicas_of_two_versions_agree_until_the_upgrade_and_after_it"
-    ],
-    "expects a warning or a refusal for an edit that now keeps the stored data": [
-        "tests/classes/test_versions.py::test_attributes_and_fields_added_without_a_new_version_exist_and_are_reported",
-        "tests/classes/test_versions.py::test_an_edit_that_would_lose_stored_data_is_refused[edit3-",
-    ],
-    "expects a replica to stop where it now copies the state of another member": [
-        "tests/node/test_group_failure.py::test_a_changed_outcome_at_replay_stops_only_that_group"
-    ],
 }
+# Lines to append to the release's helpers, which may use private names.
+ADAPTED = {"tests/support/faulty_world.py": "FakeClient._loop = None  # It is a property of Client now."}
 
 
 def private_imports(tree: ast.AST, private: set[str]) -> Iterator[str]:
@@ -75,6 +64,8 @@ def private_modules(root: Path) -> set[str]:
 def run(root: Path, arguments: list[str]) -> int:
     archive = subprocess.check_output(["git", "archive", RELEASE], cwd=Path(__file__).resolve().parents[2])
     subprocess.run(["tar", "-x", "-C", root], input=archive, check=True)
+    for name, line in ADAPTED.items():
+        (root / name).write_text(f"{(root / name).read_text()}{line}\n")
     private = private_modules(root)
     excluded = tuple(prefix for prefixes in EXCLUDED.values() for prefix in prefixes)
     files = [*sorted(root.glob("plugins/*/tests/test_*.py")), *sorted(root.glob("tests/*/test_*.py"))]
