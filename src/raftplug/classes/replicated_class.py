@@ -24,7 +24,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 class _Mark:
     """Stands for a method until its class is complete.  Another decorator takes it for the function, and keeps it."""
 
-    __wrapped__: Callable[..., Any]
+    # No annotations here: from Python 3.14 on, a decorator would take them for the method's.
     __class__ = FunctionType  # type: ignore[assignment]
 
     def __init__(self, given: Any) -> None:
