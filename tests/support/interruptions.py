@@ -18,6 +18,7 @@ import inspect
 import itertools
 import signal
 import sys
+import traceback
 from pathlib import Path
 
 import raftplug.testing
@@ -54,14 +55,16 @@ class Attempt:
     def __enter__(self):
         self._block = sys._getframe(1)
         self._before = signal.signal(signal.SIGUSR1, self._raise), sys.gettrace(), gc.isenabled()
+        self._report, sys.unraisablehook = sys.unraisablehook, self._discarded
         # A collection would run finalizers of earlier garbage, such as a socket's warning, which discard the exception.
         # Python 3.11 also collects just before it calls a tracer, and crashes if that exception has freed the tracer.
         gc.disable()
         sys.settrace(self._entered)
         return self
 
-    def __exit__(self, kind, error, traceback):
+    def __exit__(self, kind, error, _):
         sys.settrace(self._before[1])
+        sys.unraisablehook = self._report
         signal.signal(signal.SIGUSR1, self._before[0])
         if self._before[2]:
             gc.enable()
@@ -81,6 +84,16 @@ class Attempt:
             if self._entries == self.number:
                 self.place = f"{frame.f_code.co_qualname} ({Path(frame.f_code.co_filename).name}:{frame.f_lineno})"
                 signal.raise_signal(signal.SIGUSR1)
+
+    def _discarded(self, unraisable):
+        """From Python 3.13 on, `_is_being_closed` cannot tell: the signal goes to the next entry instead."""
+        codes = [frame.f_code for frame, _ in traceback.walk_tb(unraisable.exc_traceback)]
+        if unraisable.exc_value is not self.error:
+            self._report(unraisable)
+        elif codes[0].co_flags & inspect.CO_GENERATOR and codes[1].co_name == "_entered":
+            self.place, self.error.__traceback__ = None, None
+            self._entries -= 1
+            sys.settrace(self._entered)
 
     def _counts(self, frame):
         """Python discards an exception in a finalizer or a weak reference's callback, whoever wrote it."""
