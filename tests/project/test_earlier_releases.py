@@ -120,7 +120,7 @@ def test_a_module_that_moved_has_its_own_names_under_its_earlier_path(old):
     earlier, present = import_module(old), import_module(MODULES[old])
     assert earlier is present or hasattr(earlier, "__path__")
     for name, value in vars(present).items():
-        if getattr(value, "__module__", None) == present.__name__:
+        if getattr(value, "__module__", None) == present.__name__ and name != "__annotate__":
             assert getattr(earlier, name) is value
     assert not hasattr(earlier, "nothing")
 
