@@ -323,3 +323,7 @@ def test_what_exceeds_an_answer_is_read_in_parts(client: Client, monkeypatch: py
         assert [each.key for each in kv.prefix(b"large/", revision=revision)] == keys
         assert [each.key for each in kv.prefix(b"large/", 90, revision)] == keys[:90]
     assert kv.count(b"large/", b"large0", revision) == 100
+
+
+def test_an_asynchronous_watch_shows_its_own_annotations():
+    assert AsyncKV.watch.__annotations__["key"] == "bytes"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from functools import partial, update_wrapper
+from functools import WRAPPER_ASSIGNMENTS, partial, update_wrapper
 from types import MethodType
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
@@ -158,6 +158,7 @@ def returns_async_generator(generator: Callable[..., Any]) -> Callable[[F], F]:
     """Make `inspect.isasyncgenfunction` true for a method that does some work and then returns `generator(...)`."""
 
     def decorate(method: F) -> F:
-        return cast("F", update_wrapper(_Eager(generator), method))
+        copied = (*WRAPPER_ASSIGNMENTS, "__annotations__")  # From Python 3.14 on, those of the class would show.
+        return cast("F", update_wrapper(_Eager(generator), method, copied))
 
     return decorate
