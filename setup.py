@@ -22,18 +22,6 @@ MANIFEST = runpy.run_path(str(PACKAGE / "core/manifest.py"))
 
 # A fifth of all ways to an error in the C source.  No method runs on None: Python and compiled callers check first.
 SELF_IS_NONE = r"if \(unlikely\(\(\(PyObject \*\)__pyx_v_self\) == Py_None\)\) \{\n.*\n.*\n *\}"
-# Only the files up to the rules compute in C.  The others mostly call Python's API, and gain little from GCC's work.
-LESS_OPTIMIZED = """
-#ifdef RAFTPLUG_QUICK_BUILD
-#pragma GCC optimize("Og", "wrapv")
-#undef __Pyx_XDECREF
-#define __Pyx_XDECREF(object) Py_DecRef((PyObject *)(object))
-#endif
-{}
-#ifdef RAFTPLUG_QUICK_BUILD
-#pragma GCC reset_options
-#endif
-"""
 
 
 def why_not() -> str:
@@ -82,7 +70,6 @@ def gcc_arguments() -> list[str]:
     if "-W" not in os.environ.get("CFLAGS", ""):
         flags.append("-w")
     if "-O" not in os.environ.get("CFLAGS", ""):
-        flags += ["-DRAFTPLUG_QUICK_BUILD", "-Dinline=inline __attribute__((always_inline))"]  # Py_INCREF, at -Og too.
         flags.append('-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))')  # What runs once, at the import.
     if sys.platform != "linux" or failure_of("#ifdef __clang__\n#error not GCC\n#endif\nint probe;\n", flags):
         return []
@@ -113,15 +100,6 @@ class BuildCore(build_ext):
         super().run()
 
 
-def lightened(text: str) -> str:
-    """Cython's C source, with less work for the compiler.  What another version of Cython writes differently stays."""
-    text = re.sub(SELF_IS_NONE, "", text)
-    first, end = (text.find(f"\n/* #### Code section: {each}") for each in ("module_code", "module_exttypes"))
-    last_rule = text.rfind('core/raft.py":', first, end)
-    start = text.find('\n/* "', max(first, last_rule) + 1)  # Such a comment stands before each function.
-    return text[:start] + LESS_OPTIMIZED.format(text[start:end]) + text[end:] if 0 < first < start < end else text
-
-
 def translated(name: str, arguments: list[str]) -> Extension:
     """An extension with its C source.  That of an earlier build is kept if nothing differs, and is not compiled again.
 
@@ -140,7 +118,7 @@ def translated(name: str, arguments: list[str]) -> Extension:
         Cython.Build.cythonize([module], build_dir=str(GENERATED), force=True)
         gc.freeze()
         gc.enable()
-        source.write_text(lightened(source.read_text("utf-8")), "utf-8")
+        source.write_text(re.sub(SELF_IS_NONE, "", source.read_text("utf-8")), "utf-8")
         stamp.write_text(inputs)
     macros = [("RAFTPLUG_SOURCE_HASH", f'"{source_hash}"')]
     return Extension(f"raftplug.{name}", [str(source)], define_macros=macros, extra_compile_args=arguments)

@@ -137,14 +137,11 @@ def test_a_build_is_reused_until_its_source_or_its_flags_change(tree):
     assert translated("-O2") == ["_core", "_classes"]
 
 
-def test_a_quick_build_optimizes_the_log_and_the_rules_and_spares_the_rest(tree):
+def test_the_c_source_does_not_check_whether_self_is_none(tree):
     """It fails if a new Cython writes its C otherwise: the build then still works, and takes longer."""
     assert setup(tree, "--name", RAFTPLUG_REQUIRE_EXT="1").returncode == 0
-    for name, optimized, spared in ("_core", "4Raft_step", "6Driver_"), ("_classes", "", "6Timers_"):
+    for name in "_core", "_classes":
         text = (tree / f"build/cython/src/raftplug/{name}.c").read_text()
-        before, after = text.partition("Code section: module_code")[2].split("#pragma GCC optimize(")
-        functions, _ = after.split("#pragma GCC reset_options")
-        assert optimized in before and spared not in before and spared in functions
         assert not re.search(r"\)__pyx_v_self\) == Py_None.*\n.*has no attribute", text)
 
 
