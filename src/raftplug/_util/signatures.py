@@ -9,19 +9,15 @@ from contextlib import suppress
 from types import FunctionType
 from typing import Any
 
-from raftplug._util.foreign import is_interrupt
-
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """`inspect.signature`, which from Python 3.14 on would raise NameError for such an annotation."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 
-        try:
-            return inspect.signature(function)  # First, since the lenient way discards a signal handler's exception.
-        except Exception as error:
-            if is_interrupt(error):
-                raise
+        # The strict way first: the lenient one discards any exception, also that of a signal handler.
+        with suppress(NameError, AttributeError, TypeError, ImportError, LookupError, ValueError):
+            return inspect.signature(function)
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
     return inspect.signature(function)
 
