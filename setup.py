@@ -62,7 +62,7 @@ def failure_of(text: str, flags: list[str]) -> str:
 def gcc_arguments() -> list[str]:
     """Options that halve GCC's time for one large generated file.
 
-    It tracks no macros for warnings, and where there is memory to spare it hardly collects garbage, and takes 1 GB.
+    It tracks no macros for warnings, and where there is memory to spare it hardly collects garbage, and takes 1.2 GB.
     The two passes of -O2 make one instruction of a number that is read or written byte by byte.
     """
     flags = ["-Wno-misleading-indentation", "-ftrack-macro-expansion=0", "-fexpensive-optimizations", "-fstore-merging"]
