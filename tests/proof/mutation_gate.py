@@ -34,6 +34,7 @@ import os
 import random
 import shlex
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
@@ -57,7 +58,8 @@ ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "src"
 SEEDS = 500
 FAULT_SEEDS = 100  # Of those with only the faults that a mutant names.
-PATIENCE_S = 900
+CPU_S = 900  # Of one child.  Not by the clock: at a low priority it may get a tenth of a core.
+PATIENCE_S = 10 * CPU_S
 COMPILED = [mutant for mutant in MUTANTS if mutant.is_compiled]
 REMEMBERED = ROOT / "tests/proof/mutants/seeds.json"  # By the bug's name: its seed, and the faults of that seed.
 _BUILDING = threading.Lock()
@@ -268,9 +270,10 @@ def _child(tree: _Tree, program: str, arguments: list[str], core: str = "python"
     """What a program printed that ran over a tree; raises _Failed."""
     environment = {**os.environ, "PYTHONPATH": str(tree.path), "RAFTPLUG_CORE": core, "PYTHONHASHSEED": "0"}
     environment["MUTANT"] = str(tree.number)
+    limit = f"import resource; resource.setrlimit(resource.RLIMIT_CPU, ({CPU_S}, {CPU_S + 1}))"
     try:
         done = subprocess.run(
-            [sys.executable, "-c", program, *arguments],
+            [sys.executable, "-c", limit + program, *arguments],
             cwd=ROOT,
             env=environment,
             capture_output=True,
@@ -280,6 +283,8 @@ def _child(tree: _Tree, program: str, arguments: list[str], core: str = "python"
         )
     except subprocess.TimeoutExpired:
         raise _Failed("time-out") from None
+    if done.returncode == -signal.SIGXCPU:
+        raise _Failed("time-out")
     try:
         found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
     except (IndexError, ValueError):
