@@ -22,6 +22,8 @@ MANIFEST = runpy.run_path(str(PACKAGE / "core/manifest.py"))
 
 # A fifth of all ways to an error in the C source.  No method runs on None: Python and compiled callers check first.
 SELF_IS_NONE = r"if \(unlikely\(\(\(PyObject \*\)__pyx_v_self\) == Py_None\)\) \{\n.*\n.*\n *\}"
+# What a function releases after an error.  Calls compile sooner than the inline code, which has two branches for each.
+RELEASES_AFTER_ERROR = r"(?<=_error:;\n)(?: *__Pyx_XDECREF\(.*\n)+"
 
 
 def why_not() -> str:
@@ -71,6 +73,8 @@ def gcc_arguments() -> list[str]:
         flags.append("-w")
     if "-O" not in os.environ.get("CFLAGS", ""):
         flags.append('-DCYTHON_SMALL_CODE=__attribute__((cold, optimize("O0")))')  # What runs once, at the import.
+        # These passes find little between calls of Python's API.
+        flags += ["-fno-tree-pta", "-fno-tree-dse", "-fno-dse"]
     if sys.platform != "linux" or failure_of("#ifdef __clang__\n#error not GCC\n#endif\nint probe;\n", flags):
         return []
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -100,6 +104,12 @@ class BuildCore(build_ext):
         super().run()
 
 
+def simplified(text: str) -> str:
+    """Cython's C source with less work for the compiler.  If a pattern finds nothing, the build only takes longer."""
+    text = re.sub(SELF_IS_NONE, "", text)
+    return re.sub(RELEASES_AFTER_ERROR, lambda each: each[0].replace("__Pyx_XDECREF(", "Py_DecRef((PyObject *)"), text)
+
+
 def translated(name: str, arguments: list[str]) -> Extension:
     """An extension with its C source.  That of an earlier build is kept if nothing differs, and is not compiled again.
 
@@ -118,7 +128,7 @@ def translated(name: str, arguments: list[str]) -> Extension:
         Cython.Build.cythonize([module], build_dir=str(GENERATED), force=True)
         gc.freeze()
         gc.enable()
-        source.write_text(re.sub(SELF_IS_NONE, "", source.read_text("utf-8")), "utf-8")
+        source.write_text(simplified(source.read_text("utf-8")), "utf-8")
         stamp.write_text(inputs)
     macros = [("RAFTPLUG_SOURCE_HASH", f'"{source_hash}"')]
     return Extension(f"raftplug.{name}", [str(source)], define_macros=macros, extra_compile_args=arguments)

@@ -7,7 +7,8 @@ a Python object is made for an entry only when a caller reads its payload.  Litt
 (compilers make one instruction of it), so the bytes are the same on every machine.
 
 The docstrings of `log.py` apply here too.  The directives keep the checks of indexes and of None: they apply to the
-included rules as well, where an unchecked access would corrupt memory.
+included rules as well, where an unchecked access would corrupt memory.  They leave out the code that unpacks
+bound methods at each call, which the compiler would spend time on.
 
 No call from Python crashes the process, whatever its arguments (tests/proof/odd_calls.py).  `__cinit__` runs once for
 each object, also for one made by `__new__` alone: it leaves a state in which every method returns or raises.
