@@ -152,6 +152,8 @@ def run(mutant: Mutant, seeds: int = SEEDS) -> dict[str, Any]:
                 _run_seeds(
                     tree, seeds, ("deployments", mutant.deployments) if mutant.deployments else (), mutant.core, result
                 )
+        if "NameError" in (result["why"] or ""):  # The bug uses a name that its module no longer has.
+            raise _Failed(result["why"])
     except (_Failed, LookupError) as error:
         result |= {"outcome": "error", "why": str(error)}
     return result | {"took_s": round(time.monotonic() - began, 1)}

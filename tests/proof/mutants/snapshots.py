@@ -40,6 +40,7 @@ MUTANTS = (
         "_Streaming.stream_snapshot",
         "return (captured[at : at + 50] for at in range(0, len(captured), 50))",
         "return (codec.encode(self.create_snapshot(index, term).data)[at : at + 50] for at in range(0, len(captured), 50))",
+        faults=("slow_apply", "crash", "operator_snapshot", "lose_disk"),
     ),
     Mutant(
         "each new offer begins a fetch again",

@@ -46,7 +46,7 @@ MUTANTS = (
         RECOVERY,
         "sole_voter",
         "[id],",
-        "sorted({id, *codec.decode(storage.configuration(group))[0]}),",
+        "sorted({id, *before.voters}),",
     ),
     Mutant(
         "who is restored is of the old cluster",
