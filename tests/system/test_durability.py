@@ -10,16 +10,19 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from itertools import permutations
 from pathlib import Path
 from struct import Struct
+from types import SimpleNamespace
 from typing import Any
 
 import hiredis
+import msgpack
 import pytest
 
 import raftplug
 from raftplug import core as chosen_core
-from raftplug._base.constants import APPEND, APPEND_RESPONSE, PRE_VOTE_RESPONSE, VOTE, VOTE_RESPONSE
+from raftplug._base.constants import APPEND, APPEND_RESPONSE, VOTE, VOTE_RESPONSE
 from raftplug.errors import MalformedMessage, RaftplugError
 from raftplug.transport.embedded_server import EmbeddedServer
 from raftplug.wire.frames import decode_frame
@@ -103,7 +106,10 @@ with Node(name, peers=peers, url=url, storage=storage, machine="kv", group="g", 
 
 
 class Trace:
-    """What a node did, in order: ("write", its bytes), ("sync", when it began), ("sent" or "received", message)."""
+    """What a node did, in order.
+
+    An event is ("write", (file, bytes)), ("sync", (file, when it began)), or ("sent" or "received", message).
+    """
 
     def __init__(self, text: str) -> None:
         self.events: list[tuple[str, Any]] = []
@@ -137,9 +143,9 @@ class Trace:
         name, descriptor, path, data = found.groups()
         in_journal = b"raftplug.journal" in _unescaped(path)
         if name in ("fsync", "fdatasync") and in_journal and call.endswith("= 0"):
-            self.events.append(("sync", since))
+            self.events.append(("sync", (path, since)))
         elif name == "pwrite64" and in_journal:
-            self.events.append(("write", _unescaped(data)))
+            self.events.append(("write", (path, _unescaped(data))))
         elif name in ("sendto", "recvfrom") and data:
             reader = self._readers.setdefault((name, descriptor), hiredis.Reader())
             reader.feed(_unescaped(data))
@@ -159,26 +165,20 @@ class Trace:
             if item.kind < 32:
                 self.events.append((direction, chosen_core.Message.decode(item.body)))
 
-    def claims(self) -> dict[str, list[bool]]:
+    def claims(self, own: str, other: str) -> dict[str, list[bool]]:
         """For each kind of claim that depends on a write, whether that was synced before the claim left."""
         claims: dict[str, list[bool]] = {"vote request": [], "vote": [], "ack": [], "own count": []}
-        synced = written = False
         acked = committed = 0
         entries: dict[int, bytes] = {}  # What goes over the wire goes to the disk, byte for byte.
         for number, (what, value) in enumerate(self.events):
             if what in ("sent", "received") and value.kind == APPEND:
                 entries.update(_entries(value.data))
-            if what == "write":
-                written, synced = True, False
-            elif what == "sync":
-                synced = written
-            elif what == "received":
-                if value.kind in (PRE_VOTE_RESPONSE, VOTE):
-                    written = synced = False  # A cause: what follows from it must be written, and synced, anew.
-            elif value.kind == VOTE:
-                claims["vote request"].append(synced)
+            if what != "sent":
+                continue
+            if value.kind == VOTE:
+                claims["vote request"].append(self._is_synced(_vote(value.term, own), number))
             elif value.kind == VOTE_RESPONSE and value.flag:
-                claims["vote"].append(synced)
+                claims["vote"].append(self._is_synced(_vote(value.term, other), number))
             elif value.kind == APPEND_RESPONSE and value.flag and value.index > acked:
                 acked = value.index
                 claims["ack"].append(self._is_synced(entries[acked], number))
@@ -187,13 +187,19 @@ class Trace:
                 claims["own count"].append(self._is_synced(entries[committed], number))
         return claims
 
-    def _is_synced(self, entry: bytes, until: int) -> bool:
-        """Whether a sync that began after the write of `entry` ended before event `until`."""
+    def _is_synced(self, data: bytes, until: int) -> bool:
+        """Whether a sync of the file that got `data` began after that write, and ended before event `until`."""
         events = self.events[:until]
-        written = next(
-            (number for number, (what, value) in enumerate(events) if what == "write" and entry in value), until
-        )
-        return any(what == "sync" and since > written for what, since in events)
+        syncs = [value for what, value in events if what == "sync"]
+        for number, (what, value) in enumerate(events):
+            if what == "write" and data in value[1]:
+                return any(file == value[0] and since > number for file, since in syncs)
+        return False
+
+
+def _vote(term: int, candidate: str) -> bytes:
+    """The start of a state row with this vote: an array of six, of which term and vote come first."""
+    return b"\x96" + msgpack.packb(term) + msgpack.packb(candidate)
 
 
 def _entries(block: bytes) -> Iterator[tuple[int, bytes]]:
@@ -245,8 +251,8 @@ def _trace(server: EmbeddedServer, directory: Path, synchronous: str) -> dict[st
                 process.send_signal(signal.SIGKILL)
                 process.wait()
     merged: dict[str, list[bool]] = {}
-    for file in files:
-        for claim, outcomes in Trace(file.read_text()).claims().items():
+    for file, names in zip(files, permutations(("n1", "n2")), strict=True):
+        for claim, outcomes in Trace(file.read_text()).claims(*names).items():
             merged.setdefault(claim, []).extend(outcomes)
     return merged
 
@@ -274,6 +280,25 @@ def test_the_watch_on_syncs_notices_when_they_are_off(server: EmbeddedServer, tm
     claims = _trace(server, tmp_path, "OFF")
     assert all(outcomes for outcomes in claims.values())
     assert not any(any(outcomes) for outcomes in claims.values())
+
+
+_VOTED = ("write", ("a", _vote(2, "n1")))
+
+
+@pytest.mark.parametrize(
+    ("events", "is_synced"),
+    [
+        pytest.param([_VOTED, ("sync", ("a", 1)), ("write", ("b", b"a snapshot"))], True, id="a later write"),
+        pytest.param([("write", ("a", _vote(1, "n1"))), ("sync", ("a", 1))], False, id="an earlier term"),
+        pytest.param([("write", ("a", _vote(2, "n2"))), ("sync", ("a", 1))], False, id="another candidate"),
+        pytest.param([_VOTED, ("sync", ("b", 1))], False, id="another file"),
+        pytest.param([_VOTED, ("sync", ("a", 0))], False, id="a sync that began earlier"),
+    ],
+)
+def test_the_watch_on_syncs_judges_a_vote_request_by_its_own_write(events: list[Any], is_synced: bool) -> None:
+    trace = Trace("")
+    trace.events = [*events, ("sent", SimpleNamespace(kind=VOTE, term=2))]
+    assert trace.claims("n1", "n2")["vote request"] == [is_synced]
 
 
 def test_a_second_process_is_refused_the_data_directory(cluster: Cluster) -> None:  # noqa: F811
