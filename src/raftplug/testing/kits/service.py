@@ -131,6 +131,7 @@ class _Service:
         except TimeoutError:
             raise CheckFailed(f"it goes on for {_END_S:.0f} s after it was cancelled") from None
         if urlsplit(self._url).port and self.accepts():
+            self._beat()  # The loop takes that connection now; if it were closed first, asyncio would warn.
             raise CheckFailed("it takes connections after it was cancelled")
 
     @staticmethod
