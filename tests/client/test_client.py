@@ -215,6 +215,31 @@ def test_a_client_stays_with_the_cluster_that_it_found() -> None:
     assert not world.nodes[0].requests
 
 
+@pytest.mark.parametrize("stray", ["n1", "n9"])
+@pytest.mark.parametrize("was_listed", [False, True], ids=["the cluster was down", "the stray's clock is ahead"])
+def test_a_node_with_other_peers_that_founds_nothing_keeps_no_client_from_the_cluster(stray, was_listed) -> None:
+    world = World()
+    world.node(stray, OTHER, at=900_000, claim=[False, 0, True, 1, ""])
+    if was_listed:
+        world.node("n1", founded=UUID.hex(), at=1_000)
+    future = world.propose(1)
+    world.run(500)
+    assert not future.done()
+    for at in (4_000, 7_000):
+        world.nodes[:] = [world.node("n1", founded=UUID.hex(), at=at if was_listed else 900_000 + at)]
+        world.run(1_000)
+    assert world.until(future) == 1
+
+
+def test_a_client_stays_with_a_cluster_whose_release_has_no_ids() -> None:
+    world = World("n1")
+    world.until(world.propose(1))
+    for at in (4_000, 7_000):
+        world.node("n2", OTHER, founded=OTHER.hex(), at=at)
+        world.run(2000)
+    assert world.until(world.propose(2)) == 2
+
+
 def test_a_long_wait_ends_when_another_cluster_has_replaced_its_own() -> None:
     world = World("n1")
     world.until(world.propose(1))

@@ -29,3 +29,12 @@ def test_a_waiting_node_whose_clock_is_ahead_hides_no_cluster_that_renews_its_re
     discovery.update([old, waiting], lambda: True)
     discovery.update([old | {"at": 4_000 if does_old_run else 1_000}, waiting | {"at": 903_000}], lambda: True)
     assert (discovery.cluster_id, [*discovery.nodes]) == ((OLD, ["n1"]) if does_old_run else (b"", ["n6"]))
+
+
+def test_a_client_that_waits_for_a_new_cluster_ignores_the_records_that_a_dead_one_left():
+    dead = {"id": "n3", "cluster": "1" * 32, "founded": OLD.hex(), "groups": ["a"], "at": 1_000}
+    new = {"id": "n1", "cluster": "2" * 32, "groups": ["a"], "at": 90_000, "claim": [False, 0, True, 1, ""]}
+    discovery = Discovery("a", ())
+    for directory in ([dead, new], [dead], [dead, new | {"founded": NEW.hex()}]):  # The new node restarts.
+        discovery.update(directory, lambda: True)
+    assert (discovery.cluster_id, discovery.gone) == (NEW, None)

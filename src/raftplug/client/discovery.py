@@ -1,7 +1,7 @@
 """Finds the cluster that serves a group, in the records of the transport's directory.
 
 A record may be old, and without a cluster key any process that reaches the transport can write one.  So a client stays
-with the cluster that it found first, and chooses between two only if one has taken the place of the other.
+with the founded cluster that it saw first, and chooses between two only if one has taken the place of the other.
 """
 
 from __future__ import annotations
@@ -161,7 +161,9 @@ class Discovery:
         self._seen = times
         alive = sorted(key for key, when_ms in newest.items() if last - when_ms <= _DEAD_MS or key in renewed)
         if self.names != NO_CLUSTER:
-            alive = [key for key in alive if key[0] == self.names]
+            # Nodes that make a claim serve nobody without a cluster id, and give way to a founded cluster that runs.
+            give_way = all(node.claim.size for node in self.nodes.values())
+            alive = [key for key in alive if key[0] == self.names or (give_way and key[1] and key in renewed)]
         # A restored cluster has no id until its first election, but its records already name the one that it replaces.
         sides = {key: [*clusters[key].values()] for key in alive}
         pairs = [(a, b) for a, b in permutations(sides, 2) if a[1] and (b[1] or is_copy(sides[b], sides[a]))]
