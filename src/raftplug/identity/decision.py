@@ -128,7 +128,8 @@ def _blank(disk: Disk, declared: Declared, observed: Observed, founded: Side, he
         return refusal if is_running else Wait(refusal.reason, is_brief=True)
     if is_running and not here:
         return _new(declared, observed, founded) if disk.may_move else Wait(f"it exists already on {_ids(founded)}")
-    return Join(disk.own.names) if declared.auto_join and disk.founders and observed.founded else None
+    joins = declared.auto_join or declared.join  # An earlier start with `bootstrap` may have made the directory.
+    return Join(disk.own.names) if joins and disk.founders and observed.founded else None
 
 
 def _founder(disk: Disk, declared: Declared, observed: Observed, here: Side) -> Verdict:

@@ -227,7 +227,8 @@ class Joining:
             driver.raft.joined = driver.directory_ids.joined = True
             driver.raft.set_configuration(nobody)
             driver.membership.forget_role()
-            self._apply(driver)
+            if self.declared.auto_join:
+                self._apply(driver)
         return True
 
     # -- joining -----------------------------------------------------------------------------------------------------

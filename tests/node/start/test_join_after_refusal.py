@@ -1,0 +1,46 @@
+"""`join=True` takes the blank directory that a start with `bootstrap=True` has made as a new one."""
+
+import shutil
+
+import pytest
+
+from raftplug.errors import WrongDirectory
+from support.deployment import IDS, Deployment
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Deployment(tmp_path, auto_join=False) as deployment:
+        yield deployment
+
+
+def joins_and_votes(site, id):
+    site.start(id, bootstrap=False, join=True)
+    site.until(lambda: site.voters() == list(IDS) and site.has_caught_up(id))
+    site.restart(id)
+    site.stop("n1")
+    site.client().propose("later")
+    assert site.nodes[id].read(None) == ["kept", "later"]
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_the_remedy_for_a_lost_disk_works_on_the_directory_of_the_refused_start(site, has_snapshot):
+    site.start().client().propose("kept")
+    site.until(lambda: all(map(site.has_caught_up, IDS)))
+    if has_snapshot:
+        site.stop()
+        site.start().until(lambda: all(map(site.has_caught_up, IDS)))
+    site.kill("n2")
+    shutil.rmtree(site.root / "n2")
+    site.start("n2")
+    assert isinstance(site.until(lambda: site.nodes["n2"].failure), WrongDirectory)
+    site.stop("n2")
+    site.client().change_members("remove", "n2")
+    site.client().change_members("add", "n2")
+    joins_and_votes(site, "n2")
+
+
+def test_a_first_member_that_missed_the_founding_may_come_back_with_join(site):
+    site.start("n2").stop()
+    site.start("n1", "n3").client().propose("kept")
+    joins_and_votes(site, "n2")
