@@ -326,3 +326,31 @@ def test_a_group_that_waits_to_be_founded_suggests_no_recovery(site, caplog):
     site.restart("n1", groups=dict.fromkeys("ab", Ledger))
     site.sleep(15)
     assert "members recover" not in caplog.text and "waits until a majority" in caplog.text
+
+
+@pytest.mark.parametrize("take_over", [False, True])
+def test_nodes_that_were_restored_from_different_backups_say_so_and_the_remedy_works(site, take_over):
+    site.start()
+    for name in ("older", "newer"):
+        write(site, "n1", name)
+        site.client().backup(site.root / name)
+    site.stop()
+    site.forget_clients()
+
+    def restore_on(id, name):
+        shutil.rmtree(site.root / id)
+        restore(site.root / name, site.root / id, id=id, peers=IDS)
+
+    for id, name in zip(IDS, ("newer", "older", "older"), strict=True):
+        restore_on(id, name)
+    assert read(site.start("n2", "n3"), "n2") == ["older"]
+    if take_over:
+        site.start("n1", take_over=True)
+        assert "restore the same backup" in str(site.until(lambda: site.nodes["n2"].failure))
+    else:
+        with pytest.raises(WrongDirectory, match="restore the same backup"):
+            site.start("n1")
+    site.stop()
+    for id in ("n2", "n3"):
+        restore_on(id, "newer")
+    assert read(site.start("n2", "n3"), "n2") == read(site.start("n1"), "n1") == ["older", "newer"]

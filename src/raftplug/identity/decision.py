@@ -8,7 +8,7 @@ from typing import Final
 from raftplug._base.ids import listed, names_digest
 from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.identity.facts import Arrival, Declared, Disk, Life, Observed, Place, Stage
-from raftplug.identity.lineage import Ground, Side, is_copy, is_outlived, is_replaced, prevails, seniority
+from raftplug.identity.lineage import Ground, Side, is_copy, is_outlived, is_replaced, is_sibling, prevails, seniority
 from raftplug.identity.observer import SKEW_MS
 from raftplug.identity.verdicts import Found, Join, Refuse, Restart, Verdict, Wait
 from raftplug.wire.description import other_name
@@ -27,6 +27,10 @@ _KEEP: Final = (
     "Keep this data directory: it may hold the only copy of writes, or of whole groups. To serve them or back them "
     "up, start this cluster's nodes with another prefix=. If this is the cluster that must serve here, start its "
     "nodes once with take_over=True, and the other one stops; see 'Rival clusters' in the manual"
+)
+_SIBLINGS: Final = (
+    ". Both are copies of one cluster, from different backups or with different peers. If they should be one cluster, "
+    "move the wrong directories away, and restore the same backup with the same peers on every host"
 )
 _RECOVERED: Final = "the cluster was recovered without this node, and the recovered node has stopped: start it"
 
@@ -159,7 +163,7 @@ def _member(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
             text = f"the cluster of {_ids(theirs)} claims {_what(declared)}: {ground}"
             if ground is Ground.DESCENT:
                 text += ". To join that cluster, move this data directory away and start the node on an empty one"
-            return _give_way(text, lasts=ground not in (Ground.DATA, Ground.GROWTH))
+            return _give_way(text + _sibling_hint(own, theirs), lasts=ground not in (Ground.DATA, Ground.GROWTH))
         if observed.having(Life.SILENT, theirs) == theirs:
             continue
         ours = [own, *observed.having(Life.RUNNING, fellows)]
@@ -168,7 +172,7 @@ def _member(disk: Disk, declared: Declared, observed: Observed) -> Verdict:
         elif prevails([own, *fellows], theirs) or (running and seniority(ours) < seniority(running)):
             has_rivals = True
         elif running and not observed.having(Life.UNKNOWN, fellows):
-            return _served(declared, running, disk.stage, lasts=is_copy([own], theirs))
+            return _served(declared, running, disk.stage, is_copy([own], theirs), _sibling_hint(own, theirs))
         else:
             waits = True
     return _WATCH if waits else Restart(has_rivals)
@@ -218,13 +222,17 @@ def _newcomer(disk: Disk, declared: Declared, observed: Observed) -> Verdict | N
 
 def _restored(disk: Disk, declared: Declared, observed: Observed, rivals: Side) -> Verdict | None:
     """A directory with entries, whose cluster has had no election yet."""
-    own = disk.own
+    own, hint = disk.own, _sibling_hint(disk.own, rivals)
     if own.tenure.taken_ms > max((node.tenure.taken_ms for node in rivals), default=0):
         return Restart(has_rivals=observed.having(Life.SILENT, rivals) != rivals)
     if outlived := [node for node in rivals if is_outlived([own], [node])]:
-        return _give_way(f"the cluster of {_ids(outlived)} claims {_what(declared)}: {Ground.ORIGINAL}")
+        return _give_way(f"the cluster of {_ids(outlived)} claims {_what(declared)}: {Ground.ORIGINAL}{hint}")
     running = observed.having(Life.RUNNING, rivals)
-    return _if_running(observed, rivals, _served(declared, running, disk.stage, lasts=bool(own.replaces)))
+    return _if_running(observed, rivals, _served(declared, running, disk.stage, bool(own.replaces), hint))
+
+
+def _sibling_hint(own: NodeRecord, theirs: Side) -> str:
+    return _SIBLINGS if any(is_sibling(own, node) for node in theirs) else ""
 
 
 def _give_way(reason: str, lasts: bool = True) -> Refuse:
@@ -244,10 +252,10 @@ def _misnamed(declared: Declared, members: Side) -> Refuse | None:
     return Refuse(other_name(next(iter(declared.groups)), names, declared.name))
 
 
-def _served(declared: Declared, nodes: Side, stage: Stage, lasts: bool = False) -> Refuse:
+def _served(declared: Declared, nodes: Side, stage: Stage, lasts: bool = False, hint: str = "") -> Refuse:
     text = f"a running cluster, with node {_ids(nodes)}, already serves {_what(declared)}"
     if stage is Stage.USED:
-        return _give_way(text, lasts)
+        return _give_way(text + hint, lasts)
     return Refuse(f"{text}: to join it, start with auto_join=True; to run a second cluster, use another prefix=")
 
 

@@ -51,6 +51,11 @@ def is_copy(copy: Side, other: Side) -> bool:
     return any(_copied_ms(node.replaces, other) is not None for node in copy)
 
 
+def is_sibling(one: NodeRecord, other: NodeRecord) -> bool:
+    """Whether both were last copied from one cluster, to different addresses: by other backups, or other peers."""
+    return bool(one.replaces) and one.replaces[-16:-6] == other.replaces[-16:-6] and one.names != other.names
+
+
 def _went_on(parent: Side, at_ms: int) -> bool:
     """Whether a cluster worked after a copy was made.  It is not enough that it was down then, and has come back."""
     return any(
