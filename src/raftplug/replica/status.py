@@ -182,7 +182,18 @@ def obstacle_of(
         missing.update(id for id, progress in raft.progress.items() if progress.contact < oldest)
     codes = {**disks, driver.id: [*own, *disks.get(driver.id, ())]}
     obstacle = judge(voters, leader, missing, codes)
-    return obstacle or judge(raft.configuration.outgoing or voters, leader, missing, codes)
+    obstacle = obstacle or judge(raft.configuration.outgoing or voters, leader, missing, codes)
+    return obstacle or _lack_of_state(driver, missing)
+
+
+def _lack_of_state(driver: Driver, missing: set[Id]) -> Problem | None:
+    """A leader knows that all members differ seconds before they give up their search for a state to copy."""
+    configuration, differing = driver.raft.configuration, driver.divergences.known
+    if driver.raft.role != LEADER or driver.id not in differing:
+        return None
+    if set(configuration.members()).difference(missing, configuration.witnesses, differing):
+        return None
+    return Problem("code_needed", "no member that is heard has the state that the group agreed on")
 
 
 def _connectivity(driver: Driver, peers: list[dict[str, Any]]) -> Iterator[Problem]:

@@ -188,6 +188,19 @@ def test_a_group_names_the_code_that_it_needs_and_serves_once_one_node_runs_it(c
     assert fleet.values() == [5, 5, 5]
 
 
+def test_a_group_is_not_writable_from_the_moment_that_all_members_differ(core):
+    fleet = Fleet(core, Bank)
+    fleet.add(5)
+    fleet.run(1_000)
+    fleet.start(doubling, *IDS)
+    fleet.until(lambda: fleet.leader() and len(fleet.driver(fleet.leader()).divergences.known) == len(IDS))
+    assert not any(fleet.has(Status.DIVERGED, id) for id in IDS), "they still search for a state to copy"
+    assert fleet.driver(fleet.leader()).status()["obstacle"]["code"] == "code_needed"
+    fleet.start(Bank, "n2")
+    fleet.until(lambda: not any(fleet.driver(id).diverged for id in IDS))
+    assert fleet.driver(fleet.elect()).status()["obstacle"] is None
+
+
 def test_a_leader_that_stops_before_its_seal_is_committed_saves_that_state(core):
     fleet = Fleet(core, settings=Settings(strict_outcomes=1))
     fleet.propose(fleet.first, 5)
