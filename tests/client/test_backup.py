@@ -366,6 +366,24 @@ def test_the_help_of_restore_says_that_clients_do_not_follow() -> None:
     assert "has a new cluster ID" in text and "restart every client" in text
 
 
+@pytest.mark.parametrize(
+    ("line", "warns"),
+    [
+        ("", False),
+        ('groups = {g = "kv"}', False),
+        ('groups = {g = "kv", sql = "sqlite"}', True),
+        ('group = "sql"', True),
+        ('groups = {sql = "${NOT_SET}"}', False),
+    ],
+)
+def test_restore_warns_of_configured_groups_that_would_start_empty(tmp_path, monkeypatch, line, warns) -> None:
+    written(tmp_path / "file")
+    (tmp_path / "raftplug.toml").write_text(f"[raftplug]\n{line}\n")
+    monkeypatch.setenv("RAFTPLUG_CONFIG", str(tmp_path / "raftplug.toml"))
+    arguments = (str(tmp_path / "file"), "--peers", "old1,old2", "--data-dir", str(tmp_path / "new"), "--id", "old1")
+    assert ("would start empty: sql;" in succeeded(invoke("restore", *arguments)).stderr) == warns
+
+
 @pytest.mark.parametrize(("peers", "warns"), [("old2,old1", False), ("old1,old2,old3", True), ("old1", True)])
 def test_restore_warns_if_the_peers_differ_from_the_backups_voters(tmp_path: Path, peers: str, warns: bool) -> None:
     written(tmp_path / "file")

@@ -9,6 +9,7 @@ import click
 
 from raftplug._base.ids import Id, listed
 from raftplug.cli import options, output
+from raftplug.errors import InvalidArgument
 
 
 @click.command("restore")
@@ -66,6 +67,11 @@ def command(
             f"if that is not intended, remove {data_dir} and restore with the same --peers on every host"
         )
     groups = list(restored.groups)
+    if lacking := _configured_groups().difference(each["group"] for each in groups):
+        output.note(
+            f"warning: these configured groups were not restored, and would start empty: {listed(lacking)}; "
+            f"if that is not intended, remove {data_dir} and restore with backups of all groups"
+        )
     if as_json:
         node = {"node": id, "data_dir": str(data_dir), "cluster": restored.cluster.hex()}
         output.emit_json({**node, **groups[0], "groups": groups})
@@ -75,3 +81,12 @@ def command(
             click.echo(f"{data_dir}: node {id} of {members}, group {each['group']} up to entry {each['index']}")
         names = " ".join(f"--group {each['group']}" for each in groups)
         click.echo(f"start it: raftplug node --id {id} {names} --data-dir {data_dir} …")
+
+
+def _configured_groups() -> set[str]:
+    """Empty if their setting is invalid: that is the node's concern, and the restore has succeeded."""
+    config = options.configuration()
+    try:
+        return {each.partition("=")[0] for each in config.get("groups")} if config.has("groups") else set()
+    except InvalidArgument:
+        return set()
