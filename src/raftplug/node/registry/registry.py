@@ -122,8 +122,9 @@ class Registry:
     def _other_machine(self, group: str, fact: str, theirs: MachineName) -> WrongDirectory:
         own = self._machines[group]
         return WrongDirectory(
-            f"group {group!r} {fact}, but this node is configured for {own}: correct the group's machine; if the "
-            f"machine only has a new name, give every node renamed= with {theirs}={own}"
+            f"group {group!r} {fact}, but this node is configured for {own}: correct the group's machine. "
+            f"Only if {own} is the same machine with a new name, give every node renamed= with {theirs}={own}; "
+            "any other machine misreads the data"
         )
 
     def _other_machines(self, group: str, configuration: Configuration) -> dict[Id, MachineName]:
