@@ -5,6 +5,7 @@ from mutants.mutant import Mutant
 _NODE, _LEADER = "node/start/joining.py", "replica/members/replacement.py"
 _DECISION, _LINEAGE, _RIVALS = "identity/decision.py", "identity/lineage.py", "tests/identity/test_rivals.py::test_"
 _TESTS = "tests/node/start/test_joining.py::test_"
+_AFTER_REFUSAL = "tests/node/start/test_join_after_refusal.py::test_"
 _REMOVAL = (_TESTS + "a_removal_outlasts_snapshots_and_restarts_until_an_operator_adds_the_node[python-False]",)
 _CRASHES = (_TESTS + "a_replacement_keeps_the_role_though_all_crash_at_each_step[python-learner]",)
 _COPIES, _RESIDENCE = "tests/identity/test_copies.py::test_", "node/start/residence.py"
@@ -168,6 +169,14 @@ MUTANTS = (
         "list(self.drivers), codec",
         "[], codec",
         tests=(_TESTS + "a_directory_that_has_met_the_cluster_never_founds_one[python]",),
+    ),
+    Mutant(
+        "a blank founder's directory ignores join=True",
+        _DECISION,
+        "_blank",
+        "declared.auto_join or declared.join",
+        "declared.auto_join",
+        tests=(_AFTER_REFUSAL + "the_remedy_for_a_lost_disk_works_on_the_directory_of_the_refused_start[True]",),
     ),
     Mutant(
         "a member that answers is replaced",
