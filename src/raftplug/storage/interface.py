@@ -269,7 +269,7 @@ class Storage(ABC):
         """
 
     def forget_founders(self, groups: Sequence[str], configuration: bytes) -> None:
-        """Replace the initial configuration of groups whose logs are empty, of all or none.  Only joining needs it.
+        """Replace the initial configuration of groups whose logs are empty, of all or none.  Only `auto_join` needs it.
 
         Called by the node's loop, possibly during a commit.  Durable on return.
 

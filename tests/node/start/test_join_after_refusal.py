@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from raftplug.errors import WrongDirectory
+from raftplug.storage.records import RecordStorage
 from support.deployment import IDS, Deployment
 
 
@@ -40,7 +41,10 @@ def test_the_remedy_for_a_lost_disk_works_on_the_directory_of_the_refused_start(
     joins_and_votes(site, "n2")
 
 
-def test_a_first_member_that_missed_the_founding_may_come_back_with_join(site):
+@pytest.mark.parametrize("can_forget", [True, False], ids=["built-in storage", "one without forget_founders"])
+def test_a_first_member_that_missed_the_founding_may_come_back_with_join(site, monkeypatch, can_forget):
+    if not can_forget:
+        monkeypatch.delattr(RecordStorage, "forget_founders")
     site.start("n2").stop()
     site.start("n1", "n3").client().propose("kept")
     joins_and_votes(site, "n2")

@@ -180,7 +180,10 @@ class Joining:
         may_move = self.may_move and self._is_empty and (stage is Stage.BLANK or all(as_new))
         self._observed = replace(self._observed, heard=heard, founded=founded)
         disk = Disk(stage, own, founders=self._founders, may_move=may_move)
-        self._verdict = decide(disk, self.declared, self._observed)
+        # Only `auto_join` requires this method of a storage: without it, a founder with `join` stays a founder.
+        can_forget = type(self.storage).forget_founders is not Storage.forget_founders
+        declared = self.declared if can_forget else replace(self.declared, join=False)
+        self._verdict = decide(disk, declared, self._observed)
 
     def _log(self, now: int) -> None:
         if now >= self._log_at:
