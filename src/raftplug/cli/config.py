@@ -124,8 +124,12 @@ class Config:
             return [anchor.url(url, "transport") for url in _urls(text)]
         if name == "groups":
             return [self.get("group")]
-        groups = [each.partition("=")[0] for each in self.get("groups")]
+        groups = self.group_names()
         return "default" if "default" in groups else groups[0]
+
+    def group_names(self) -> list[str]:
+        """The configured groups, without their machines."""
+        return [each.partition("=")[0] for each in self.get("groups")] if self.has("groups") else []
 
     def options_of(self, group: str, machine: str) -> dict[str, Any]:
         """The options that the file gives to the state machine of a group, with their TOML types."""

@@ -85,8 +85,7 @@ def command(
 
 def _configured_groups() -> set[str]:
     """Empty if their setting is invalid: that is the node's concern, and the restore has succeeded."""
-    config = options.configuration()
     try:
-        return {each.partition("=")[0] for each in config.get("groups")} if config.has("groups") else set()
+        return set(options.configuration().group_names())
     except InvalidArgument:
         return set()
