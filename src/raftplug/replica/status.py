@@ -188,10 +188,10 @@ def obstacle_of(
 
 def _lack_of_state(driver: Driver, missing: set[Id]) -> Problem | None:
     """A leader knows that all members differ seconds before they give up their search for a state to copy."""
-    configuration, differing = driver.raft.configuration, driver.divergences.known
+    differing = driver.divergences.known
     if driver.raft.role != LEADER or driver.id not in differing:
         return None
-    if set(configuration.members()).difference(missing, configuration.witnesses, differing):
+    if set(driver.agreement.reports.others()).difference(missing, differing):
         return None
     return Problem("code_needed", "no member that is heard has the state that the group agreed on")
 
