@@ -21,13 +21,28 @@ with raftplug.Client(sys.argv[1]) as client:
     print(sorted(result for call in calls for result in call.get()))
 """
 PATCHED_LATE = """
-import sys, raftplug
-from raftplug import Client
+import os, sys, raftplug
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from raftplug.tracing import RaftplugInstrumentor
+
+spans, provider = InMemorySpanExporter(), TracerProvider()
+provider.add_span_processor(SimpleSpanProcessor(spans))
+RaftplugInstrumentor().instrument(tracer_provider=provider)
+early = raftplug.Client(sys.argv[1])
+early.info(60)
+if sys.argv[2] == "forked" and (child := os.fork()):  # As `gunicorn --preload -k gevent` does.
+    sys.exit(os.waitpid(child, 0)[1] != 0)
+
 from gevent import monkey
 monkey.patch_all()
+import gevent
 
-with Client(sys.argv[1]) as client:
-    client.propose(1)
+with early, raftplug.Client(sys.argv[1]) as late:
+    calls = [gevent.spawn(client.propose, 1, 60) for client in (early, late) * 5]
+    results = {call.get() for call in calls}
+print(len(results), sum(span.name == "propose default" for span in spans.get_finished_spans()))
 """
 FORKING = """
 from gevent import monkey
@@ -74,12 +89,11 @@ def test_greenlets_share_a_client(core):
 @pytest.mark.server
 @pytest.mark.process
 @pytest.mark.slow
-def test_a_process_that_was_patched_too_late_is_told_the_order():
-    with EmbeddedServer() as server:
-        ended = subprocess.run(
-            [sys.executable, "-c", PATCHED_LATE, server.url], capture_output=True, text=True, timeout=60
-        )
-    assert "call gevent.monkey.patch_all() before raftplug is imported" in ended.stderr.splitlines()[-1]
+@pytest.mark.parametrize("process", ["same", "forked"])
+def test_clients_work_and_make_spans_if_the_process_is_patched_after_the_import(process):
+    with EmbeddedServer() as server, ThreeNodes(Sum, url=server.url) as three:
+        command = [sys.executable, "-c", PATCHED_LATE, three.url, process]
+        assert subprocess.check_output(command, text=True, timeout=60) == "10 10\n"
 
 
 @pytest.mark.server

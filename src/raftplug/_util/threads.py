@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 from raftplug._util import forks, uwsgi
 from raftplug._util.foreign import is_interrupt
@@ -120,7 +121,22 @@ class _Here(threading.local):
     clock = REAL
 
 
+class _HereOfGreenlets(_Here):
+    """The class of `here` if gevent patched the process after this module was imported.
+
+    All greenlets of a thread then share one thread-local object, so the role of a client's loop would become that of
+    its callers.  This class redirects each greenlet that raftplug started to a role of its own.
+    """
+
+    def __getattribute__(self, name: str) -> Any:
+        return _Here.__getattribute__(_roles.get(sys.modules["gevent"].getcurrent(), self), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        _Here.__setattr__(_roles.get(sys.modules["gevent"].getcurrent(), self), name, value)
+
+
 here = _Here()
+_roles: WeakKeyDictionary[Any, _Here] = WeakKeyDictionary()  # By greenlet; see `_HereOfGreenlets`.
 _greenlets: set[Any] = set()  # The running threads of `start`, if gevent has made them greenlets.
 
 
@@ -145,9 +161,6 @@ def require_waiting(what: str, remedy: str) -> None:
         InvalidArgument: this is the thread of a loop, or of a state machine.
     """
     if not here.may_wait:
-        # If gevent has replaced that class since, all greenlets share `here`.
-        if not isinstance(here, threading.local):
-            raise InvalidArgument(f"{what} cannot wait: call gevent.monkey.patch_all() before raftplug is imported")
         raise InvalidArgument(
             f"{what} waits, which a state machine, a query and a transport must not do, since this thread answers: "
             f"use {remedy}"
@@ -230,6 +243,10 @@ def start(name: str, target: Callable[..., object], *arguments: Any) -> threadin
 def _run_as_greenlet(target: Callable[..., object], *arguments: Any) -> None:
     gevent = sys.modules["gevent"]
     _greenlets.add(own := gevent.getcurrent())
+    if not isinstance(here, threading.local):  # gevent has replaced that class since `here` was made.
+        _roles[own] = _Here()
+        if type(here) is _Here:
+            here.__class__ = _HereOfGreenlets  # Other modules refer to the object, so it cannot be replaced.
     try:
         with contextlib.suppress(gevent.GreenletExit):
             target(*arguments)

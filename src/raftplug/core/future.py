@@ -34,7 +34,6 @@ if not cython.compiled:
 
 _logger = logging.getLogger("raftplug")
 _registering = threading.RLock()  # Reentrant: a signal handler may wait while its thread registers.
-_LockType = type(threading.Lock())
 _SIGNAL_S: Final = 0.25  # The longest delay of a signal handler while the main thread waits.
 _FENCE: Final = not getattr(sys, "_is_gil_enabled", lambda: True)()
 
@@ -428,14 +427,14 @@ class Future:
 
     @cython.cfunc
     def _notify(self, entry: Any) -> None:
-        if type(entry) is _LockType:
+        if type(entry) is _Task:
+            entry.released.add(entry.waiter)
+        elif type(entry) is not _Callback:  # A thread's lock, whose class gevent may replace at any time.
             released: Any = threads.here.waiting
             if released is None:
                 entry.release()
             else:
                 released.append(entry)
-        elif type(entry) is _Task:
-            entry.released.add(entry.waiter)
         elif entry.is_own:
             self._call(entry.call)
         else:
