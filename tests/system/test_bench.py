@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import statistics
 import subprocess
 import sys
@@ -20,9 +21,11 @@ import pytest
 import redis
 
 from raftplug import bench, codec
-from raftplug.bench import plot
+from raftplug.bench import plot, servers
 from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
+from raftplug.bench.record import Record
+from raftplug.cli.bench import _print_by_level
 from raftplug.errors import InvalidArgument
 from raftplug.transport.embedded_server import EmbeddedServer
 from support.processes import Running, invoke, path_with, raftplug, refused, succeeded
@@ -34,13 +37,18 @@ FIELDS = {"suite", "name", "core", "payload_bytes", "window", "value", "unit", "
 MACHINE = {"cpu", "cores", "memory_mib", "system", "python", "sqlite", "raftplug", "measured_at", "load_average"}
 
 
+def notes(done: Any) -> list[str]:
+    """The lines on standard error, except the one that names the Python core."""
+    return [line for line in done.stderr.splitlines() if "pure-Python core" not in line]
+
+
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]:
     """The file of one very short run, and what was printed."""
     EmbeddedServer(real=True)  # Without one, the tests are skipped.
     file = tmp_path_factory.mktemp("bench") / "b.json"
     done = raftplug("bench", "--quick", "--full", "--seconds", "0.02", "--json", str(file))
-    assert not done.stderr, done.stderr
+    assert not notes(done), done.stderr
     succeeded(done)
     return json.loads(file.read_text()), done.stdout
 
@@ -158,10 +166,11 @@ def test_one_screen_compares_the_cores_for_a_machine_on_a_given_redis(compiled, 
     pytest.importorskip("raftplug_kv")
     done = raftplug("bench", "--quick", "--seconds", "0.02", "--machine", "kv", "--url", server.url)
     succeeded(done)
+    assert not notes(done) and "machine kv, its typical load" in done.stdout and server.url in done.stdout
     lines = done.stdout.splitlines()
     assert len(lines) <= 24 and lines[0].split() == ["pure", "Python", "Cython", "speed-up"]
     rows = [line.replace(",", "").split()[-4:] for line in lines if re.search(r"( +[\d,.]+){3}x$", line)]
-    assert len(rows) == 6 and max(map(len, lines[:-2])) <= 80
+    assert len(rows) == 6 and max(map(len, lines[:-4])) <= 80
     for unit, python, cython, speedup in rows:
         ratio = (float(cython) / float(python)) ** (-1 if unit == "ms" else 1)
         assert float(speedup[:-1]) == pytest.approx(ratio, rel=0.07, abs=0.01)
@@ -218,9 +227,59 @@ def test_a_machine_may_print_or_be_slow_and_its_errors_are_named(tmp_path, trans
     assert report["machine"]["state_machine"] == "shop" and bool(report["records"]) == (not code)
 
 
-@pytest.mark.slow
 def test_a_wrong_url_is_one_error_without_figures():
-    refused(raftplug("bench", "--url", "redsi://nowhere"), 1, "comparison was not measured", "redsi")
+    refused(invoke("bench", "--url", "redsi://nowhere"), 1, "cannot use --url redsi://nowhere")
+
+
+def test_every_url_is_checked_first_and_named_without_its_password(server, monkeypatch):
+    monkeypatch.setattr("raftplug.bench.core.measure", lambda *_, **__: pytest.fail("it measured"))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        done = invoke("bench", "--only", "core", "--url", server.url, "--url", f"redis://me:hunter2@{address}")
+    refused(done, 1, f"cannot use --url redis://{address}")
+    assert "hunter2" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("url", "name"),
+    [
+        ("rediss://me:secret@host:6380/2", "rediss://host:6380/2"),
+        ("redis+sentinel://:secret@a:1,b:2/main?sentinel_password=secret", "redis+sentinel://a:1,b:2/main"),
+        ("unix://:secret@/run/redis.sock", "unix:///run/redis.sock"),
+        ("redis://:sec/ret@host", "redis://…"),
+        ("redis://:sec?ret@host", "redis://…"),
+        (":secret@host", "…"),
+    ],
+)
+def test_the_name_of_a_url_has_no_secret(url, name):
+    assert servers.name_of(url) == name
+
+
+@pytest.mark.slow
+def test_every_panel_of_a_quick_plot_shows_both_cores(made, compiled, tmp_path):
+    pytest.importorskip("matplotlib")
+    (tmp_path / "b.json").write_text(json.dumps(made[0]))
+    plot.main(str(tmp_path / "b.json"), str(tmp_path / "b.svg"))
+    panels = texts_of(tmp_path / "b.svg").split('<g id="axes_')[1:]
+    assert len(panels) == 8 and all("<!-- python" in panel and "<!-- cython" in panel for panel in panels)
+
+
+@pytest.mark.slow
+def test_the_figures_fit_a_terminal_of_80_columns(made, capsys):
+    records = [Record(**record) for record in made[0]["records"]]
+    _print_by_level(records)
+    lines = capsys.readouterr().out.splitlines()
+    assert max(map(len, lines)) <= 80
+    assert all(any(f" {record.name} " in line and line.endswith(record.unit) for line in lines) for record in records)
+
+
+def test_a_process_with_only_the_python_core_says_why_in_one_line(monkeypatch):
+    monkeypatch.setattr("raftplug.core.name", "python")
+    monkeypatch.setattr("raftplug.core.why", "it was not built")
+    monkeypatch.setattr("raftplug.bench.record.present_cores", lambda: ["python"])
+    monkeypatch.setattr("raftplug.bench.parts.measure", lambda *_, **__: None)
+    assert invoke("bench", "--only", "parts").stderr == "Only the pure-Python core is measured: it was not built\n"
 
 
 @pytest.mark.parametrize(
@@ -328,7 +387,7 @@ def test_a_peer_that_is_not_installed_is_skipped_with_a_line(bare_path: str, tmp
     options = ("--quick", "--only", "peers", "--seconds", "0.05", "--json", str(tmp_path / "p.json"))
     done = raftplug("bench", *options, PATH=bare_path, PYTHONPATH=path_with(tmp_path / "hidden"))
     succeeded(done)
-    skipped = done.stderr.splitlines()
+    skipped = notes(done)
     assert len(skipped) == 3 and all(line.startswith("skipped: ") for line in skipped), done.stderr
     for words in ("pip install pysyncobj", "apt-get install etcd-server", "apt-get install golang-go"):
         assert sum(words in line for line in skipped) == 1, words

@@ -149,6 +149,9 @@ class StateMachine:
     `state_problems()`, which returns `raftplug.problems.Problem`s for `status`.  It may also define `state_gauges()`,
     which yields `raftplug.Gauge`s for the metrics and the status page, and is called like `query`.
 
+    A machine may declare its typical load for `raftplug bench`: the static method `__raftplug_load__(number)` returns
+    the transition with that number.  A new machine receives the transitions 0, 1, 2, … in order, and must accept all.
+
     A machine that can read while it writes may define `query_while_busy(request, backlog)`, and then always has its own
     thread.  The event loop calls it for each query that waits behind a call of more than 10 ms.  `backlog` has the
     index and the transition of each entry that the answer must reflect, or is None if they are unknown; the optional

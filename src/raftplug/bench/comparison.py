@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 from raftplug import core as cores
 from raftplug.bench import parts, transports
 from raftplug.bench.core import Group, entries_per_s
-from raftplug.bench.members import Workload
 from raftplug.bench.record import Report, present_cores, rounds
+from raftplug.bench.workload import Workload
 from raftplug.errors import TransportError
 from raftplug.transport.embedded_server import EmbeddedServer
 

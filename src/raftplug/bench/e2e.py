@@ -17,8 +17,9 @@ from typing import Final
 from raftplug._base.constants import ENTRY_HEADER_BYTES
 from raftplug.bench.floor import DISKS, Floor
 from raftplug.bench.member import transition_of
-from raftplug.bench.members import GROUP, Members
+from raftplug.bench.members import Members
 from raftplug.bench.record import Report, present_cores
+from raftplug.bench.workload import GROUP
 from raftplug.client.client import Client
 from raftplug.transport.embedded_server import EmbeddedServer
 
@@ -48,7 +49,7 @@ def measure(
 
     Args:
         report: gets the records, and e2e.w1.p50_over_floor.
-        quick: TCP and one core only, and fewer runs.
+        quick: TCP only, and fewer runs.
         seconds: the duration of one run.
         step: called after each round.
         directory: for the data directories; None is the system's temporary directory.
@@ -87,10 +88,10 @@ def measure(
 
 def _variants(quick: bool) -> list[tuple[str, str, int]]:
     """Core, transport and number of rounds.  The first variant gives the ratios."""
-    core = present_cores()[-1]
+    best, *others = reversed(present_cores())
     if quick:
-        return [(core, "tcp", 1)]
-    return [(core, "tcp", 3), (core, "unix", 3)] + [("python", "tcp", 3)] * (core != "python")
+        return [(core, "tcp", 1) for core in (best, *others)]
+    return [(best, "tcp", 3), (best, "unix", 3), *[(core, "tcp", 3) for core in others]]
 
 
 def _round(url: str, directory: Path, core: str, runs: Runs, quick: bool, seconds: float | None) -> None:

@@ -7,6 +7,7 @@ bench, it stops and removes its directory.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import logging
 import os
@@ -15,13 +16,13 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from itertools import cycle
 from pathlib import Path
 from time import perf_counter
 from typing import Any
 
 from raftplug import codec
 from raftplug._machine.state_machine import Snapshot, StateMachine
+from raftplug.bench.workload import Load, Workload
 from raftplug.classes.base import Replicated
 from raftplug.classes.replicated_class import replicated
 from raftplug.core import Future
@@ -86,10 +87,12 @@ class _Complaint(logging.Handler):
 
 
 class _Tasks:
-    def __init__(self, node: Node, complaint: _Complaint) -> None:
+    def __init__(self, node: Node, complaint: _Complaint, directory: Path, stack: contextlib.ExitStack) -> None:
         self._node = node
+        self._directory = directory
+        self._stack = stack
         self._complaint = complaint
-        self._given: list[Any] = []
+        self._given: Load | None = None
         self._refused, self._reason = 0, ""
 
     def _wait(self, future: Future) -> None:
@@ -98,28 +101,31 @@ class _Tasks:
         except TransitionFailed as error:  # It was written like any other.
             self._refused, self._reason = self._refused + 1, self._reason or str(error)
 
-    def use(self, encoded: list[str]) -> None:
-        """Propose these transitions from now on, in turn."""
-        self._given = [codec.decode(bytes.fromhex(each)) for each in encoded]
+    def use(self, machine: str, options: dict[str, str], encoded: list[str] | None) -> None:
+        """Propose a workload from now on: these transitions in turn, or with None the machine's typical load."""
+        transitions = None if encoded is None else [codec.decode(bytes.fromhex(each)) for each in encoded]
+        self._given = self._stack.enter_context(Workload(machine, options, transitions).load(self._directory / "load"))
 
-    def _transitions(self, payload_bytes: int) -> Callable[[], Any]:
-        return cycle(self._given or [transition_of(payload_bytes)]).__next__
+    def _transitions(self, payload_bytes: int, start: int) -> Callable[[], Any]:
+        if self._given is None:
+            return itertools.repeat(transition_of(payload_bytes)).__next__
+        return map(self._given, itertools.count(start)).__next__
 
     def state(self) -> dict[str, Any]:
         return {"leader": self._node.leader, "cpu_s": time.process_time(), "complaint": self._complaint.text}
 
-    def loop(self, count: int, payload_bytes: int) -> dict[str, Any]:
-        """Propose one transition at a time."""
-        transition, propose, elapsed = self._transitions(payload_bytes), self._node.propose, []
+    def loop(self, count: int, payload_bytes: int, start: int = 0) -> dict[str, Any]:
+        """Propose one transition at a time, from number `start` of the workload on."""
+        transition, propose, elapsed = self._transitions(payload_bytes, start), self._node.propose, []
         for _ in range(count):
             begin = perf_counter()
             self._wait(propose(transition()))
             elapsed.append(perf_counter() - begin)
-        return {"elapsed": elapsed, "led": self._node.is_leader}
+        return {"elapsed": elapsed, "count": count, "led": self._node.is_leader}
 
-    def window(self, window: int, seconds: float, payload_bytes: int) -> dict[str, Any]:
+    def window(self, window: int, seconds: float, payload_bytes: int, start: int = 0) -> dict[str, Any]:
         """Keep `window` transitions outstanding for `seconds`, and count the answers."""
-        transition, propose = self._transitions(payload_bytes), self._node.propose
+        transition, propose = self._transitions(payload_bytes, start), self._node.propose
         waiting: deque[Future] = deque()
         count = self._refused = 0
         first = _FIRST_WINDOW if self._given else window  # A slow machine must not get more than it can finish.
@@ -145,9 +151,9 @@ def main() -> None:
     if options.get("machine") in (None, CART):
         options["state_machine"] = Cart() if options.pop("machine", None) else Counter()
     try:
-        with Node(bootstrap=True, **options) as node:
+        with Node(bootstrap=True, **options) as node, contextlib.ExitStack() as stack:
             logging.getLogger("raftplug").addHandler(complaint)  # After the advice that a start logs.
-            tasks = _Tasks(node, complaint)
+            tasks = _Tasks(node, complaint, directory, stack)
             for line in sys.stdin:
                 task = json.loads(line)
                 try:

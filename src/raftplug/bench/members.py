@@ -11,16 +11,16 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple, Self
+from typing import IO, Any, Final, Self
 
 from raftplug import codec
 from raftplug._util.launcher import Launcher, Stop
 from raftplug.bench.floor import server_cpu_s
 from raftplug.bench.member import OPTIONS_VARIABLE
+from raftplug.bench.workload import GROUP, Workload
 from raftplug.errors import Unavailable
 from raftplug.urls import each_of
 
-GROUP: Final = "bench"
 _IDS: Final = ("n1", "n2", "n3")
 _START_S: Final = 30.0
 _STOP_S: Final = 10.0
@@ -120,22 +120,18 @@ class Processes:
         raise self.explained(f"the processes elected no leader within {_START_S:.0f} s")
 
 
-class Workload(NamedTuple):
-    """A plugin's state machine, with its options, and the transitions that are proposed to it in turn."""
-
-    machine: str
-    options: Mapping[str, str]
-    transitions: Sequence[Any]
-
-
 class Members(Processes):
     """Three node processes of one cluster.
 
     Each has its own directory under `directory`, which must be empty.  The last one to end removes `directory`.
+
+    Attributes:
+        proposed: the number of the workload's next transition.  Whoever proposes transitions advances it.
     """
 
     def __init__(self, url: str, directory: Path, core: str, workload: Workload | None = None) -> None:
         self.url, self.prefix = url, f"bench-{directory.name}"
+        self.proposed = 0
         commands = {}
         for id in _IDS:
             options = {
@@ -152,8 +148,26 @@ class Members(Processes):
             private["machine_options"] = {GROUP: workload.options} if workload.options else None
         super().__init__(commands, {"RAFTPLUG_CORE": core, OPTIONS_VARIABLE: json.dumps(private)})
         if workload:
-            for id in _IDS:
-                self.tell(id, "use", encoded=[codec.encode(each).hex() for each in workload.transitions])
+            try:
+                self._use(workload)
+            except BaseException:
+                self.close()
+                raise
+
+    def _use(self, workload: Workload) -> None:
+        encoded = None
+        if workload.transitions is not None:
+            encoded = [codec.encode(transition).hex() for transition in workload.transitions]
+        for id in _IDS:
+            self.tell(id, "use", machine=workload.machine, options=workload.options, encoded=encoded)
+
+    def tell(self, id: str, task: str, **arguments: Any) -> Any:
+        """Let a member execute a task.  One that proposes continues the workload where the last proposer stopped."""
+        if task not in ("loop", "window"):
+            return super().tell(id, task, **arguments)
+        answer = super().tell(id, task, start=self.proposed, **arguments)
+        self.proposed += answer["count"]
+        return answer
 
     def cpu_s(self) -> float:
         """The CPU time of the members and the server so far, s."""

@@ -1,4 +1,4 @@
-"""Draw the figures of a report: lines on logarithmic axes, each point a median with its range.
+"""Draw the figures of a report: lines on logarithmic axes, and bars.  Each is a median with its range.
 
 python -m raftplug.bench.plot bench.json bench.svg
 """
@@ -9,13 +9,15 @@ import json
 import math
 import re
 import sys
+import textwrap
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from raftplug.bench.record import Record, Report, caption
+from raftplug.bench.comparison import ROWS, SUITE
+from raftplug.bench.record import Record, Report, caption, subject
 from raftplug.errors import Unavailable
 
 _WINDOW: Final = "transitions outstanding"
@@ -62,6 +64,30 @@ _PANELS: Final = (
 )
 
 
+class _Bars(NamedTuple):
+    """One set of axes with a bar for each core, and the records that it shows.
+
+    Attributes:
+        title, unit: the texts above and below the axes.
+        suite, names: the records' level, and a pattern for their names.
+    """
+
+    title: str
+    unit: str
+    suite: str
+    names: str
+
+
+_BARS: Final = (
+    _Bars("Durable writes: throughput", "writes a second", SUITE, "throughput|class_calls"),
+    _Bars("Durable writes: latency", "ms; less is better", SUITE, "client_p50"),
+    _Bars("Log replication", "entries a second", SUITE, r"replication_\w+"),
+    _Bars("Vote counting", "counts a second", SUITE, r"\w+_votes"),
+    _Bars("Transports: throughput", "writes a second", "transports", r".+\.throughput"),
+    _Bars("Transports: median latency of a client", "µs; less is better", "transports", r".+\.client_p50"),
+)
+
+
 def check_installed() -> None:
     """Raises Unavailable where matplotlib is not installed."""
     if find_spec("matplotlib") is None:
@@ -79,14 +105,53 @@ def draw(report: Report, file: Path) -> None:
     from matplotlib.figure import Figure
 
     shown = [(panel, lines) for panel in _PANELS if (lines := _lines(panel, report.records))]
-    rows = max(1, -(-len(shown) // 2))
+    charts = [(bars, records) for bars in _BARS if (records := _matching(bars, report.records))]
+    rows = max(1, -(-(len(charts) + len(shown)) // 2))
     style = {"font.size": 9, "svg.fonttype": "path", "svg.hashsalt": "raftplug", "legend.fontsize": 8}
     with matplotlib.rc_context(style):  # The salt makes equal figures equal files.
         figure = Figure((2 * _WIDTH, rows * _HEIGHT + 0.3), dpi=100, layout="constrained")
-        for number, (panel, lines) in enumerate(shown):
-            _draw_panel(figure.add_subplot(rows, 2, number + 1), panel, lines)
-        figure.supxlabel(caption(report.machine), fontsize=7.5, color="#666666")
+        for number, (bars, records) in enumerate(charts, 1):
+            _draw_bars(figure.add_subplot(rows, 2, number), bars, records)
+        for number, (panel, lines) in enumerate(shown, len(charts) + 1):
+            _draw_panel(figure.add_subplot(rows, 2, number), panel, lines)
+        footer = "\n".join([caption(report.machine), *subject(report.machine)])
+        figure.supxlabel(footer.replace("$", r"\$"), fontsize=7.5, color="#666666")
         figure.savefig(file, format="svg", metadata={"Date": None})
+
+
+def _draw_bars(axes: Any, bars: _Bars, records: Sequence[Record]) -> None:
+    """Draw a group of bars for each measurement, with one bar for each core."""
+    names = list(dict.fromkeys(record.name for record in records))
+    cores = list(dict.fromkeys(str(record.core) for record in records))
+    height = 0.7 / len(cores)
+    for position, core in enumerate(cores):
+        own = [record for record in records if record.core == core]
+        offset = (position - (len(cores) - 1) / 2) * height
+        drawn = axes.barh(
+            [names.index(record.name) + offset for record in own],
+            [record.value for record in own],
+            height,
+            xerr=[
+                [record.value - min(record.runs) for record in own],
+                [max(record.runs) - record.value for record in own],
+            ],
+            color=_COLOURS.get(core, _COLOUR),
+            ecolor="#999999",
+            label=core,
+        )
+        axes.bar_label(drawn, [_short(float(f"{record.value:.3g}")) for record in own], padding=3, fontsize=8)
+    labels = [ROWS[name].label if bars.suite == SUITE else name.rpartition(".")[0] for name in names]
+    axes.set_yticks(range(len(names)), [textwrap.fill(label, 16) for label in labels], fontsize=8)
+    axes.set_ylim(len(names) - 0.4, -0.9)  # From top to bottom, with room for the legend.
+    axes.set_xlim(0, 1.25 * max(max(record.runs) for record in records))
+    axes.set(xlabel=bars.unit, xticks=[])
+    axes.set_title(bars.title, loc="left", fontweight="bold", fontsize=9.5)
+    axes.spines[["top", "right", "bottom"]].set_visible(False)
+    axes.legend(frameon=False, loc="upper right", ncols=len(cores))
+
+
+def _matching(panel: _Panel | _Bars, records: Sequence[Record]) -> list[Record]:
+    return [record for record in records if record.suite == panel.suite and re.fullmatch(panel.names, record.name)]
 
 
 def _draw_panel(axes: Any, panel: _Panel, lines: _Lines) -> None:
@@ -116,11 +181,10 @@ def _draw_panel(axes: Any, panel: _Panel, lines: _Lines) -> None:
 def _lines(panel: _Panel, records: Sequence[Record]) -> _Lines:
     """The lines of a panel; x is the number that ends a record's name, or else its window."""
     lines: _Lines = {}
-    for record in records:
-        if record.suite == panel.suite and re.fullmatch(panel.names, record.name):
-            last = record.name.rpartition(".")[2]
-            x = float(last) if last.isdigit() else float(record.window or 1)
-            lines.setdefault(_line(record), []).append((x, record.runs))
+    for record in _matching(panel, records):
+        last = record.name.rpartition(".")[2]
+        x = float(last) if last.isdigit() else float(record.window or 1)
+        lines.setdefault(_line(record), []).append((x, record.runs))
     return lines
 
 

@@ -103,7 +103,7 @@ def present_cores() -> list[str]:
 
 
 def machine() -> dict[str, Any]:
-    """The machine and the versions, without names of the host or its user."""
+    """The machine and the versions, without names of this host or its user."""
     return {
         "cpu": _cpu(),
         "cores": os.cpu_count(),
@@ -132,6 +132,14 @@ def caption(machine: Mapping[str, Any]) -> str:
         f"raftplug {machine['raftplug']}" if "raftplug" in machine else None,
     )
     return "; ".join(filter(None, (", ".join(filter(None, each)) for each in (parts, versions))))
+
+
+def subject(machine: Mapping[str, Any]) -> list[str]:
+    """Return a line for the state machine and one for each URL, if the user chose them."""
+    lines = []
+    if "state_machine" in machine:
+        lines.append(f"machine {machine['state_machine']}, {machine.get('load', 'its examples')}")
+    return lines + [f"transport #{number}: {url}" for number, url in enumerate(machine.get("urls", ()), 1)]
 
 
 def _cpu() -> str:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import socket
+import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
-from itertools import cycle, product
+from contextlib import ExitStack, redirect_stdout, suppress
+from itertools import product
 from math import ceil
 from pathlib import Path
 from statistics import median
@@ -15,8 +16,10 @@ from time import perf_counter
 from typing import Final
 
 from raftplug.bench.member import CART, transition_of
-from raftplug.bench.members import GROUP, Members, Workload
+from raftplug.bench.members import Members
 from raftplug.bench.record import Report, present_cores
+from raftplug.bench.servers import name_of
+from raftplug.bench.workload import GROUP, LOAD_METHOD, Load, Workload, repeating
 from raftplug.client.client import Client
 from raftplug.errors import (
     InvalidArgument,
@@ -33,6 +36,7 @@ from raftplug.urls import REDIS_SCHEMES, scheme_of
 
 _PAYLOAD: Final = 16
 _WINDOW: Final = 1024
+_MOST_REFUSALS: Final = 1_000  # In a row, at the start of a typical load.
 _LOADS: Final = {"client_p50": ("us", 1), "loop_p50": ("us", 1), "throughput": ("entries/s", _WINDOW)}
 
 
@@ -66,7 +70,7 @@ def measure(
                         for load, value in loads(url, core, directory, seconds or (0.2 if quick else 0.7)):
                             runs[name, load, core].append(value)
                 except RaftplugError as error:
-                    report.failed.append(f"transport {name} was not measured: {error}")
+                    report.failed.append(f"transport {name} was not measured at {name_of(url)}: {error}")
                     del transports[name]
             step()
     first, best = next(iter(transports), ""), present_cores()[-1]
@@ -112,9 +116,14 @@ def loads(
         tempfile.TemporaryDirectory(prefix="raftplug-bench-", dir=directory, ignore_cleanup_errors=True) as made,
         Members(url, Path(made), core, workload) as members,
         Client(url, GROUP, prefix=members.prefix) as client,
+        ExitStack() as stack,
     ):
+        load = repeating([transition_of(_PAYLOAD)])
+        if workload:
+            with redirect_stdout(sys.stderr):  # For what the machine prints.
+                load = stack.enter_context(workload.load(Path(made) / "load"))
         try:
-            yield from _runs(members, client, seconds, workload, warn)
+            yield from _runs(members, client, seconds, workload, load, warn)
         except (Unavailable, OutcomeUnknown) as error:
             raise members.explained(error) from None
 
@@ -133,19 +142,28 @@ def class_calls(url: str, core: str, directory: Path | None, seconds: float) -> 
 
 
 def _runs(
-    members: Members, client: Client, seconds: float, workload: Workload | None, warn: Callable[[str], object]
+    members: Members,
+    client: Client,
+    seconds: float,
+    workload: Workload | None,
+    load: Load,
+    warn: Callable[[str], object],
 ) -> Iterator[tuple[str, float]]:
-    transitions = cycle(workload.transitions if workload else [transition_of(_PAYLOAD)])
+    def propose() -> None:
+        transition = load(members.proposed)
+        members.proposed += 1
+        client.propose(transition)
+
     if workload:
-        _check_one_is_accepted(client, workload)
+        _check_one_is_accepted(propose, workload)
     else:
-        client.propose(next(transitions))
+        propose()
     for _ in range(3):
         elapsed: list[float] = []
         end = perf_counter() + seconds
         while (begin := perf_counter()) < end or not elapsed:
             with suppress(TransitionFailed):  # It was written like any other.
-                client.propose(next(transitions))
+                propose()
             elapsed.append(perf_counter() - begin)
         yield "client_p50", 1e6 * median(elapsed)
         yield "loop_p50", 1e6 * median(members.lead("loop", count=len(elapsed), payload_bytes=_PAYLOAD)["elapsed"])
@@ -155,15 +173,16 @@ def _runs(
         share = ceil(100 * last["refused"] / last["count"])
         warn(
             f"the machine refused {share} % of the last run's transitions ({last['reason']}). They were replicated "
-            "and count as writes; to measure others, give --transition JSON"
+            "and count as writes; to measure others, give --transition JSON, "
+            f"or declare a load that succeeds in {LOAD_METHOD}"
         )
 
 
-def _check_one_is_accepted(client: Client, workload: Workload) -> None:
+def _check_one_is_accepted(propose: Callable[[], None], workload: Workload) -> None:
     reasons = []
-    for transition in workload.transitions:
+    for _ in range(len(workload.transitions) if workload.transitions else _MOST_REFUSALS):
         try:
-            client.propose(transition)
+            propose()
         except TransitionFailed as error:
             reasons.append(error)
         else:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 import tempfile
-from contextlib import ExitStack, redirect_stdout
+import textwrap
+from contextlib import redirect_stdout
 from functools import partial
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import click
 
@@ -20,11 +22,12 @@ from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, Unavailable
 
 if TYPE_CHECKING:
-    from raftplug.bench.members import Workload
-    from raftplug.bench.record import Report
+    from raftplug.bench.record import Record, Report
+    from raftplug.bench.workload import Workload
 
 _EXAMPLES: Final = 1_000
 _SUITES: Final = ("comparison", "core", "parts", "e2e", "transports", "peers")
+_SPREAD: Final = ("median", "from", "to")
 _NO_PEERS: Final = "level peers is measured only in a checkout of raftplug's repository: run `raftplug bench` there"
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 
@@ -42,7 +45,7 @@ _FILE: Final = click.Path(dir_okay=False, path_type=Path)
     "transitions",
     metavar="JSON",
     multiple=True,
-    help="What to propose to --machine. Repeatable. Default: the machine's example transitions.",
+    help="What to propose to --machine. Repeatable. Default: the machine's typical load, or else its examples.",
 )
 @click.option("--full", is_flag=True, help="Run all levels, and print every figure with its range.")
 @click.option("--only", type=click.Choice(_SUITES), multiple=True, help="As --full, for this level. Repeatable.")
@@ -88,8 +91,9 @@ def command(
 ) -> None:
     """Compare the pure-Python core with the Cython core.
 
-    Measures log replication, vote counting and durable writes, in about a minute. With --url, the nodes use keys that
-    begin with `bench-` on that server, and "all levels" means this comparison and `transports`, even with --quick.
+    Measures log replication, vote counting and durable writes, in about a minute. Each --url is checked first. The
+    nodes use keys that begin with `bench-` on that server, and "all levels" then means this comparison and
+    `transports`, even with --quick.
 
     --full adds five levels. `core` runs three voters in one process, on both cores. `parts` times the
     cores' components in nanoseconds. `e2e` runs three durable node processes over an embedded server, and compares them
@@ -106,7 +110,7 @@ def command(
       raftplug bench --json bench.json --plot bench.svg
     """
     system.require_posix("raftplug bench")
-    from raftplug.bench import comparison, core, e2e, parts, plot, transports
+    from raftplug.bench import comparison, core, e2e, parts, plot, servers, transports
     from raftplug.bench.record import Report
 
     if plot_file is not None and plot_file.suffix != ".svg":
@@ -136,9 +140,14 @@ def command(
         "transports": transports,
     }
     report, workload = Report(), None
+    if urls:
+        versions = [servers.examine(url) for url in urls]
+        report.machine["urls"] = [servers.name_of(url) for url in urls]
+        if versions[0]:
+            report.machine["server"] = versions[0]
     if machine is not None:
         with redirect_stdout(sys.stderr):  # For what it prints.
-            workload = _workload(machine, machine_option, transitions)
+            workload, report.machine["load"] = _workload(machine, machine_option, transitions)
         report.machine["state_machine"] = machine
     if "peers" in chosen:
         suites["peers"] = _peers()
@@ -147,6 +156,7 @@ def command(
                 raise Unavailable(_NO_PEERS)
             chosen.remove("peers")
             report.skipped.append(_NO_PEERS)
+    _note_python_core()
     stages = [
         stage
         for name in chosen
@@ -170,7 +180,8 @@ def command(
             try:
                 suites[name].measure(report, quick=quick, seconds=seconds, step=partial(bar.update, 1), **more)
             except RaftplugError as error:  # The figures of other levels are still valid.
-                report.failed.append(f"{name} was not measured: {error}")
+                place = f" at {servers.name_of(urls[0])}" if more.get("url") else ""
+                report.failed.append(f"{name} was not measured{place}: {error}")
     text = json.dumps(report.plain(), indent=1)
     try:
         if json_file == Path("-"):
@@ -183,20 +194,22 @@ def command(
         if plot_file is not None:
             plot.draw(report, plot_file)
     for line in report.warnings:
-        output.note(f"warning: {line}")
+        _note(f"warning: {line}")
     for line in report.skipped:
-        output.note(f"skipped: {line}")
+        _note(f"skipped: {line}")
     for failure in report.failed:
         output.error(failure)
     if report.failed:
         raise click.exceptions.Exit(1)
 
 
-def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str, ...]) -> Workload:
-    """The machine with the given transitions, or with examples for its initial state."""
+def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str, ...]) -> tuple[Workload, str]:
+    """Choose what to propose: the given transitions, else the machine's typical load, else its examples.
+
+    Returns: the workload, and a few words that say which it is.
+    """
     from raftplug._machine import machine_factory
-    from raftplug._machine.adapters import driven
-    from raftplug.bench.members import GROUP, Workload
+    from raftplug.bench.workload import GROUP, LOAD_METHOD, Workload, declares_load, typical_load
     from raftplug.plugins import default
     from raftplug.testing.kits.history import examples
 
@@ -205,36 +218,96 @@ def _workload(name: str, given_options: tuple[str, ...], transitions: tuple[str,
     if own:
         machine_factory.require_options(factory, f"state machine {name!r}")
     if transitions:
-        return Workload(name, own, [options.parse_json(each, "the transition") for each in transitions])
-    with tempfile.TemporaryDirectory(prefix="raftplug-bench-") as directory, ExitStack() as stack:
-        made = default().machine(name, node_id="n1", group=GROUP, directory=Path(directory), options=own)
-        stack.callback(machine_factory.close, made)
-        machine, random = driven(made), Random(0)
+        given = [options.parse_json(each, "the transition") for each in transitions]
+        return Workload(name, own, given), "the given transitions"
+    typical = Workload(name, own, None)
+    with (
+        tempfile.TemporaryDirectory(prefix="raftplug-bench-") as directory,
+        typical.scratch_machine(Path(directory)) as machine,
+    ):
+        if declares_load(machine):
+            typical_load(machine)(0)  # A method that fails is an error before any node starts.
+            return typical, "its typical load"
         try:
             example = examples(None, machine, "example_transition", _EXAMPLES)()
         except InvalidArgument:
-            raise InvalidArgument(f"machine {name} has no method example_transition: give --transition JSON") from None
-        return Workload(name, own, [example(machine, random) for _ in range(_EXAMPLES)])
+            raise InvalidArgument(
+                f"machine {name} has no method {LOAD_METHOD} or example_transition: give --transition JSON"
+            ) from None
+        random = Random(0)
+        drawn = [example(machine, random) for _ in range(_EXAMPLES)]
+    return Workload(name, own, drawn), f"random examples: it declares no {LOAD_METHOD}"
+
+
+def _note_python_core() -> None:
+    """Say in one line if this process runs on the Python core, and why."""
+    from raftplug import core
+    from raftplug.bench.record import present_cores
+
+    if core.name != "python":
+        return
+    if "cython" in present_cores():  # The node processes still run on both.
+        output.note(f"The client uses the pure-Python core: {core.why}")
+    else:
+        output.note(f"Only the pure-Python core is measured: {core.why}")
+
+
+def _wrapped(text: str, stream: TextIO) -> str:
+    """Return `text` as one line, or broken between words if `stream` is a terminal."""
+    text = output.clean(text)
+    if not stream.isatty():
+        return text
+    width = shutil.get_terminal_size().columns
+    return textwrap.fill(text, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+
+
+def _note(text: str) -> None:
+    click.echo(_wrapped(text, sys.stderr), err=True)
 
 
 def _show(report: Report, has_table: bool) -> None:
     from raftplug.bench.comparison import screen
-    from raftplug.bench.record import caption, present_cores
+    from raftplug.bench.record import caption, subject
 
     if has_table:
         _print(report)
     if lines := screen(report):
         click.echo("\n" * has_table + "\n".join(lines))
-        if "cython" not in present_cores():
-            output.note("the Cython core is not compiled: `raftplug doctor` says why")
-    machine = report.machine.get("state_machine")
-    click.echo("\n" + caption(report.machine).replace("; ", "\n") + (f"; machine {machine}" if machine else ""))
+    click.echo()
+    for line in (*caption(report.machine).split("; "), *subject(report.machine)):
+        click.echo(_wrapped(line, sys.stdout))
+
+
+def _print_by_level(records: list[Record]) -> None:
+    """Print a table for each level and payload.  With these two in its heading, a row fits in 80 columns."""
+    sections: dict[str, list[tuple[str, ...]]] = {}
+    for record in records:
+        heading = f"Level {record.suite}"
+        if record.payload_bytes:
+            heading += f", transitions of {record.payload_bytes} bytes"
+        figures = [_compact(value) for value in (record.value, min(record.runs), max(record.runs))]
+        row = (record.name, record.core or output.MISSING, str(record.window or output.MISSING), *figures, record.unit)
+        sections.setdefault(heading, []).append(row)
+    for number, (heading, rows) in enumerate(sections.items()):
+        click.echo("\n" * bool(number) + heading)
+        width = max(len(row[0]) for row in rows)
+        for what, core, window, median, low, high, unit in (("what", "core", "window", *_SPREAD, "unit"), *rows):
+            click.echo(f"  {what:{width}}  {core:6}  {window:>6}  {median:>7}  {low:>7}  {high:>7}  {unit}")
+
+
+def _compact(value: float) -> str:
+    """Return three significant digits in at most seven characters, such as 12,300 or 1.23 M."""
+    rounded = float(f"{value:.3g}")
+    if rounded >= 1e6:
+        return f"{rounded / 1e6:g} M"
+    return f"{rounded:,g}"
 
 
 def _print(report: Report) -> None:
-    output.table(
-        ("level", "what", "core", "bytes", "window", "median", "from", "to", "unit"),
-        [
+    if sys.stdout.isatty():
+        _print_by_level(report.records)
+    else:
+        rows = [
             (
                 r.suite,
                 r.name,
@@ -245,12 +318,12 @@ def _print(report: Report) -> None:
                 r.unit,
             )
             for r in report.records
-        ],
-    )
+        ]
+        output.table(("level", "what", "core", "bytes", "window", *_SPREAD, "unit"), rows)
     if report.ratios:
         click.echo()
         output.table(
-            ("ratio", "median", "from", "to"),
+            ("ratio", *_SPREAD),
             [(name, round(value, 2), *_range(report.ratio_runs[name])) for name, value in report.ratios.items()],
         )
     if report.promises:

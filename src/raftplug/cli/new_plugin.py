@@ -71,6 +71,10 @@ class CLASS(raftplug.Replicated):
     def count(self, name: str) -> int:
         return self.counts.get(name, 0)
 
+    @staticmethod
+    def __raftplug_load__(number):  # What `raftplug bench --machine PART` proposes, for number = 0, 1, 2, ...
+        return ["add", f"name-{number % 1000}", 1]
+
 
 @raftplug.hookimpl
 def raftplug_state_machines():
@@ -99,6 +103,10 @@ class CLASS(StateMachine):
 
     def set_snapshot(self, snapshot):
         self.value = snapshot.data
+
+    @staticmethod
+    def __raftplug_load__(number):  # What `raftplug bench --machine PART` proposes, for number = 0, 1, 2, ...
+        return {"add": 1}
 
     def example_transition(self, random):  # For the checks.
         return {"add": random.randrange(10)}

@@ -594,6 +594,11 @@ class Machine(StateMachine):
 
         return demo
 
+    @staticmethod
+    def __raftplug_load__(number: int) -> Any:
+        """Return a transition of the typical load, for `raftplug bench`: a new value for one of 10,000 keys."""
+        return {"op": "put", "key": f"key-{number % 10_000}", "value": f"value-{number}"}
+
     def example_transition(self, random: Random) -> Any:
         """Return a random transition for the contract kit; most are valid in the current state."""
         if random.random() < 0.2:

@@ -603,6 +603,19 @@ class Primitives(StateMachine):
         ticket = self._tickets.get(key)
         return [_ticket_data(_fields(ticket)), ticket.ttl] if ticket else default
 
+    @staticmethod
+    def __raftplug_load__(number: int) -> Any:
+        """Return a transition of the typical load, for `raftplug bench`: take a lock, count, and release the lock."""
+        rounds, step = divmod(number, 3)
+        name = f"item-{rounds % 1_000}"
+        ticket = rounds + 1
+        if step == 0:
+            lock = {"kind": "lock", "name": name, "limit": 1, "ttl": 60}
+            return {"op": "acquire", **lock, "ticket": ticket, "holder": "bench", "value": None, "wait": False}
+        if step == 1:
+            return {"op": "counter_add", "name": name, "amount": 1, "default": 0}
+        return {"op": "release", "ticket": ticket}
+
     # -- examples for raftplug.testing.kits.machine ----------------------------------------------------------------
 
     def example_transition(self, random: Random) -> Any:

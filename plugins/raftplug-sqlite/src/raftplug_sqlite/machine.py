@@ -55,6 +55,17 @@ class Machine:
         if unknown := options.keys() - {"accept_sqlite"}:
             raise ValueError(f"unknown option {min(unknown)!r}: the sqlite machine has only accept_sqlite")
 
+    @staticmethod
+    def __raftplug_load__(number: int) -> Any:
+        """Return a transition of the typical load, for `raftplug bench`: insert or update one of 10,000 rows."""
+        statement: list[Any]
+        if number == 0:
+            statement = ["CREATE TABLE items (id INTEGER PRIMARY KEY, value TEXT NOT NULL)", []]
+        else:
+            upsert = "INSERT INTO items VALUES (?, ?) ON CONFLICT (id) DO UPDATE SET value = excluded.value"
+            statement = [upsert, [number % 10_000, f"value-{number}"]]
+        return {"op": "execute", "statements": [statement], "steps": MAX_STEPS}
+
     def __init__(self, directory: Path, node_id: Any, options: dict[str, Any]) -> None:
         self.check_options(options)
         self.code_version, self.code_parts, self.used_parts = parts.versions(), parts.code_parts(), set[str]()

@@ -10,5 +10,6 @@ room.py      who may exceed the quota
 state.py     the part of the state that queries read
 views.py     answers to queries, and gauges
 examples.py  random requests for the contract kit
+load.py      the typical load for the benchmark
 queue.py     `WorkQueue`: what each transition does
 """

@@ -16,7 +16,7 @@ from raftplug.errors import QuotaExceeded
 from raftplug.kit.batching import apply_each
 from raftplug.kit.state import digest_of, hashed, read_stream, write_stream
 from raftplug_queue.errors import Draining, LeaseExpired
-from raftplug_queue.machine import examples, requests, values, views
+from raftplug_queue.machine import examples, load, requests, values, views
 from raftplug_queue.machine.chords import member_key
 from raftplug_queue.machine.holders import LAZY, UNTIMED, Holder
 from raftplug_queue.machine.requests import BURIED, DELAYED, MAX_U32, READY, RESERVED, SECOND, STATES, TTR_S
@@ -690,6 +690,11 @@ class WorkQueue(QueueState, StateMachine):
             job = self.store.load(*record)
             if job.state == RESERVED:
                 self.holders.by_lease[job.lease].jobs.setdefault(job.ticket, []).append(job.id)
+
+    @staticmethod
+    def __raftplug_load__(number: int) -> Any:
+        """Return a transition of the typical load, for `raftplug bench`."""
+        return load.transition(number)
 
     def example_transition(self, random: Random) -> Any:
         return examples.transition(self, random)
