@@ -821,10 +821,9 @@ def test_a_result_is_a_table_or_json_and_one_object_when_that_is_asked_for(
     assert (printed.count("\n"), json.loads(printed)) == (1, as_json)
 
 
-def test_on_a_terminal_rich_draws_the_table_and_no_text_is_taken_for_markup(
+def test_on_a_terminal_no_text_is_taken_for_markup(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pytest.importorskip("rich")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     output.table(["id"], [["[bold]n1[/bold]"]])
     assert "[bold]n1[/bold]" in capsys.readouterr().out

@@ -16,6 +16,7 @@ from support import servers
 from support.dev import dev
 from support.manual import section
 from support.pages import DOCS, ROOT
+from support.ports import REFUSED_URL
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.server]
@@ -73,6 +74,15 @@ def test_the_quick_start_of_the_readme_runs(valkey_server, tmp_path):
     after = after.replace("raftplug status", "raftplug status || raftplug status")  # An election may be under way.
     output = shell(before + valkey_server.url + after, tmp_path)
     assert "\ngreen\n" in output and "group default: leader" in output and output.endswith("machine kv\n")
+
+
+@pytest.mark.slow
+def test_the_quick_start_stops_nodes_that_still_wait_for_redis(tmp_path):
+    start, rest = quick_start().replace("redis://localhost:6379", REFUSED_URL).split("done\n")
+    (kill,) = re.findall(r"(?m)^kill .*", rest)
+    waiting = "for n in n1 n2 n3; do until grep -q 'waiting for Redis' $n.log; do sleep 0.1; done; done"
+    shell(f"{start}done\n{waiting}\n{kill}\nwait", tmp_path)
+    assert all((tmp_path / f"n{number}.log").read_text().endswith("stopped\n") for number in (1, 2, 3))
 
 
 @pytest.mark.slow

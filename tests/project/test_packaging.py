@@ -160,6 +160,10 @@ def test_the_extras_hold_what_the_readme_promises(project: dict[str, Any]) -> No
     extras = {key: names(value) for key, value in project["optional-dependencies"].items()}
     assert extras["embedded"] >= {"fakeredis", "rich"}  # `raftplug demo` with its live table
     assert "rich" in extras["cli"]
+    (extra,) = re.findall(r"pip install '\.\[(\w+)\]' .* raftplug demo", (ROOT / "README.md").read_text())
+    assert extras[extra] == {"fakeredis", "rich"}
+    assert "lua" not in str(project["optional-dependencies"][extra])  # lupa may need a compiler.
+    assert "fakeredis[lua]" in str(project["optional-dependencies"]["embedded"])
     assert extras["test"] >= {"raftplug", "pytest", "pytest-timeout", "hypothesis", "ruff", "mypy", "cython-lint"}
     assert "raftplug[embedded]" in project["optional-dependencies"]["test"]
 

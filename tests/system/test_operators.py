@@ -530,7 +530,7 @@ def test_the_commands_of_the_operations_page_can_be_pasted(valkey_server: Embedd
     words, made = paste(lines, tmp_path, 3)
     assert words[:2] == ["null", "1"]
     assert any(line.startswith("group kv: leader ") for line in words)
-    assert made == ["kv-n1", "kv-n2", "kv-n3", "kv.backup", "new"]
+    assert made == ["kv-n1", "kv-n2", "kv-n3", "kv.backup", "n1.pid", "n2.pid", "n3.pid", "new"]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """The command line, `raftplug COMMAND`.  Each command is a module of its name, loaded when it is used.
 
-`options` holds the common options, and opens clients; `output` prints.  `demo` is a package, and a program of its own.
+`options` holds the common options, and opens clients; `output` prints, and `terminal` lays out what it prints.
+`demo` is a package, and a program of its own.
 `config` reads options from the file and the environment, `config_paths` anchors their paths, `config_check` is the
 command `config`, `repeated` refuses repeated options, `hints` adds advice to errors, `systemd` is sd_notify.
 The names in `__all__` are for the commands of plugins, and are imported lazily.
@@ -15,6 +16,7 @@ import atexit
 import gc
 import io
 import sys
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
@@ -34,15 +36,19 @@ if TYPE_CHECKING:
     from raftplug.cli.options import parse_json as parse_json
     from raftplug.cli.options import request_options as request_options
     from raftplug.cli.options import target as target
+    from raftplug.cli.output import binary_stdout as binary_stdout
     from raftplug.cli.output import emit as emit
+    from raftplug.cli.output import emit_table as emit_table
 
-__all__ = ["SECONDS", "Target", "emit", "parse_json", "request_options", "target"]
+__all__ = ["SECONDS", "Target", "binary_stdout", "emit", "emit_table", "parse_json", "request_options", "target"]
 
 INTERRUPTED: Final = 130
 _PUBLIC: Final = {
     "SECONDS": "options",
     "Target": "options",
+    "binary_stdout": "output",
     "emit": "output",
+    "emit_table": "output",
     "parse_json": "options",
     "request_options": "options",
     "target": "options",
@@ -72,6 +78,15 @@ _SHORT_HELP: Final = {
     "config": "Check a configuration file.",
 }
 _MODULES: Final = {"config": "config_check"}  # Of the commands whose name another module has.
+# The packages in plugins/ that add commands, for the error when one is missing.
+_PACKAGES: Final = {
+    "election": "raftplug-primitives",
+    "kv": "raftplug-kv",
+    "lock": "raftplug-primitives",
+    "primitives": "raftplug-primitives",
+    "queue": "raftplug-queue",
+    "sql": "raftplug-sqlite",
+}
 
 
 def __getattr__(name: str) -> Any:
@@ -87,6 +102,8 @@ class _Commands(click.Group):
         """As the whole program: a start makes many objects and no garbage, and an exit needs no collection."""
         gc.set_threshold(50_000)
         atexit.register(gc.freeze)
+        # `node`, `bench` and `doctor` say this in a line of their own; for other commands it does not matter.
+        warnings.filterwarnings("ignore", "raftplug runs in pure Python", RuntimeWarning)
         if sys.platform == "win32":  # There a pipe has a legacy code page, which cannot hold all keys and names.
             for stream in (sys.stdin, sys.stdout, sys.stderr):
                 if isinstance(stream, io.TextIOWrapper):
@@ -113,8 +130,13 @@ class _Commands(click.Group):
         if command is not None and not ctx.resilient_parsing:
             refuse_repeated(command, name, args[1:], ctx)
         if command is None and not name.startswith("-"):
+            if name in _PACKAGES and not ctx.resilient_parsing:
+                raise InvalidArgument(_why_missing(name, _PACKAGES[name]))
             near = get_close_matches(name, self.list_commands(ctx), 1)
-            ctx.fail(f"No such command {name!r}" + (f": did you mean {near[0]!r}?" if near else ""))
+            hint = f": did you mean {near[0]!r}?" if near else ""
+            if not near and (broken := _problems()):
+                hint = f"; {broken} may be the cause: run `raftplug plugins`"
+            ctx.fail(f"No such command {name!r}{hint}")
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -177,6 +199,17 @@ def _given() -> dict[str, click.Command]:
     from raftplug.plugins import default
 
     return default().commands(_SHORT_HELP)
+
+
+def _why_missing(command: str, package: str) -> str:
+    """Explain why a command of one of raftplug's own plugins is not available."""
+    from raftplug.plugins import default
+
+    for plugin in default().listing():
+        if plugin["name"].replace("_", "-") == package and plugin["errors"]:
+            return f"`raftplug {command}` needs the plugin {package}, which failed to load: {plugin['errors'][0]}"
+    install = f"in a clone of raftplug, run `pip install ./plugins/{package}`"
+    return f"`raftplug {command}` needs the package {package}: {install}"
 
 
 def _problems() -> str:

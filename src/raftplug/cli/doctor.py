@@ -17,11 +17,13 @@ from typing import Any, Final
 
 import click
 
+from raftplug._util.foreign import described
 from raftplug.cli import options, output
 from raftplug.errors import InvalidArgument, RaftplugError, StorageError, TransportError
+from raftplug.problems import Problem
 from raftplug.storage.owner import refuse_planted
 from raftplug.system import require_posix, sync_data
-from raftplug.transport.cluster import transport_url, trust, with_defaults
+from raftplug.transport.cluster import Cluster, transport_url, trust, with_defaults
 from raftplug.urls import REDIS_SCHEMES, FromFiles, each_of, scheme_of
 from raftplug.wire.cluster_key import VARIABLE, cluster_keys
 
@@ -36,6 +38,7 @@ _SLOW_SYNC_MS: Final = 20.0
 _NO_SYNC_MS: Final = 0.02  # Faster than any disk: the file system is in memory, or ignores the call.
 _LEAST_SPACE: Final = 1 << 30
 _SLOW_REDIS_MS: Final = 20.0
+_CONNECT_S: Final = 1.0  # For a transport that has no check of its own, and connects in the background.
 _LEAST_REDIS: Final = (6, 2)  # XADD NOMKSTREAM.
 
 
@@ -111,30 +114,49 @@ def _redis(url: str | None, prefix: str, key: options.KeyOption) -> Iterator[_Ch
             settings=Settings(),
         )
     )
-    is_redis = scheme_of(url) in REDIS_SCHEMES
     try:
+        if scheme_of(url) not in REDIS_SCHEMES:
+            yield from _transport(cluster, key)
+            return
         try:
-            if not is_redis:
-                trust(cluster, cluster_keys(key))
-            seen = cluster.examine_server()
-            if seen is None:
-                yield _Check("transport", _OK, "opened; it has no check of its own")
-                return
+            seen = cluster.examine_server() or {}
         except (TransportError, InvalidArgument) as error:
-            if is_redis:
-                usual = "start it, or correct --redis: nodes need one working server"
-                yield _Check("redis", _FAIL, str(error), _remedy(str(error), url, prefix) or usual)
-            else:
-                yield _Check("transport", _FAIL, output.with_options(str(error)), "check --url, and what runs there")
+            usual = "start it, or correct --redis: nodes need one working server"
+            yield _Check("redis", _FAIL, str(error), _remedy(str(error), url, prefix) or usual)
             return
     finally:
         cluster.close()
-    if is_redis:
-        yield from _seen(seen)
-        yield from _tried(url, prefix, signed)
-    else:
+    yield from _seen(seen)
+    yield from _tried(url, prefix, signed)
+
+
+def _transport(cluster: Cluster, key: options.KeyOption) -> Iterator[_Check]:
+    """Check a transport other than Redis: the result of its own check, and the problems that it reports."""
+    usual = "check --url, and what runs there"
+    try:
+        trust(cluster, cluster_keys(key))
+        seen = cluster.examine_server()
+        if seen is None:
+            _let_connect(cluster)
+        problems = list(dict.fromkeys([*(seen or {}).get("problems", ()), *cluster.problems()]))
+    except Exception as error:  # A plugin may raise anything, and that would stop a node.
+        text = str(error) if isinstance(error, RaftplugError) else described(error)
+        yield _Check("transport", _FAIL, output.with_options(text), usual)
+        return
+    if seen is not None:
         yield _Check("transport", _OK, seen.get("server") or "reachable")
-        yield from (_Check("transport", _WARN, problem) for problem in seen.get("problems", ()))
+    elif not problems:
+        yield _Check("transport", _OK, "opened; it has no check of its own")
+    for problem in problems:
+        yield _Check("transport", _WARN, str(problem), problem.remedy if isinstance(problem, Problem) else None)
+
+
+def _let_connect(cluster: Cluster) -> None:
+    """Use a transport as a client's loop does, since it may notice a problem only then."""
+    deadline = time.monotonic() + _CONNECT_S
+    while time.monotonic() < deadline:
+        cluster.receive_messages()
+        cluster.wait(_CONNECT_S / 20)
 
 
 def _remedy(error: str, url: str, prefix: str) -> str | None:
@@ -261,10 +283,11 @@ def _core() -> _Check:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # The check reports it.
             from raftplug import core
+
+            found = f"{core.name}: {core.why}"
     except RaftplugError as error:
         return _Check("core", _FAIL, str(error), "correct RAFTPLUG_CORE, or install again with a C compiler")
-    found = f"{core.name}: {core.why}"
-    if core.name == "python" and os.environ.get("RAFTPLUG_CORE") != "python":
+    if core.fallback_notice():
         return _Check("core", _NOTE, found, "several times slower: install raftplug again with a C compiler")
     return _Check("core", _OK, found)
 

@@ -56,7 +56,7 @@ def _show(groups: list[dict[str, Any]], as_json: bool) -> None:
         output.table(_COLUMNS, [[row[column] or None for column in _COLUMNS] for row in rows])
 
 
-@command.command("list")
+@command.command("list", short_help="List the groups, their state machines and their nodes.")
 @_asks_cluster
 def list_(client: Client, timeout: float) -> None:
     """List the groups, with their state machines and the nodes that are configured for them.
@@ -70,7 +70,7 @@ def list_(client: Client, timeout: float) -> None:
     """
 
 
-@command.command("add")
+@command.command("add", short_help="Allow nodes to found a group, or undo its removal.")
 @click.argument("name", type=options.GROUP, metavar="NAME")
 @_asks_cluster
 def add(name: str, client: Client, timeout: float) -> None:

@@ -109,7 +109,7 @@ def list_(target: options.Target, timeout: float, as_json: bool) -> None:
         _show(client.members(timeout=timeout), as_json)
 
 
-@command.command("add")
+@command.command("add", short_help="Add a node to all groups that it runs.")
 @_id("id")
 @click.option("--learner", is_flag=True, help="Add a learner: a full replica that does not vote.")
 @click.option(

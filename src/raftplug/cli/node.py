@@ -282,6 +282,8 @@ def _run_node(
     if accept_changed_outcomes:
         settings = replace(settings, accept_changed_outcomes=1)
     _logger.debug("raftplug %s, Python %s, %s core: %s", VERSION, platform.python_version(), chosen.name, chosen.why)
+    if notice := chosen.fallback_notice():
+        _logger.warning("%s", notice)
     _logger.debug("settings: %s", ", ".join(f"{name} {value}" for name, value in asdict(settings).items()))
     plugins = default()
     for problem in plugins.problems():

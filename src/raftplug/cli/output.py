@@ -1,21 +1,27 @@
 """The output of commands: results on stdout, everything else on stderr.
 
 With --json a command's last line on stdout is exactly one object.  Text from other processes is printed without control
-characters, which could change the terminal.
+characters, which could change the terminal.  In a terminal, tables and sentences are laid out for its width (see
+`terminal`); a pipe gets one line for each row or sentence.
 """
 
 from __future__ import annotations
 
 import base64
+import codecs
+import io
 import json
 import math
 import re
+import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, BinaryIO, Final, cast
 
 import click
+
+from raftplug.cli import terminal
 
 # The option of a command for each argument that an error of the library names.
 _OPTIONS: Final = {
@@ -86,7 +92,9 @@ def emit(value: Any, as_json: bool) -> None:
     rows = [value] if isinstance(value, dict) else value
     if isinstance(rows, list) and rows and all(isinstance(row, dict) for row in rows):
         columns = list(dict.fromkeys(key for row in rows for key in row))
-        table(list(map(str, columns)), [[row.get(column) for column in columns] for row in rows])
+        emit_table(
+            [str(column).upper() for column in columns], [[row.get(column) for column in columns] for row in rows]
+        )
     else:
         emit_json(value)
 
@@ -101,22 +109,86 @@ def note(text: str) -> None:
     click.echo(clean(text), err=True)
 
 
-def table(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Print a table on stdout: with rich, if that is installed and stdout is a terminal, or as plain text.
+def say(text: str) -> None:
+    """Print a sentence on stdout: in one line, or in a terminal wrapped between words."""
+    lines = terminal.wrapped(clean(text), _width(), "  ") if is_terminal() else [clean(text)]
+    click.echo("\n".join(lines))
+
+
+def is_terminal() -> bool:
+    """Whether stdout is a terminal, and not a pipe or a file."""
+    return sys.stdout is not None and sys.stdout.isatty()
+
+
+def table(header: Sequence[str], rows: Sequence[Sequence[Any]], optional: Sequence[str] = ()) -> None:
+    """Print a table of names, numbers and sentences on stdout.  In a terminal, cells may wrap between words.
 
     Args:
         header: the names of the columns.
         rows: their cells; None is shown as missing, a list as its items, numbers are aligned to the right.
+        optional: the columns to leave out, in this order, while the table is too wide for the terminal.
     """
-    right = [bool(rows) and all(_is_number(row[column]) for row in rows) for column in range(len(header))]
-    cells = [[_cell(value) for value in row] for row in rows]
-    if sys.stdout.isatty() and _rich_table(header, cells, right):
-        return
-    columns = zip(header, *cells, strict=True)
-    widths = [max((len(text) for text in column if len(text) <= _WIDEST), default=0) for column in columns]
-    for row in ([name.upper() for name in header], *cells):
-        aligned = zip(row, widths, right, strict=True)
-        click.echo("  ".join(text.rjust(width) if r else text.ljust(width) for text, width, r in aligned).rstrip())
+    columns = _columns([name.upper() for name in header], rows, _cell, may_wrap=True)
+    _print_table(columns, [name.upper() for name in optional])
+
+
+def emit_table(header: Sequence[str], rows: Sequence[Sequence[Any]], *, missing: str = MISSING) -> None:
+    """Print users' data as a table on stdout.
+
+    A terminal shows each cell whole, with escapes in place of control characters.  If the table is too wide for it,
+    each row becomes a block with a line for each cell.
+
+    Args:
+        header: the names of the columns.
+        rows: their cells; a list is shown as its items, and numbers are aligned to the right.
+        missing: the text for None.
+    """
+
+    def shown(value: Any) -> str:
+        if value is None:
+            return missing
+        return _exact_cell(value) if is_terminal() else _cell(value)
+
+    _print_table(_columns(header, rows, shown, may_wrap=False))
+
+
+@contextmanager
+def binary_stdout() -> Iterator[BinaryIO]:
+    """Open stdout for users' bytes, such as a stored value or a dump.
+
+    A pipe or a file gets them unchanged.  A terminal gets escapes such as `\\x1b` in place of bytes that are not UTF-8,
+    and of control characters other than tab and newline.
+    """
+    sys.stdout.flush()
+    if is_terminal():
+        with _EscapingWriter() as writer:
+            yield cast(BinaryIO, writer)
+    else:
+        yield sys.stdout.buffer
+    sys.stdout.flush()
+
+
+class _EscapingWriter(io.RawIOBase):
+    """Shows bytes in the terminal as harmless text.  A character may be split between two writes."""
+
+    def __init__(self) -> None:
+        self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        self._show(self._decoder.decode(bytes(data)))
+        return len(data)
+
+    def close(self) -> None:
+        if not self.closed:
+            self._show(self._decoder.decode(b"", final=True))
+        super().close()
+
+    def _show(self, text: str) -> None:
+        encoding = sys.stdout.encoding or "utf-8"
+        sys.stdout.write(terminal.escaped(text).encode(encoding, "backslashreplace").decode(encoding))
 
 
 @contextmanager
@@ -128,13 +200,14 @@ def progress(what: str) -> Iterator[Callable[[int, int], None]]:
         nonlocal shown
         share = done / of if of else 1.0
         text = f"{clean(what)}  [{'#' * round(30 * share):<30}]  {100 * share:3.0f} %  {done / 1e6:,.0f} MB"
+        if terminal.width_of(text) >= _width():  # A line that wraps cannot be overwritten.
+            text = text.removeprefix(clean(what)).lstrip().ljust(_width() - 1)
         if text != shown:
             shown = text
             click.echo("\r" + text, nl=False, err=True)
 
-    is_terminal = sys.stderr.isatty()
     try:
-        yield show if is_terminal else lambda done, of: None
+        yield show if sys.stderr.isatty() else lambda done, of: None
     finally:
         if shown:
             click.echo(err=True)
@@ -156,21 +229,46 @@ def size(count: float | None) -> str | None:
     return f"{count} B"
 
 
-def _rich_table(header: Sequence[str], cells: list[list[str]], right: list[bool]) -> bool:
-    try:
-        from rich import box
-        from rich.console import Console
-        from rich.table import Table
-        from rich.text import Text
-    except ImportError:
-        return False
-    drawn = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-    for name, to_the_right in zip(header, right, strict=True):
-        drawn.add_column(name, justify="right" if to_the_right else "left")
-    for row in cells:
-        drawn.add_row(*map(Text, row))  # rich would read a str as markup.
-    Console(file=sys.stdout).print(drawn)
-    return True
+def _width() -> int:
+    return shutil.get_terminal_size().columns
+
+
+def _columns(
+    header: Sequence[str], rows: Sequence[Sequence[Any]], shown: Callable[[Any], str], *, may_wrap: bool
+) -> list[terminal.Column]:
+    columns = []
+    for name, *values in zip(header, *rows, strict=True):
+        is_numeric = bool(values) and all(map(_is_number, values))
+        if is_terminal() and all(value is None for value in values):
+            is_numeric = False
+        heading = terminal.escaped_line(name) if is_terminal() else name
+        columns.append(terminal.Column(heading, list(map(shown, values)), is_numeric, may_wrap))
+    return columns
+
+
+def _print_table(columns: Sequence[terminal.Column], optional: Sequence[str] = ()) -> None:
+    lines = terminal.table_lines(columns, _width(), optional) if is_terminal() else _piped_lines(columns)
+    for line in lines:
+        click.echo(line)
+
+
+def _piped_lines(columns: Sequence[terminal.Column]) -> Iterator[str]:
+    """One line for each row, however long: scripts read them."""
+    padded = []
+    for column in columns:
+        texts = [column.name, *column.cells]
+        width = max((len(text) for text in texts if len(text) <= _WIDEST), default=0)
+        padded.append([text.rjust(width) if column.is_numeric else text.ljust(width) for text in texts])
+    return ("  ".join(row).rstrip() for row in zip(*padded, strict=True))
+
+
+def _exact_cell(value: Any) -> str:
+    """A cell that keeps the spaces of a text, and shows which control characters it has."""
+    if isinstance(value, str):
+        return terminal.escaped_line(value)
+    if isinstance(value, list | tuple) and value:
+        return ", ".join(map(_exact_cell, value))
+    return _cell(value)
 
 
 def _is_number(value: Any) -> bool:

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import zip_longest
 from pathlib import Path
 from textwrap import wrap
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -20,6 +20,8 @@ from raftplug.urls import scheme_of
 
 if TYPE_CHECKING:
     from raftplug.testing.kits import Check
+
+_KINDS: Final = ("machines", "transports", "services", "commands", "events")
 
 
 @click.group("plugins", invoke_without_command=True)
@@ -42,11 +44,20 @@ def command(ctx: click.Context, as_json: bool) -> None:
     if as_json:
         output.emit_json({"plugins": listing})
         return
-    columns = ("name", "version", "machines", "transports", "services", "commands", "events")
-    output.table(columns, [row for plugin in listing for row in _wrapped([plugin[column] for column in columns])])
+    if output.is_terminal():  # It has no room for a column for each kind.
+        output.table(("name", "version", "provides"), [row for plugin in listing for row in _by_kind(plugin)])
+    else:
+        columns = ("name", "version", *_KINDS)
+        output.table(columns, [row for plugin in listing for row in _wrapped([plugin[column] for column in columns])])
     for plugin in listing:
         for error in plugin["errors"]:
-            click.echo(output.clean(f"{plugin['name']}: {error}"))
+            output.say(f"{plugin['name']}: {error}")
+
+
+def _by_kind(plugin: dict[str, Any]) -> Iterator[tuple[Any, ...]]:
+    """The rows of a plugin: one for each kind of thing that it provides."""
+    provided = [f"{kind}: {', '.join(plugin[kind])}" for kind in _KINDS if plugin[kind]]
+    return zip_longest([plugin["name"]], [plugin["version"]], provided or [None], fillvalue=output.BLANK)
 
 
 def _wrapped(cells: list[Any]) -> Iterator[tuple[Any, ...]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import click
@@ -16,7 +16,8 @@ from raftplug.client.status_groups import unavailable
 from raftplug.errors import RaftplugError
 from raftplug.problems import problems_in
 
-_COLUMNS: Final = (*COLUMNS, "liveness", "problems")
+_COLUMNS: Final = (*COLUMNS, "liveness")
+_OPTIONAL: Final = ("contact_ms", "commit", "core", "applied", "term")  # Left out in this order, if there is no room.
 _OF_SERVICES: Final = ("url", "state", "restarts", "error")
 _SIZES: Final = ("state", "quota", "history", "log", "snapshot", "sessions")
 _OF_HOSTS: Final = ("node", "addresses", "disk_free", "certificate_expires", "machine_version", "code")
@@ -35,9 +36,15 @@ _NOT_STARTED: Final = (
 @options.timeout(3.0)  # The whole command takes less than 5 s.
 @options.as_json
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
+@click.option("--details", is_flag=True, help="In a terminal, show all columns and tables, as a pipe gets them.")
 @click.option("--all-groups", is_flag=True, help="Exit with 1 unless every group can acknowledge a write.")
-def command(target: options.Target, timeout: float, as_json: bool, watch: bool, all_groups: bool) -> None:
+def command(
+    target: options.Target, timeout: float, as_json: bool, watch: bool, details: bool, all_groups: bool
+) -> None:
     """Show the health of the nodes and of all groups.
+
+    A terminal shows a summary: the nodes, their problems, and the groups if one of them is not ok. With --details, and
+    in a pipe, all of the following is shown.
 
     The first line and the first two tables describe one group: --group, or the configured one. If there is neither, and
     no group is named default, they describe the cluster's first group, and --all-groups is implied.
@@ -76,17 +83,25 @@ def command(target: options.Target, timeout: float, as_json: bool, watch: bool, 
         def ask() -> dict[str, Any]:
             return Search(target, is_named, timeout).status(client, all_groups)
 
+        def show(status: dict[str, Any]) -> None:
+            if as_json:
+                output.emit_json(status)
+            elif details or not output.is_terminal():
+                _show_details(status)
+            else:
+                _show_summary(status)
+
         if watch:
-            _watch(ask, as_json)
+            _watch(ask, show, as_json)
         status = ask()
-        _show(status, as_json)
+        show(status)
     if status.get("conflicts") or (status["obstacle"] and not status.get("waiting")):
         raise click.exceptions.Exit(1)
     if (all_groups or status["group"] != target.group) and (unavailable(status) or not status["groups"]):
         raise click.exceptions.Exit(1)
 
 
-def _watch(ask: Callable[[], dict[str, Any]], as_json: bool) -> None:
+def _watch(ask: Callable[[], dict[str, Any]], show: Callable[[dict[str, Any]], None], as_json: bool) -> None:
     while True:
         try:
             status = ask()
@@ -95,40 +110,84 @@ def _watch(ask: Callable[[], dict[str, Any]], as_json: bool) -> None:
         else:
             if not as_json:
                 click.clear()
-            _show(status, as_json)
+            show(status)
         time.sleep(_WATCH_S)
 
 
-def _show(status: dict[str, Any], as_json: bool) -> None:
-    if as_json:
-        output.emit_json(status)
-        return
-    click.echo(output.clean(headline(status)))
-    members = [*status["nodes"], *(status.get("silent_learners") or ())]
-    rows = [{**node, "problems": list(map(output.with_options, node["problems"]))} for node in members]
-    if rows:
-        output.table(_COLUMNS, [[row.get(column) for column in _COLUMNS] for row in rows])
-    remedies: dict[str, list[str]] = {}
-    for node in members:
-        for remedy in dict.fromkeys(f"[{each.code}]: {each.remedy}" for each in problems_in(node)):
-            remedies.setdefault(remedy, []).append(str(node["id"]))
-    for remedy, ids in remedies.items():
-        click.echo(output.clean(f"remedy for {', '.join(ids)} {remedy}"))
-    for node in status["nodes"]:
-        for note in node.get("notes", []):
-            click.echo(output.clean(f"{node['id']}: {note}"))
+def _show_summary(status: dict[str, Any]) -> None:
+    """Print a few lines for a healthy cluster, and more for whatever needs attention."""
+    output.say(headline(status))
+    _show_nodes(status, _OPTIONAL)
+    groups = status.get("groups", [])
+    if any(group["state"] != "ok" or group["problems"] for group in groups):
+        _gap()
+        _show_groups(status, optional=("machine_version", "machine", "term"))
+    elif len(groups) > 1:
+        names = [group["name"] for group in groups[:_MOST_GROUPS]]
+        more = (status.get("group_count") or len(groups)) - len(names)
+        output.say(f"groups that are ok: {', '.join(names)}" + (f", and {more:,} more" if more > 0 else ""))
+
+
+def _show_details(status: dict[str, Any]) -> None:
+    output.say(headline(status))
+    _show_nodes(status)
     sizes = [[node["id"], *_sizes(node["sizes"])] for node in status["nodes"] if node.get("sizes")]
     if sizes:
+        _gap()
         output.table(("node", *_SIZES), sizes)
     services = [
         [node["id"], *map(each.get, _OF_SERVICES)] for node in status["nodes"] for each in node.get("services", [])
     ]
     if services:
+        _gap()
         output.table(("node", *_OF_SERVICES), services)
     hosts = [_host(node) for node in status["nodes"]]
     if any(cell for host in hosts for cell in host[1:]):
+        _gap()
         output.table(_OF_HOSTS, hosts)
+    _gap()
     _show_groups(status)
+    if status.get("backup_ms"):
+        output.say(f"last backup of group {status['group']}: {_date(status['backup_ms'] // 1000)}")
+    if status.get("cluster"):
+        output.say(f"cluster {status['cluster']}")
+
+
+def _gap() -> None:
+    """Separate two parts by an empty line, in a terminal only."""
+    if output.is_terminal():
+        click.echo()
+
+
+def _show_nodes(status: dict[str, Any], optional: Sequence[str] = ()) -> None:
+    """Print the table of nodes, then their remedies and notes.  A terminal gets the problems below the table."""
+    members = [*status["nodes"], *(status.get("silent_learners") or ())]
+    rows = [{**node, "problems": list(map(output.with_options, node["problems"]))} for node in members]
+    columns = _COLUMNS if output.is_terminal() else (*_COLUMNS, "problems")
+    if rows:
+        output.table(columns, [[row.get(column) for column in columns] for row in rows], optional)
+    if output.is_terminal() and any(row["problems"] for row in rows):
+        _gap()
+        for text, ids in _nodes_by_text(rows, lambda row: row["problems"]).items():
+            output.say(f"{ids}: {text.removesuffix('.')}.")
+    for remedy, ids in _nodes_by_text(members, _remedies).items():
+        output.say(f"remedy for {ids} {remedy}")
+    for node in status["nodes"]:
+        for note in node.get("notes", []):
+            output.say(f"{node['id']}: {note}")
+
+
+def _remedies(node: dict[str, Any]) -> list[str]:
+    return [f"[{problem.code}]: {problem.remedy}" for problem in problems_in(node)]
+
+
+def _nodes_by_text(nodes: list[dict[str, Any]], texts_of: Callable[[dict[str, Any]], list[str]]) -> dict[str, str]:
+    """Return each text once, with the ids of the nodes that have it."""
+    found: dict[str, list[str]] = {}
+    for node in nodes:
+        for text in dict.fromkeys(texts_of(node)):
+            found.setdefault(text, []).append(str(node["id"]))
+    return {text: ", ".join(ids) for text, ids in found.items()}
 
 
 def _host(node: dict[str, Any]) -> list[Any]:
@@ -143,25 +202,21 @@ def _host(node: dict[str, Any]) -> list[Any]:
     ]
 
 
-def _show_groups(status: dict[str, Any]) -> None:
+def _show_groups(status: dict[str, Any], optional: Sequence[str] = ()) -> None:
     groups = status.get("groups", [])[:_MOST_GROUPS]
     if groups:
-        output.table(_OF_GROUPS, [_group(each) for each in groups])
+        output.table(_OF_GROUPS, [_group(each) for each in groups], optional)
     if groups and (more := (status.get("group_count") or 0) - len(groups)) > 0:
         click.echo(f"and {more:,} more groups")
     if stopped := [each["name"] for each in groups if each["state"] == "not started"]:
-        click.echo(output.clean(f"not started: {', '.join(stopped)}. {_NOT_STARTED}"))
+        output.say(f"not started: {', '.join(stopped)}. {_NOT_STARTED}")
     explained = {each.code for node in status["nodes"] for each in problems_in(node)}
     for group in groups:
         for each in group["problems"]:
             if each["code"] not in explained:
                 explained.add(each["code"])
-                click.echo(output.clean(output.with_options(f"group {group['name']}, {each['node']}: {each['text']}")))
-                click.echo(output.clean(f"remedy [{each['code']}]: {each['remedy']}"))
-    if status.get("backup_ms"):
-        click.echo(output.clean(f"last backup of group {status['group']}: {_date(status['backup_ms'] // 1000)}"))
-    if status.get("cluster"):
-        click.echo(output.clean(f"cluster {status['cluster']}"))
+                output.say(output.with_options(f"group {group['name']}, {each['node']}: {each['text']}"))
+                output.say(f"remedy [{each['code']}]: {each['remedy']}")
 
 
 def _group(row: dict[str, Any]) -> list[Any]:

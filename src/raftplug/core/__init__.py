@@ -38,6 +38,8 @@ if TYPE_CHECKING:  # One set of types for both cores.
     name: str
     why: str
 
+_IS_SLOW = "raftplug runs in pure Python, several times slower"  # The command line filters the warning by this text.
+
 
 class _PythonCore(SimpleNamespace):
     """The interpreted classes.  Those of a replica, a node and a client are imported at their first use.
@@ -135,9 +137,16 @@ def _choose() -> tuple[str, str]:
     try:
         _compiled()
     except _Unusable as reason:
-        warnings.warn(f"raftplug runs in pure Python, several times slower: {reason}", RuntimeWarning, stacklevel=2)
+        warnings.warn(f"{_IS_SLOW}: {reason}", RuntimeWarning, stacklevel=2)
         return "python", str(reason)
     return "cython", "the compiled core is installed"
+
+
+def fallback_notice() -> str | None:
+    """Return a line that says why the Python core runs; None if the compiled core runs, or RAFTPLUG_CORE chose."""
+    if __getattr__("name") != "python" or _wanted() == "python":
+        return None
+    return f"{_IS_SLOW}: {__getattr__('why')}"
 
 
 def __getattr__(attribute: str) -> Any:

@@ -14,7 +14,7 @@ from typing import Any, Final
 import click
 
 from raftplug import Client, Settings, reading
-from raftplug.cli import Target, emit, parse_json, request_options
+from raftplug.cli import Target, binary_stdout, emit, parse_json, request_options
 from raftplug.errors import InvalidArgument, QueryFailed, TooLarge
 from raftplug_kv import client as calls
 from raftplug_kv.catalog import Catalog
@@ -80,7 +80,8 @@ def kv() -> None:
 def get(name: bytes, revision: int, raw: bool, target: Target, timeout: float, as_json: bool) -> None:
     """Print the value of a key.
 
-    The exit code is 1 if the key does not exist.
+    A pipe gets the exact bytes and a newline. A terminal gets escapes in place of control characters. The exit code
+    is 1 if the key does not exist.
 
     \b
     Example:
@@ -94,7 +95,8 @@ def get(name: bytes, revision: int, raw: bool, target: Target, timeout: float, a
     if as_json:
         emit(_row(found[0]), True)
     else:
-        click.echo(found[0].value)
+        with binary_stdout() as stdout:
+            stdout.write(found[0].value + b"\n")
 
 
 @kv.command("put")
@@ -270,7 +272,7 @@ def lease() -> None:
     """
 
 
-@lease.command("grant")
+@lease.command("grant", short_help="Grant a lease that expires unless it is renewed.")
 @click.argument("ttl", type=reading.duration)
 @request_options()
 def grant(ttl: float, target: Target, timeout: float, as_json: bool) -> None:

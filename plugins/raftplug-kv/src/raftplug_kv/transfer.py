@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from codecs import iterdecode
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -16,7 +15,7 @@ from typing import IO, Any, Final
 import click
 
 from raftplug import Client, Future, Settings, reading
-from raftplug.cli import Target, emit, parse_json, request_options
+from raftplug.cli import Target, binary_stdout, emit, parse_json, request_options
 from raftplug.codec import encode
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import sync
@@ -69,8 +68,8 @@ def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) ->
         lines = chain([dumps.header(revision, 1 if kinds <= {"bytes"} else 2).encode()], body)
         _warn(omitted)
         if file == "-":
-            for line in lines:
-                sys.stdout.buffer.write(line)
+            with binary_stdout() as stdout:
+                stdout.writelines(lines)
             return
         part = Path(f"{file}.part")
         try:

@@ -67,7 +67,7 @@ def _duration(context: click.Context, parameter: click.Parameter, value: str | N
 _DURATION: dict[str, Any] = {"metavar": "DURATION", "callback": _duration, "show_default": True}
 
 
-@lock.command("run")
+@lock.command("run", short_help="Run a command while holding a lock.")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--ttl", default="10s", help="How long the lock outlives this process if it dies.", **_DURATION)

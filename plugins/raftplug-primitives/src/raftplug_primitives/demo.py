@@ -13,8 +13,10 @@ import signal
 import sqlite3
 import tempfile
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -74,6 +76,10 @@ def stage(url: str | None) -> Iterator[str]:
             server = EmbeddedServer()
             ending.callback(server.stop)
             url = server.start().url
+            if server.version.startswith("fakeredis") and find_spec("lupa") is None:
+                raise InvalidArgument(
+                    "redis-py's Lock needs Lua: install a Redis server, or pip install 'fakeredis[lua]'"
+                )
         os.environ.setdefault("RAFTPLUG_CLUSTER_KEY", secrets.token_hex(32))
         directory = ending.enter_context(tempfile.TemporaryDirectory(prefix="raftplug-"))
         ids = [f"n{number}" for number in (1, 2, 3)]
@@ -147,6 +153,7 @@ def _work(kind: str, url: str, prefix: str, file: str, line: Connection) -> None
     import redis
     from redis.exceptions import LockError
 
+    warnings.filterwarnings("ignore", "raftplug runs in pure Python")  # As in the command's own process.
     with closing(sqlite3.connect(file, isolation_level=None)) as database, ExitStack() as ending:
         if kind == "raftplug":
             client = ending.enter_context(Client(url, _GROUP, prefix=prefix))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftplug import reading
-from raftplug.cli import Target, emit, request_options
+from raftplug.cli import Target, binary_stdout, emit, request_options
 from raftplug_queue.machine.requests import MAX_BODY, MAX_U32, PRIORITY, TTR_S
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def stats(tube: str | None, target: Target, timeout: float, as_json: bool) -> No
 @queue.command()
 @click.argument("which", metavar="[ID|ready|delayed|buried]", default="ready")
 @_tube
-@click.option("--raw", is_flag=True, help="Print only the body, byte for byte.")
+@click.option("--raw", is_flag=True, help="Print only the body: byte for byte, or in a terminal with escapes.")
 @request_options()
 def peek(which: Any, tube: str, raw: bool, target: Target, timeout: float, as_json: bool) -> None:
     """Show a job without reserving it.
@@ -112,7 +112,8 @@ def peek(which: Any, tube: str, raw: bool, target: Target, timeout: float, as_js
     if job is None:
         raise click.ClickException(f"there is no job {which}" if which.isdecimal() else f"{tube} has no {which} job")
     if raw:
-        click.echo(job.body, nl=False)
+        with binary_stdout() as stdout:
+            stdout.write(job.body)
         return
     row = _row(job)
     try:

@@ -93,7 +93,8 @@ def command(redis: tuple[str, ...], servers: int, seconds: float, core: str | No
     if as_json:
         output.emit_json(result)
     else:
-        click.echo(in_words)
+        for line in in_words.splitlines():
+            output.say(line)
     if not good:
         raise click.exceptions.Exit(1)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import sys
 import time
 from collections.abc import Collection, Mapping
@@ -10,10 +11,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from raftplug.cli import terminal
+
 if TYPE_CHECKING:
     from raftplug.cli.demo.workload import Load
 
 _EVERY_S: Final = {True: 0.25, False: 2.0}  # Live, and in plain lines.
+_MARGIN: Final = 10  # The width of the time at the start of a line.
 _COLUMNS: Final = ("node", "role", "term", "commit", "applied", "lag")
 
 
@@ -35,11 +39,7 @@ class Screen:
 
     def say(self, text: str) -> None:
         """Print an event as a permanent line."""
-        line = f"{time.monotonic() - self._begun:6.1f} s  {text}"
-        if self._live is not None:
-            self._live.console.print(line, markup=False, highlight=False)
-        else:
-            click.echo(line, err=self._to_stderr)
+        self._print(f"{time.monotonic() - self._begun:6.1f} s  {text}")
 
     def show(self, status: Mapping[str, Any], dead: Collection[str], load: Load | None) -> None:
         """Show the present state, at most a few times a second.
@@ -67,7 +67,18 @@ class Screen:
         elif self._numbers:
             leader = status.get("leader")
             leads = "no leader" if leader is None or leader in dead else f"{leader} leads"
-            click.echo(f"{now - self._begun:6.1f} s  {self._numbers}   {leads}", err=self._to_stderr)
+            self._print(f"{now - self._begun:6.1f} s  {self._numbers}   {leads}")
+
+    def _print(self, line: str) -> None:
+        """Print a line that begins with the time.  In a terminal, a long one continues below its text."""
+        if (sys.stderr if self._to_stderr else sys.stdout).isatty():
+            width = shutil.get_terminal_size().columns
+            parts = terminal.wrapped(line[_MARGIN:], width - _MARGIN)
+            line = line[:_MARGIN] + ("\n" + " " * _MARGIN).join(parts)
+        if self._live is not None:
+            self._live.console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
+        else:
+            click.echo(line, err=self._to_stderr)
 
     def close(self) -> None:
         """Restore the terminal.  May be called twice."""

@@ -16,6 +16,7 @@ from typing import Any
 import click
 
 from raftplug import Consistency
+from raftplug.cli import binary_stdout
 from raftplug.errors import InvalidArgument
 from raftplug_sqlite import dumps, loads
 from raftplug_sqlite.client import Database
@@ -51,8 +52,8 @@ def dump(
     if name == "-":
         if kind != "sql" and sys.stdout.isatty():
             raise InvalidArgument("refusing to write a SQLite file to a terminal: give a FILE")
-        write(sys.stdout.buffer)
-        sys.stdout.buffer.flush()
+        with binary_stdout() as stdout:
+            write(stdout)
         return None
     path = Path(name).resolve()
     if not path.parent.is_dir() or (path.exists() and not path.is_file()):

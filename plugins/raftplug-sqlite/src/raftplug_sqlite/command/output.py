@@ -5,13 +5,16 @@ from __future__ import annotations
 import base64
 import json
 import math
+import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
 import click
 from apsw.unicode import text_width
+
+from raftplug.cli import emit_table
 
 _MEASURED_ROWS: Final = 200
 _WIDEST: Final = 60  # A longer value is printed in full, but does not widen its column.
@@ -20,12 +23,27 @@ _WIDEST: Final = 60  # A longer value is printed in full, but does not widen its
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Print a table whose widths fit its first rows."""
     rest = iter(rows)
+    if sys.stdout.isatty():
+        _print_pages(columns, rest)
+        return
     first = list(islice(rest, _MEASURED_ROWS))
     widths = [
         max(min(text_width(_cell(value)), _WIDEST) for value in column) for column in zip(columns, *first, strict=True)
     ]
     for row in chain([columns, ["-" * width for width in widths]], first, rest):
         click.echo("  ".join(map(_padded, row, widths)).rstrip())
+
+
+def _print_pages(columns: Sequence[str], rows: Iterator[Sequence[Any]]) -> None:
+    """Print tables that fit the terminal, one for each page of rows: a result may be larger than the memory."""
+    page = list(islice(rows, _MEASURED_ROWS))
+    while True:
+        cells = [[_cell(value) if type(value) is bytes else value for value in row] for row in page]
+        emit_table(columns, cells, missing="NULL")
+        page = list(islice(rows, _MEASURED_ROWS))
+        if not page:
+            return
+        click.echo()
 
 
 def print_json(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
