@@ -76,6 +76,46 @@ with Node("n1", peers=["n1"], url="memory://shop", state_machine=Machine, data_d
     assert connection.cursor().execute("select count(*) from t").fetchall() == [(attempt.number,)]
     connection.close()
 """
+TURNS = """
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from raftplug_sqlite.machine import Machine
+from raftplug import Node
+
+def database(**options):
+    return {"NAME": "default", "OPTIONS": {"url": "memory://shop", **options}}
+
+with Node("n1", peers=["n1"], url="memory://shop", state_machine=Machine, data_dir="data", bootstrap=True) as node:
+    def is_turn_taken():
+        return node.read(lambda machine: bool(machine._turns.tickets))
+
+    on_entry = {
+        "default": database(),
+        "immediate": database(transaction_mode="immediate"),
+        "exclusive": database(transaction_mode="EXCLUSIVE"),
+        "exclusive despite the option": database(transaction_mode="EXCLUSIVE", postpone_turn=True),
+    }
+    later = {"postponed": database(postpone_turn=True), "deferred": database(transaction_mode="DEFERRED")}
+    configure(**on_entry, **later, wrong=database(postpone_turn="no"))
+    connection.cursor().execute("create table t(a)")
+    for autocommit in (True, False):
+        for alias in on_entry | later:
+            transaction.set_autocommit(autocommit, alias)
+            with transaction.atomic(alias):
+                assert is_turn_taken() == (alias in on_entry), (alias, autocommit)
+                connections[alias].cursor().execute("insert into t values(1)")
+                assert is_turn_taken(), (alias, autocommit)
+            transaction.commit(alias)
+            assert not is_turn_taken(), (alias, autocommit)
+    assert connection.cursor().execute("select count(*) from t").fetchall() == [(12,)]
+    try:
+        connections["wrong"].connect()
+    except ImproperlyConfigured as error:
+        assert "postpone_turn" in str(error)
+    else:
+        raise AssertionError("a text was taken for a boolean")
+    connections.close_all()
+"""
 LIBRARY = """
 from raftplug_sqlite.libraries import Function
 
@@ -120,6 +160,11 @@ def test_bulk_create_of_5000_rows_takes_one_statement(tmp_path):
 def test_a_write_commits_after_a_signal_has_ended_the_entry_of_atomic(tmp_path):
     paths = f"import sys; sys.path.append({str(Path(support.__file__).parents[1])!r})"
     subprocess.run([sys.executable, "-c", paths + SETUP + INTERRUPTED], cwd=tmp_path, check=True)
+
+
+@pytest.mark.process
+def test_atomic_takes_the_turn_on_entry_unless_an_option_postpones_it(tmp_path):
+    subprocess.run([sys.executable, "-c", SETUP + TURNS], cwd=tmp_path, check=True)
 
 
 @pytest.mark.process

@@ -20,7 +20,7 @@ def logged(monkeypatch):
 
 
 def run(db, statement):
-    if statement == "reserve":  # As Django's backend begins.
+    if statement == "reserve":  # As Django's backend begins with postpone_turn.
         db.execute("begin")
         return db._session.reserve()
     if statement.startswith("many"):

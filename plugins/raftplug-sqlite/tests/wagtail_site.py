@@ -135,7 +135,11 @@ def make_site(site, url):
     site.mkdir()
     subprocess.run(["wagtail", "start", "mysite", site], check=True, stdout=subprocess.DEVNULL)
     for name, database in {
-        "group": {"ENGINE": "raftplug_sqlite.django", "NAME": "default", "OPTIONS": {"url": url}},
+        "group": {
+            "ENGINE": "raftplug_sqlite.django",
+            "NAME": "default",
+            "OPTIONS": {"url": url, "postpone_turn": True},  # As in the manual's table of costs.
+        },
         "local": {"ENGINE": "django.db.backends.sqlite3", "NAME": str(site / "db.sqlite3")},
     }.items():
         (site / f"mysite/settings/{name}.py").write_text(SETTINGS.format(database=database))

@@ -88,6 +88,12 @@ class Session(_Calls):
         self.must_wait, self._unsaved = True, None
         self._has_fixed_keys |= self._is_explicit
 
+    @guarded
+    def take_reserved_turn(self) -> Steps[None]:
+        """Wait now for the turn that the transaction would take with its next statement, unless it has it."""
+        if self.must_wait and not self._ticket:
+            yield from self._begin()
+
     def set_foreign_keys(self, enforced: bool) -> None:
         """As in `sqlite3`, this has no effect after a change of rows, nor after any write that follows BEGIN."""
         if not self._has_fixed_keys:

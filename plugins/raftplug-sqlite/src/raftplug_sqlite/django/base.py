@@ -136,6 +136,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     features_class, ops_class = DatabaseFeatures, DatabaseOperations
     transaction_mode: str | None
     _has_begun = False  # From the BEGIN of `atomic()` until autocommit is set again.
+    _postpones_turn = False  # Whether a block takes its turn at its first statement, and not on entry.
 
     @property
     def is_local(self) -> bool:
@@ -156,6 +157,10 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
             raise ImproperlyConfigured(f"NAME of the database {self.alias!r} must be a group, not a file or a URL")
         # Django never repeats a transaction, so none may fail because another has changed what it read.
         self.transaction_mode = self.transaction_mode or "IMMEDIATE"
+        postpone_turn = options.pop("postpone_turn", False)
+        if not isinstance(postpone_turn, bool):
+            raise ImproperlyConfigured(f'"postpone_turn" of the database {self.alias!r} must be True or False')
+        self._postpones_turn = postpone_turn and self.transaction_mode == "IMMEDIATE"
         options |= {"url": _url_of(self.settings_dict), "autocommit": True}
         connection = dbapi.connect(group=name, **{"foreign_keys": True, **options})
         for command in self.init_commands:
@@ -173,15 +178,26 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return Cursor(self.connection)
 
     def _start_transaction_under_autocommit(self) -> None:
-        """The block's first statement takes the turn, which saves a commit.  With EXCLUSIVE, BEGIN takes it."""
+        """Begin an `atomic()` block.  Its code may rely on excluding other blocks before it runs any statement."""
         if not isinstance(self.connection, dbapi.Connection):
             super()._start_transaction_under_autocommit()
             return
-        cursor, is_postponed = self.cursor(), self.transaction_mode == "IMMEDIATE"
+        cursor = self.cursor()
         self._has_begun = True
-        cursor.execute("BEGIN" if is_postponed else f"BEGIN {self.transaction_mode}")
-        if is_postponed:
+        if self._postpones_turn:
+            cursor.execute("BEGIN")
             self.connection._session.reserve()
+        else:
+            cursor.execute(f"BEGIN {self.transaction_mode}")
+
+    def _savepoint(self, sid: str) -> None:
+        """Set a savepoint.  With autocommit off, that is how `atomic()` begins, so it must take the turn too."""
+        super()._savepoint(sid)
+        connection = self.connection
+        if not isinstance(connection, dbapi.Connection) or self._postpones_turn or self.transaction_mode == "DEFERRED":
+            return
+        with self.wrap_database_errors, connection._translated():
+            connection._wait(connection._session.take_reserved_turn())
 
     def ensure_connection(self) -> None:
         """If a signal ended `atomic()` before Django noted its BEGIN, later writes would never be committed."""
