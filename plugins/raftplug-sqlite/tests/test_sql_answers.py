@@ -1,11 +1,21 @@
 """A cursor's rows do not depend on a node once `execute` has returned."""
 
+import asyncio
 import errno
+import io
+import os
+import sqlite3
+import tempfile
+from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
-from raftplug_sqlite import pages
+from raftplug_sqlite import loads, pages
+from raftplug_sqlite.client import Database
 from raftplug_sqlite.files import Spool
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from support.waiting import wait_until
 
 MANY = "with recursive n(i) as (select 1 union all select i + 1 from n limit 120) select i, a, zeroblob(9999) from n, t"
 
@@ -58,16 +68,71 @@ def test_an_answer_that_is_lost_before_its_first_row_is_asked_for_again(three, o
     assert numbers(db.execute(MANY)) == expected(2)
 
 
-@pytest.mark.parametrize("room", [0, 1, 3])
-def test_what_finds_no_room_on_the_client_stays_on_the_node(open_one, monkeypatch, room):
-    class Small(Spool):
-        def append(self, data):
-            if self.size >= room << 18:
-                raise OSError(errno.ENOSPC, "full")
-            super().append(data)
+@pytest.fixture(params=["no directory", "no descriptors", 0, 300_000, 600_000, 900_000])
+def broken_temporary_files(request, monkeypatch, tmp_path):
+    """The client cannot create temporary files, or its disk is full after so many bytes.  The nodes' files work."""
+    create = tempfile.TemporaryFile
 
-    monkeypatch.setattr(pages, "Spool", Small)
-    assert numbers(open_one().execute(MANY)) == expected(1)
+    class Filling(io.FileIO):
+        def write(self, data):
+            room = request.param - self.tell()
+            if room <= 0:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return super().write(data[:room])
+
+    def create_broken(dir):
+        if dir != tmp_path:
+            return create(dir=dir)
+        if request.param == "no descriptors":
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return io.BufferedRandom(Filling(tmp_path / "spool", "w+"), 1 << 20)
+
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing" if request.param == "no directory" else tmp_path))
+    monkeypatch.setattr(tempfile, "TemporaryFile", create_broken)
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("count", [40, 120])
+def test_a_loop_that_changes_its_rows_needs_no_temporary_file(open_one, broken_temporary_files, count):
+    db = open_one(autocommit=True)
+    cursor = db.execute(f"{MANY} limit {count}")
+    db.execute("update t set a = 2")
+    assert numbers(cursor) == expected(1)[:count]
+
+
+def test_an_async_stream_needs_no_temporary_file(three, open_one, broken_temporary_files):
+    async def main():
+        engine = create_async_engine("sqlite+raftplug://", connect_args={"url": three.client})
+        async with engine.begin() as db:
+            result = await db.stream(sa.text(MANY))
+            await db.exec_driver_sql("update t set a = 2")
+            assert numbers([row async for row in result]) == expected(1)
+            assert numbers(await db.exec_driver_sql(MANY)) == expected(2)
+        await engine.dispose()
+
+    asyncio.run(main())
+
+
+def test_closing_a_cursor_frees_what_stayed_on_the_node(three, open_one, broken_temporary_files):
+    forget_answers(three)
+    open_one(autocommit=True).execute(MANY).close()
+    nodes = three.nodes.values()
+    wait_until(
+        lambda: not any(node.read(lambda machine: len(machine._readers._cursors)) for node in nodes), "it is freed"
+    )
+
+
+def test_without_a_temporary_directory_text_loads_and_a_copy_fails_clearly(three, open_one, monkeypatch, tmp_path):
+    db = open_one(autocommit=True)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    (tmp_path / "rows.sql").write_text("insert into t values(2);")
+    loads.load(Database(three.client), tmp_path / "rows.sql", replace=False)
+    with pytest.raises(sqlite3.OperationalError, match="TMPDIR"):
+        list(db.iterdump())
+    with closing(sqlite3.connect(":memory:")) as target, pytest.raises(OSError, match="TMPDIR") as caught:
+        db.backup(target)
+    assert caught.value.errno == errno.ENOENT
+    assert db.execute("select a from t").fetchall() == [(1,), (2,)]
 
 
 def test_the_client_keeps_no_more_than_the_bound(three, open_one, monkeypatch):

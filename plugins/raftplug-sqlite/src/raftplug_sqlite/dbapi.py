@@ -4,7 +4,7 @@ import sqlite3
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime as Timestamp
 from functools import lru_cache
 from inspect import signature
@@ -52,7 +52,7 @@ from raftplug.kit.groups import require_machine
 from raftplug.kit.state import size_of
 from raftplug_sqlite import dumps, pragmas, scripts
 from raftplug_sqlite.client import STEPS, Database
-from raftplug_sqlite.errors import TransactionEnded, checked
+from raftplug_sqlite.errors import TemporaryFileError, TransactionEnded, checked
 from raftplug_sqlite.results import Result
 from raftplug_sqlite.session import Session
 from raftplug_sqlite.sharing import share
@@ -322,8 +322,17 @@ class Connection:
 
     @contextmanager
     def _copy(self) -> Iterator[Path]:
+        """Copy the committed database into a temporary file."""
         self._check()
-        with self._translated(), dumps.local_copy(Database(self._client, timeout=self._session.timeout)) as path:
+        database = Database(self._client, timeout=self._session.timeout)
+        with self._translated(), ExitStack() as stack:
+            try:
+                path = stack.enter_context(dumps.local_copy(database))
+            except OSError as error:
+                if error.errno is None:  # Such as a signal handler's TimeoutError.
+                    raise
+                problem = f"cannot copy the database to the temporary directory, which TMPDIR selects: {error.strerror}"
+                raise TemporaryFileError(error.errno, problem) from error
             yield path
 
     def iterdump(self) -> Iterator[str]:

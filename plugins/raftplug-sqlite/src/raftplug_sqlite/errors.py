@@ -19,6 +19,10 @@ class TransactionEnded(sqlite3.OperationalError):
     sqlite_errorcode, sqlite_errorname = apsw.SQLITE_ABORT_ROLLBACK, "SQLITE_ABORT_ROLLBACK"
 
 
+class TemporaryFileError(sqlite3.OperationalError, OSError):
+    """The client cannot write a temporary file that it needs.  Programs may catch it as either kind of error."""
+
+
 _CLASSES: Final[dict[str, type[sqlite3.Error]]] = {
     **dict.fromkeys(("ConstraintError", "MismatchError"), sqlite3.IntegrityError),
     **dict.fromkeys(("BindingsError", "TypeError", "ValueError"), sqlite3.ProgrammingError),

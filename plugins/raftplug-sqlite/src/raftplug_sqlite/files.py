@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 
 import apsw
 
@@ -58,6 +58,12 @@ class _File(apsw.VFSFile):
             raise apsw.IOError(_FULL) from None
 
 
+def _close_unneeded(file: IO[bytes]) -> None:
+    """Close a file whose content nobody needs.  On a full disk, closing repeats the write that failed."""
+    with suppress(OSError):
+        file.close()
+
+
 class Spool:
     """An append-only file without a name, which lives as long as anything refers to it.  Any thread may read it."""
 
@@ -65,7 +71,7 @@ class Spool:
         self._file = existing.open("rb") if existing else tempfile.TemporaryFile(dir=directory)  # noqa: SIM115
         self.size = os.fstat(self._file.fileno()).st_size
         self._lock = threading.Lock()  # On Windows, a read moves the file's position.
-        weakref.finalize(self, self._file.close)
+        weakref.finalize(self, _close_unneeded, self._file)
 
     def append(self, data: bytes) -> None:
         with self._lock:

@@ -7,7 +7,7 @@ import re
 import sqlite3
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Final
@@ -51,20 +51,26 @@ def load(
         max_bytes: the limit of a decompressed file.
         progress: gets the bytes so far, and their total.
     """
-    with TemporaryDirectory(prefix="raftplug-sql-") as directory:
+    with ExitStack() as stack:
         if _begins(path, _GZIP):
-            path = _unpack(path, Path(directory, "unpacked"), max_bytes)
+            path = _unpack(path, _temporary_path(stack), max_bytes)
         if not _begins(path, MAGIC):
             size = path.stat().st_size
             with path.open("rb") as file:
                 return {"bytes": size, "statements": _run(database, file, lambda: progress(file.tell(), size))}
         if not replace and checked(database.query(_ANY_TABLE))["rows"]:
             raise InvalidArgument("a SQLite file replaces the whole database, which is not empty: add --replace")
-        path = _copy(path, Path(directory, "copy.db"))
+        path = _copy(path, _temporary_path(stack))
         size = path.stat().st_size
         with path.open("rb") as file:
             database.load(file, lambda done: progress(done, size))
         return {"bytes": size}
+
+
+def _temporary_path(stack: ExitStack) -> Path:
+    """Return the path for a file that is removed with `stack`.  Plain SQL text loads without one."""
+    directory = stack.enter_context(TemporaryDirectory(prefix="raftplug-sql-"))
+    return Path(directory, "copy")
 
 
 def _begins(path: Path, magic: bytes) -> bool:

@@ -110,31 +110,40 @@ class Pages:
             spool, start, ends, rest = result["kept"]
             page = {"data": spool.read(start, ends[0] - start)}
             page |= {"cursor": result["cursor"], "kept": (spool, ends[0], ends[1:], rest)} if ends[1:] else rest
+        elif "next_page" in result:
+            page = dict(result["next_page"])  # A copy, since the fetch is repeated if a signal interrupts it.
         else:
             page = checked((yield from self._page(result)))
         page["rows"] = list(unpacked([page.pop("data")]))
         return page
 
     def _keep(self, result: Result) -> Steps[Result]:
-        """Copy the pages after a result into a temporary file, as far as they fit.  Gives an error if they are lost."""
+        """Copy the pages after a result into a temporary file, as far as they fit.  Gives an error if they are lost.
+
+        The first page that cannot be written stays in memory, as "next_page".  It could not always be fetched again,
+        because the node frees an answer once its last page has arrived here.
+        """
         page, spool, ends = result, None, list[int]()
         while "cursor" in page and (not ends or ends[-1] < KEPT_BYTES):
             if "error" in (following := (yield from self._page(page))):
                 return following
             try:
                 spool = spool or Spool(Path(tempfile.gettempdir()))
-                spool.append(following.pop("data"))
+                spool.append(following["data"])
             except OSError as error:
                 if error.errno is None:  # Such as a signal handler's TimeoutError.
                     raise
+                page = page | {"next_page": following}
                 break
+            del following["data"]
             page = following
             ends.append(spool.size)
-        return result | {"kept": (spool, 0, ends, page)} if ends else result
+        return result | {"kept": (spool, 0, ends, page)} if ends else page
 
     def _discard(self, result: Result) -> Steps[None]:
         """Free the pages after a result, without waiting."""
         result = result["kept"][-1] if "kept" in result else result
+        result = result.get("next_page", result)
         if "cursor" in result and not _is_inherited(result):
             with suppress(RaftplugError):
                 self._read({"op": "discard", "cursor": result["cursor"][1]}, "stale", result["cursor"][0])
