@@ -7,11 +7,23 @@ from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 from raftplug_sqlite import async_driver, dbapi
 
+_LEVELS = ("SERIALIZABLE", "SNAPSHOT", "READ COMMITTED", "AUTOCOMMIT")
+
+
+def _isolation_level(text: object) -> str:
+    """Return the level that a URL names, in any case, and with a space or an underscore."""
+    level = str(text).upper().replace("_", " ")
+    if level not in _LEVELS:
+        raise ValueError(f"{text!r} is not one of {', '.join(_LEVELS)}")
+    return level
+
+
 _OPTIONS: dict[str, Any] = {
     **dict.fromkeys(("url", "prefix"), str),
     **dict.fromkeys(("timeout", "idle_timeout"), float),
     "steps": int,
     "foreign_keys": util.asbool,
+    "isolation_level": _isolation_level,
 }
 
 
@@ -19,6 +31,8 @@ class Dialect(SQLiteDialect):
     driver = "raftplug"
     supports_statement_cache = True
     returns_native_bytes = True
+    _url_level: str | None = None  # The isolation level that the URL names.
+    _opens_in_autocommit = False
 
     @classmethod
     def import_dbapi(cls) -> Any:
@@ -38,7 +52,26 @@ class Dialect(SQLiteDialect):
                 options[name] = _OPTIONS[name](value)
             except ValueError as error:
                 raise ValueError(f"option {name} in the URL: {error}") from None
+        self._url_level = options.pop("isolation_level", None)
         return [], {"url": redis.render_as_string(hide_password=False), "group": url.database or "default", **options}
+
+    def _with_url_level(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Add the URL's isolation level to the driver's arguments, unless `connect_args` chooses one.
+
+        The argument `isolation_level` of `create_engine` overrides both, since SQLAlchemy sets it after connecting.
+        """
+        if self._url_level is None or "isolation_level" in options or "serializable" in options:
+            return options
+        if self._url_level == "AUTOCOMMIT":
+            return {"autocommit": True, **options}
+        return {"isolation_level": self._url_level, **options}
+
+    def connect(self, *arguments: Any, **options: Any) -> Any:
+        return super().connect(*arguments, **self._with_url_level(options))
+
+    def initialize(self, connection: Any) -> None:
+        super().initialize(connection)
+        self._opens_in_autocommit = self.detect_autocommit_setting(connection.connection.dbapi_connection)
 
     def _get_server_version_info(self, connection: Any) -> Any:
         return dbapi.sqlite_version_info
@@ -47,7 +80,7 @@ class Dialect(SQLiteDialect):
         return ["main"]
 
     def get_isolation_level_values(self, dbapi_connection: Any) -> Any:
-        return ["SERIALIZABLE", "SNAPSHOT", "READ COMMITTED", "AUTOCOMMIT"]
+        return list(_LEVELS)
 
     def get_isolation_level(self, dbapi_connection: Any) -> Any:
         if dbapi_connection.isolation_level == "SNAPSHOT":
@@ -58,6 +91,12 @@ class Dialect(SQLiteDialect):
         connection = getattr(dbapi_connection, "dbapi_connection", dbapi_connection)
         connection.isolation_level = level
         connection.serializable = level != "READ COMMITTED"
+
+    def reset_isolation_level(self, dbapi_conn: Any) -> None:
+        """Return a pooled connection to its first level.  SQLAlchemy restores AUTOCOMMIT only if it has set it."""
+        super().reset_isolation_level(dbapi_conn)
+        if self._opens_in_autocommit:
+            self.set_isolation_level(dbapi_conn, "AUTOCOMMIT")
 
     def do_commit(self, dbapi_connection: Any) -> None:
         try:
@@ -85,7 +124,7 @@ class AsyncDialect(Dialect):
         return pool.AsyncAdaptedQueuePool
 
     def connect(self, *arguments: Any, **options: Any) -> Any:
-        return async_driver.Connection(*arguments, **options)
+        return async_driver.Connection(*arguments, **self._with_url_level(options))
 
     def do_terminate(self, dbapi_connection: Any) -> None:
         dbapi_connection._session.drop()  # Perhaps outside a coroutine.
