@@ -2,6 +2,14 @@
 
 This module catches the exceptions of a plugin's import, registration, hooks, factories and observers, and checks the
 returned values.  The built-in transports use the same hooks as those of other packages.
+
+A plugin's module may create a `Client` or a `Node` while it is imported, and so ask for the plugins while they load.
+Two rules keep that from hanging or failing:
+
+- No lock is held while a plugin is imported or its hooks run.  That code may wait for an import in another thread,
+  which in turn may need the plugins.
+- The record of a plugin whose import is under way is provisional.  It has what the module has defined so far, and is
+  made again when the import has ended.
 """
 
 from __future__ import annotations
@@ -14,6 +22,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
+from functools import reduce
 from importlib import metadata
 from inspect import iscoroutinefunction, isgeneratorfunction
 from pathlib import Path
@@ -28,6 +37,8 @@ from raftplug._base.version import VERSION
 from raftplug._machine import hooks, machine_factory
 from raftplug._util.foreign import described, is_interrupt, log_raised, short, trace_of, type_name
 from raftplug._util.forks import follow, notice, on_fork
+from raftplug._util.imports import is_being_imported, unfinished_module, wait_for_import
+from raftplug._util.signatures import signature_of
 from raftplug.errors import InvalidArgument, RaftplugError, TransportError, UnknownMachine
 from raftplug.transport.cluster import room_in_messages
 from raftplug.transport.redundant import Redundant
@@ -91,22 +102,43 @@ vars(_open_redis).update(check_url=_check_redis)
 vars(_open_memory).update(check_url=_check_memory)
 
 
-@dataclass
+@dataclass(eq=False)
 class _Plugin:
-    """The record of one plugin, sound or broken."""
+    """The record of one plugin, sound or broken.
+
+    Attributes:
+        provided: the valid names and values that each providing hook has returned, once it was called.
+    """
 
     name: str
     version: str | None
     plugin: object = None
     errors: list[str] = field(default_factory=list)
     observes: list[str] = field(default_factory=list)
+    provided: dict[str, Sequence[tuple[str, Any]]] = field(default_factory=dict)
+
+
+@dataclass(eq=False)
+class _Pending:
+    """An entry point whose record is not final yet.
+
+    Attributes:
+        blocker: another module that the plugin needs, and that was only partly imported at the last attempt.
+    """
+
+    entry: metadata.EntryPoint
+    record: _Plugin
+    blocker: str | None = None
 
 
 @dataclass(frozen=True)
 class _Observer:
+    """An implementation of a hook, and the names of the arguments that it takes by position and by keyword."""
+
     plugin: _Plugin
     function: Callable[..., object]
-    names: tuple[str, ...]
+    positional: tuple[str, ...]
+    keywords: tuple[str, ...]
 
 
 class Plugins:
@@ -124,7 +156,7 @@ class Plugins:
         self._pluggy.add_hookspecs(hooks)
         self._plugins: list[_Plugin] = []
         self._sound: dict[int, _Plugin] = {}
-        self._given: dict[str, dict[str, list[tuple[_Plugin, Any]]]] = {}
+        self._pending: list[_Pending] = []
         self._observers: dict[str, tuple[_Observer, ...]] = {}
         self._raised: set[tuple[int, str]] = set()
         follow(self)
@@ -139,6 +171,12 @@ class Plugins:
 
     def load(self) -> Plugins:
         """Load every installed plugin: the entry points of the group "raftplug".  Never raises; returns self."""
+        self._find_installed()
+        self._load_pending(wait=True)
+        return self
+
+    def _find_installed(self) -> None:
+        """Give each entry point an empty record, without importing anything."""
         for entry, distribution in sorted(self._entries(), key=lambda pair: (pair[0].name, pair[0].value)):
             name, version = entry.name, None
             try:
@@ -149,15 +187,66 @@ class Plugins:
                 self._unreadable(_place(distribution), error)  # But its module may be sound.
             if any(plugin.name == name for plugin in self._plugins):
                 name = f"{name}:{entry.name}"
-            try:
-                loaded = entry.load()
-            except BaseException as error:
-                if is_interrupt(error):
-                    raise
-                self._broken(name, version, error)
-                continue
-            self.register(loaded, name=name, version=version)
-        return self
+            record = _Plugin(name, version)
+            with self._lock:
+                self._plugins.append(record)
+                self._pending.append(_Pending(entry, record))
+
+    def _load_pending(self, *, wait: bool) -> None:
+        """Load the entry points whose records are not final.
+
+        Args:
+            wait: whether to wait for imports in other threads.  Such a thread may be waiting for this one, so only a
+                caller that cannot go on without all plugins waits.
+        """
+        for pending in self._pending.copy():
+            if pending in self._pending:  # The import of an earlier plugin may have loaded it.
+                self._load_entry(pending, wait=wait)
+
+    def _load_entry(self, pending: _Pending, *, wait: bool) -> None:
+        """Import an entry point, and replace its record."""
+        record = _Plugin(pending.record.name, pending.record.version)
+        is_partial = False
+        blocker = None
+        try:
+            module = pending.entry.module
+            if wait:
+                wait_for_import(pending.blocker or module)
+            if pending.blocker and is_being_imported(pending.blocker):
+                return  # Another attempt would run the plugin's code again, and fail at the same place.
+            is_partial = is_being_imported(module)
+            if is_partial:
+                attributes = pending.entry.attr.split(".") if pending.entry.attr else []
+                record.plugin = reduce(getattr, attributes, sys.modules[module])
+            else:
+                record.plugin = pending.entry.load()
+        except BaseException as error:
+            if is_interrupt(error):
+                raise
+            record.errors.append(described(error))
+            blocker = None if is_partial else unfinished_module(error)
+        with self._lock:
+            if pending not in self._pending:
+                return  # Another thread was faster.
+            self._withdraw(pending.record)
+            self._plugins[self._plugins.index(pending.record)] = record
+            pending.record = record
+            pending.blocker = blocker
+            if record.errors:
+                self._observers = self._collect_observers()
+            else:
+                self._admit(record)
+            if is_partial and record.errors:
+                record.errors.insert(0, f"{module} is still being imported: define its hooks before their first use")
+            if not is_partial and blocker is None:
+                self._pending.remove(pending)
+
+    def _finish_imported(self) -> None:
+        """Make the records final whose imports have ended.  It imports nothing, so a node's loop may call it."""
+        for pending in self._pending.copy():
+            module = pending.entry.module
+            if module in sys.modules and not is_being_imported(module):
+                self._load_entry(pending, wait=False)
 
     def _entries(self) -> Iterator[tuple[metadata.EntryPoint, metadata.Distribution]]:
         """The entry points of the installed distributions, the first of each name.
@@ -203,27 +292,37 @@ class Plugins:
         with self._lock:
             record = _Plugin(name or _name_of(plugin), version, plugin)
             self._plugins.append(record)
-            if id(plugin) in self._sound:
-                record.errors.append(f"it is the same object as plugin {self._sound[id(plugin)].name}")
-                return
+            self._admit(record)
+
+    def _admit(self, record: _Plugin) -> None:
+        """Validate a plugin's hooks and put them to use, or record why not.  The caller holds the lock."""
+        plugin = record.plugin
+        if id(plugin) in self._sound:
+            record.errors.append(f"it is the same object as plugin {self._sound[id(plugin)].name}")
+            return
+        try:
+            self._register(record)
+            self._sound[id(plugin)] = record
+        except BaseException as error:  # From pluggy's validation, `_register`, or an attribute of the plugin.
+            if is_interrupt(error):
+                raise
+            record.errors.append(described(error))
             try:
-                self._register(record)
-                self._sound[id(plugin)] = record
-            except BaseException as error:  # From pluggy's validation, `_register`, or an attribute of the plugin.
-                if is_interrupt(error):
-                    raise
-                record.errors.append(described(error))
-                try:
-                    self._pluggy.unregister(plugin)
-                except Exception:
-                    _logger.debug("plugin %s was not registered at all", record.name, exc_info=True)
-            self._given.clear()
-            self._observers = self._collect_observers()
+                self._pluggy.unregister(plugin)
+            except Exception:
+                _logger.debug("plugin %s was not registered at all", record.name, exc_info=True)
+        self._observers = self._collect_observers()
+
+    def _withdraw(self, record: _Plugin) -> None:
+        """Undo `_admit` for a provisional record.  Its observers go on until those of the next record replace them."""
+        if self._sound.get(id(record.plugin)) is record:
+            del self._sound[id(record.plugin)]
+            self._pluggy.unregister(record.plugin)
 
     def _register(self, record: _Plugin) -> None:
         if isinstance(record.plugin, type):
             raise InvalidArgument(f"the entry point names the class {_name_of(record.plugin)}: name a module or object")
-        self._pluggy.register(record.plugin, name=f"{len(self._plugins)} {record.name}")
+        self._pluggy.register(record.plugin, name=f"{self._plugins.index(record) + 1} {record.name}")
         callers = (record.plugin is not None and self._pluggy.get_hookcallers(record.plugin)) or []
         known = {caller.name for caller in callers if caller.name in _HOOKS}
         for caller in callers:
@@ -247,7 +346,7 @@ class Plugins:
     def _collect_observers(self) -> dict[str, tuple[_Observer, ...]]:
         return {
             name: tuple(
-                _Observer(self._sound[id(impl.plugin)], impl.function, tuple(impl.argnames))
+                _Observer(self._sound[id(impl.plugin)], impl.function, *_arguments_of(name, impl))
                 for impl in reversed(getattr(self._pluggy.hook, name).get_hookimpls())
             )
             for name in _OBSERVERS
@@ -272,7 +371,7 @@ class Plugins:
 
     def machines(self) -> list[str]:
         """Return the names of the available state machines."""
-        return sorted(self._gather(_MACHINES))
+        return sorted(self._gather_all(_MACHINES))
 
     def open_cluster(self, url: str, *, signed: bool = True, **options: Any) -> Any:
         """Open the transport that `url` names by its scheme.
@@ -335,7 +434,7 @@ class Plugins:
 
     def schemes(self) -> list[str]:
         """Return the URL schemes of the available transports."""
-        return sorted(self._gather(_CLUSTERS))
+        return sorted(self._gather_all(_CLUSTERS))
 
     def service(self, scheme: str) -> Callable[[Any, str, str], Awaitable[object]]:
         """Return the async function that serves a URL scheme; see docs/plugins/services.md.
@@ -354,8 +453,9 @@ class Plugins:
         """
         taken = frozenset(taken)
         commands = {}
+        given = self._gather_all(_COMMANDS)
         with self._lock:
-            for name, givers in self._gather(_COMMANDS).items():
+            for name, givers in given.items():
                 if name in taken:
                     problem = f"command {name!r} is built in: rename it"
                 elif len(givers) > 1:
@@ -371,6 +471,8 @@ class Plugins:
     def _one(self, hook: str, name: str, unknown: type[RaftplugError]) -> tuple[_Plugin, Any]:
         kind = _KINDS[hook]
         given = self._gather(hook)
+        if isinstance(name, str) and name not in given:
+            given = self._gather_all(hook)
         givers = given.get(name, []) if isinstance(name, str) else []
         if len(givers) > 1:
             raise InvalidArgument(f"{kind} {name!r} is provided by {_both(givers)}: uninstall one of them")
@@ -383,46 +485,70 @@ class Plugins:
             + (f"; broken plugins: {broken}" if broken else "")
         )
 
+    def _gather_all(self, hook: str) -> dict[str, list[tuple[_Plugin, Any]]]:
+        """Wait for the plugins that other threads import, and return what all plugins provide by `hook`."""
+        self._load_pending(wait=True)
+        return self._gather(hook)
+
     def _gather(self, hook: str) -> dict[str, list[tuple[_Plugin, Any]]]:
-        """Call `hook` of every plugin once, and keep the valid values."""
+        """Return each name that the loaded plugins provide by `hook`, with its providers and their values."""
         with self._lock:
-            if hook not in self._given:
-                given: dict[str, list[tuple[_Plugin, Any]]] = {}
-                for impl in getattr(self._pluggy.hook, hook).get_hookimpls():
-                    record = self._sound[id(impl.plugin)]
-                    try:
-                        pairs = _usable(hook, impl.function())
-                    except BaseException as error:
-                        if is_interrupt(error):
-                            raise
-                        record.errors.append(f"{hook}: {described(error)}")
-                        continue
-                    for name, value in pairs:
-                        given.setdefault(name, []).append((record, value))
-                for name, givers in given.items():
-                    self._prefer_built_in(hook, name, givers)
-                self._given[hook] = given
-            return self._given[hook]
+            impls = getattr(self._pluggy.hook, hook).get_hookimpls()
+            functions = [(self._sound[id(impl.plugin)], impl.function) for impl in impls]
+        given: dict[str, list[tuple[_Plugin, Any]]] = {}
+        for record, function in functions:
+            for name, value in self._provided(record, hook, function):
+                given.setdefault(name, []).append((record, value))
+        with self._lock:
+            for name, givers in given.items():
+                self._prefer_built_in(hook, name, givers)
+        return given
+
+    def _provided(self, record: _Plugin, hook: str, function: Callable[..., object]) -> Sequence[tuple[str, Any]]:
+        """Call a plugin's hook, unless its result is known, and return its valid names and values."""
+        if hook in record.provided:
+            return record.provided[hook]
+        pairs: Sequence[tuple[str, Any]] = ()
+        errors = []
+        try:
+            pairs = _usable(hook, function())
+        except BaseException as error:
+            if is_interrupt(error):
+                raise
+            if unfinished_module(error):
+                return ()  # The hook needs the module that is asking.  It will work once that is imported.
+            errors.append(f"{hook}: {described(error)}")
+        with self._lock:
+            if hook not in record.provided:  # Of several threads, the first decides.
+                record.provided[hook] = pairs
+                record.errors.extend(errors)
+            return record.provided[hook]
 
     @staticmethod
     def _prefer_built_in(hook: str, name: str, givers: list[tuple[_Plugin, Any]]) -> None:
         """Drop a plugin's value under a built-in name, so that no plugin disables redis://."""
         built_in = [giver for giver in givers if isinstance(giver[0].plugin, _BuiltIn)]
         if built_in and len(givers) > 1:
+            problem = f"{_KINDS[hook]} {name!r} is built in: rename it"
             for record, _ in givers:
-                if record is not built_in[0][0]:
-                    record.errors.append(f"{_KINDS[hook]} {name!r} is built in: rename it")
+                if record is not built_in[0][0] and problem not in record.errors:
+                    record.errors.append(problem)
             givers[:] = built_in
 
     # -- observers -------------------------------------------------------------------------------------------------
 
+    def _observers_of(self, name: str) -> tuple[_Observer, ...]:
+        if self._pending:  # A module may define its observers below the node that it starts.
+            self._finish_imported()
+        return self._observers.get(name, ())
+
     def observed(self, name: str) -> bool:
         """Whether any plugin observes the event `name`: a caller can omit the preparation of its arguments."""
-        return bool(self._observers.get(name))
+        return bool(self._observers_of(name))
 
     def observing(self, name: str) -> tuple[str, ...]:
         """The names of the plugins that observe the event `name`."""
-        return tuple(dict.fromkeys(observer.plugin.name for observer in self._observers.get(name, ())))
+        return tuple(dict.fromkeys(observer.plugin.name for observer in self._observers_of(name)))
 
     def events(self, name: str, *, only: str | None = None, **arguments: Any) -> None:
         """Call the observers of the hook `name` in this thread.  An exception is logged once; the others still run.
@@ -432,11 +558,12 @@ class Plugins:
             only: the name of a plugin; call only its observers.
             arguments: the hook's arguments.
         """
-        for observer in self._observers.get(name, ()):
+        for observer in self._observers_of(name):
             if only is not None and observer.plugin.name != only:
                 continue
             try:
-                observer.function(*[arguments[key] for key in observer.names])
+                keywords = {key: arguments[key] for key in observer.keywords if key in arguments}
+                observer.function(*[arguments[key] for key in observer.positional], **keywords)
             except BaseException as error:
                 if is_interrupt(error):
                     raise
@@ -455,8 +582,8 @@ class Plugins:
 
     def listing(self) -> list[dict[str, Any]]:
         """Return a dict for each plugin: its name, version, provided names, observed events and errors."""
+        given = {hook: self._gather_all(hook) for hook in _GIVING}
         with self._lock:
-            given = {hook: self._gather(hook) for hook in _GIVING}
             for hook in (_MACHINES, _CLUSTERS, _SERVICES):
                 for name, givers in given[hook].items():
                     problem = f"{_KINDS[hook]} {name!r} is provided by {_both(givers)}: uninstall one of them"
@@ -483,8 +610,32 @@ class Plugins:
 
     def problems(self) -> list[str]:
         """Return the known errors of all plugins, one line each."""
+        self._load_pending(wait=True)
         with self._lock:
             return [f"plugin {record.name}: {error}" for record in self._plugins for error in record.errors]
+
+
+def _arguments_of(hook: str, impl: pluggy.HookImpl) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the names of the hook's arguments that an implementation takes by position, and by keyword.
+
+    pluggy knows only the positional parameters without defaults.  A parameter that is no argument of the hook keeps
+    its default.
+    """
+    offered = signature_of(getattr(hooks, hook)).parameters
+    positional = list(impl.argnames)
+    keywords: list[str] = []
+    try:
+        parameters = list(signature_of(impl.function).parameters.values())
+    except (TypeError, ValueError):  # Some compiled functions have no signature.
+        parameters = []
+    for place, parameter in enumerate(parameters):
+        if parameter.name not in offered or parameter.name in positional:
+            continue
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            keywords.append(parameter.name)
+        elif parameter.kind is parameter.POSITIONAL_ONLY and place == len(positional):
+            positional.append(parameter.name)
+    return tuple(positional), tuple(keywords)
 
 
 def _usable(hook: str, value: Any) -> Sequence[tuple[str, Any]]:
@@ -588,7 +739,10 @@ def default() -> Plugins:
     """The installed plugins, loaded at the first call in a process."""
     global _default
     notice()
-    with _default_lock:
-        if _default is None:
-            _default = Plugins().load()
-        return _default
+    if (plugins := _default) is None:
+        found = Plugins()
+        found._find_installed()
+        with _default_lock:
+            plugins = _default = _default or found
+    plugins._load_pending(wait=False)
+    return plugins

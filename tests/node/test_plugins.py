@@ -833,3 +833,22 @@ def test_errors_and_progress_go_to_stderr(capsys: pytest.CaptureFixture[str]) ->
     output.error("a\nb")
     output.note("half done")
     assert capsys.readouterr() == ("", "Error: a b\nhalf done\n")
+
+
+def test_an_observers_argument_gets_its_value_whether_it_has_a_default_or_is_keyword_only() -> None:
+    seen = []
+
+    class Observer:
+        @hookimpl
+        def raftplug_leader_changed(self, group, own="kept", leader=None, *, term, node=None):
+            seen.append((group, own, leader, term, node))
+
+        @hookimpl
+        def raftplug_peer(self, peer=None, /, reachable=False):
+            seen.append((peer, reachable))
+
+    found = registered(Observer())
+    found.events("raftplug_leader_changed", group="g", node="n1", leader="n2", term=3)
+    found.events("raftplug_peer", node="n1", peer="n2", reachable=True)
+    assert seen == [("g", "kept", "n2", 3, "n1"), ("n2", True)]
+    assert found.problems() == []
