@@ -9,12 +9,14 @@ import queue
 import random
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftplug import Cluster, Replica, Snapshot, StateMachine, TransitionAbandonedReason, TransitionState
+from raftplug import Cluster, Replica, Snapshot, StateMachine, TransitionAbandonedReason, TransitionState, Types
 from raftplug._base.ids import names_digest
 from raftplug.replica import little_raft
 from raftplug.storage.records import MemoryStorage
@@ -322,6 +324,49 @@ def test_a_replica_on_a_storage_goes_on_with_what_it_applied(core: Any) -> None:
 
     assert run(submit=True).in_state(TransitionState.Queued) == [1]
     assert run(submit=False).in_state(TransitionState.Queued) == []
+
+
+@dataclass(frozen=True)
+class Payment:
+    id: int
+    amounts: tuple[Decimal, ...]
+
+
+class Till(StateMachine):
+    types = Types(Payment)
+
+    def __init__(self) -> None:
+        self.pending: list[Any] = []
+        self.applied: list[Any] = []
+        self.applied_ids: list[Any] = []
+
+    def apply_transition(self, transition: Payment) -> None:
+        self.applied.append(transition)
+
+    def get_id(self, transition: Payment) -> int:
+        return transition.id
+
+    def register_transition_state(self, transition_id: Any, state: Any) -> None:
+        if state == TransitionState.Applied:
+            self.applied_ids.append(transition_id)
+
+    def get_pending_transitions(self) -> list[Any]:
+        if not self.applied:  # It leads once the no-op is applied.
+            return []
+        pending, self.pending = self.pending, []
+        return pending
+
+
+def test_transitions_and_the_noop_have_the_types_that_the_machine_declares(core: Any, caplog: Any) -> None:
+    till, noop, payment = Till(), Payment(0, ()), Payment(1, (Decimal("9.90"),))
+    till.pending = [object(), payment]
+    link = Link(0, Network([0]))
+    link.halt = lambda: 1 in till.applied_ids
+    wake_ups: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    Replica(0, [], link, till, 0, noop, 0.05, (0.1, 0.2), core=core).start(wake_ups, wake_ups)
+    assert till.applied == [noop, payment]
+    assert till.applied_ids == [0, 1]
+    assert "a pending transition was not proposed" in caplog.text
 
 
 def _resubmit(both: Calculator, wake_ups: queue.SimpleQueue[Any]) -> bool:

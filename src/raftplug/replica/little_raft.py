@@ -21,6 +21,7 @@ from raftplug import core as chosen_core
 from raftplug._base.constants import LEADER, REPLY, REQUEST
 from raftplug._base.ids import Id, check_id, check_ids, group_number, names_digest
 from raftplug._base.settings import MOST, Settings
+from raftplug._machine.adapters import driven
 from raftplug._util.foreign import described, is_interrupt, short, type_name
 from raftplug.arguments import finite, whole
 from raftplug.errors import InvalidArgument, InvalidTransition, MachineFailed, MalformedMessage, Overloaded
@@ -29,6 +30,7 @@ from raftplug.replica.environment import Environment, NodeView
 from raftplug.storage.interface import Storage
 from raftplug.storage.records import MemoryStorage
 from raftplug.transport.cluster import Cluster
+from raftplug.typed.machine import TypedMachine
 from raftplug.wire.frames import Sender, decode_frame
 
 _logger = logging.getLogger("raftplug")
@@ -52,7 +54,7 @@ class Replica:
 
     Raises:
         InvalidArgument: an argument is invalid.
-        InvalidTransition: `noop_transition` is not plain data.
+        InvalidTransition: `noop_transition` is neither plain data nor of the machine's `Types`.
     """
 
     def __init__(
@@ -76,6 +78,9 @@ class Replica:
         if heartbeat > shortest / 2 or longest < shortest:
             raise InvalidArgument("the election timeout must be at least twice the heartbeat, and (min, max) in order")
         members = [check_id(id), *check_ids(peer_ids)]
+        machine = driven(state_machine)
+        self._types = machine.types if isinstance(machine, TypedMachine) else None
+        noop_transition = self._plain(noop_transition)
         codec.encode(noop_transition)  # It is refused here rather than when it is applied.
         configuration = (core or chosen_core).Configuration(members)
         uuid = names_digest(_GROUP, members)
@@ -170,12 +175,16 @@ class Replica:
                 raise MachineFailed(f"{text}: correct the machine, and start this replica again") from raised
         while self._pending:
             try:
-                self._driver.propose_here(self._pending[0])
+                self._driver.propose_here(self._plain(self._pending[0]))
             except Overloaded:
                 return
             except InvalidTransition as error:
                 _logger.error("replica %s: a pending transition was not proposed: %s", self._driver.id, error)
             self._pending.popleft()
+
+    def _plain(self, transition: Any) -> Any:
+        """Return a transition as the log holds it: converted by the machine's `Types`, if it declares them."""
+        return transition if self._types is None else self._types.encode(transition)
 
     def _receive(self, data: bytes) -> None:
         try:

@@ -820,7 +820,7 @@ MUTANTS = (
         "the machine's pending transitions are not taken",
         REPLICA,
         "Replica._propose_pending",
-        "self._driver.propose_here(self._pending[0])",
+        "self._driver.propose_here(self._plain(self._pending[0]))",
         "pass",
         tests=(
             "tests/project/test_little_raft.py::test_on_a_stable_network_every_replica_applies_each_transition_once_in_order",
