@@ -28,6 +28,7 @@ or `finally` can begin to take back what was asked.  It must leave the generator
 from __future__ import annotations
 
 import ast
+import operator
 from collections.abc import Callable, Coroutine, Generator
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, get_args
@@ -39,13 +40,28 @@ from raftplug._util.signatures import signature_of
 if TYPE_CHECKING:
     from raftplug.core import Future
 
-__all__ = ["Steps", "coroutine", "is_interrupt", "sync"]
+__all__ = ["Steps", "coroutine", "is_interrupt", "report_failure", "sync"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 Steps = Generator["Future", Any, T]
 """The type of a generator that yields futures, and returns a T."""
+
+# `raftplug.tracing` wraps these two, to learn how a call ends for its caller.
+_start = operator.call
+
+
+def _on_failure(error: Exception) -> None:
+    pass
+
+
+def report_failure(error: Exception) -> None:
+    """Mark the span of a generator's latest request as failed with `error`, if tracing is on.
+
+    Call it for a failure that the generator returns as a value.  An exception that it raises marks the span by itself.
+    """
+    _on_failure(error)
 
 
 def sync(steps: Callable[P, Steps[T]]) -> Callable[P, T]:
@@ -57,7 +73,7 @@ def sync(steps: Callable[P, Steps[T]]) -> Callable[P, T]:
     @wraps(steps)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         threads.require_waiting(call.__name__, "the form for asyncio elsewhere")
-        running = steps(*args, **kwargs)
+        running = _start(steps, *args, **kwargs)
         try:
             future = next(running)
             while True:
@@ -83,7 +99,7 @@ def coroutine(steps: Callable[P, Steps[T]]) -> Callable[P, Coroutine[Any, Any, T
 
     @wraps(steps)
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        running = steps(*args, **kwargs)
+        running = _start(steps, *args, **kwargs)
         try:
             future = next(running)
             while True:

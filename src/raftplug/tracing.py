@@ -1,24 +1,34 @@
 """Makes each request of a `Client` an OpenTelemetry span.  It needs the extra `raftplug[opentelemetry]`.
 
 The instrumentor wraps the few methods through which all requests pass, so a program without it pays nothing.
+
+A request's future does not tell how the request ends for the caller: a proxy turns TransitionFailed into the user's own
+exception, and a failed SQL statement is an ordinary result.  Such clients are written with `raftplug.facade`, so the
+span of the latest request stays open until their call ends or sends another request, and takes the call's exception.
 """
 
 from __future__ import annotations
 
+import asyncio
+import atexit
+import queue
 import re
+import sys
 import time
 from collections.abc import Callable
-from contextvars import copy_context
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from typing import Any, Final
 
 from opentelemetry import trace
 
-from raftplug import codec
+from raftplug import codec, facade
 from raftplug._base.version import VERSION
 from raftplug._util import threads
 from raftplug.classes import calls, proxies
 from raftplug.client.client import Client
 from raftplug.core import Future
+from raftplug.errors import RaftplugError
 from raftplug.kit.batching import Batcher
 
 __all__ = ["RaftplugInstrumentor"]
@@ -28,6 +38,11 @@ _MOST_WORDS: Final = 256
 _words: set[str] = set()  # The values of "op" that name spans.
 _methods: set[str] = set()  # Those that proxies have called.  The first item of another list may be the user's data.
 _originals: dict[tuple[Any, str], Any] = {}
+_ending: set[Future] = set()  # Each is done when a client's thread has released a span.
+_EXIT_WAIT_S: Final = 1.0
+# How a client says that it found no key, item or job: the request itself has succeeded.
+_EMPTY_ANSWERS: Final = (KeyError, queue.Empty, asyncio.QueueEmpty, TimeoutError)
+_current_call: Final[ContextVar[_Call | None]] = ContextVar("raftplug_traced_call", default=None)
 
 
 class RaftplugInstrumentor:
@@ -40,12 +55,119 @@ class RaftplugInstrumentor:
         for owner, name, wrapper in _WRAPPERS:
             original = _originals[owner, name] = getattr(owner, name)
             setattr(owner, name, _bound(wrapper, tracer, original))
+        atexit.register(_await_spans)  # It runs before the exit handler of a provider that exists already.
 
     def uninstrument(self, **_: Any) -> None:
         """Make no more spans."""
+        atexit.unregister(_await_spans)
         while _originals:
             (owner, name), original = _originals.popitem()
             setattr(owner, name, original)
+
+
+class _Span:
+    """The span of a request or a batch.  Any thread may `release` it.
+
+    Only the client's thread calls OpenTelemetry's SDK, which would swallow a signal's exception in the caller's thread.
+    """
+
+    def __init__(self, client: Client, futures: list[Future], *, is_held: bool) -> None:
+        self._client = client
+        self._futures = futures
+        self._pending = futures.copy()
+        self._is_held = is_held
+        self._raised: type[Exception] | None = None
+        self._span: trace.Span | None = None
+        self._answered_at: int | None = None
+
+    def begin(self, tracer: trace.Tracer, name: Callable[[], str], began: int) -> None:
+        """Start the span, as a child of the current one."""
+        operation = name()
+        group = self._client._group
+        attributes: dict[str, Any] = {
+            "db.system.name": "raftplug",
+            "db.namespace": group,
+            "db.operation.name": operation,
+        }
+        if len(self._futures) > 1:
+            attributes["db.operation.batch.size"] = len(self._futures)
+        kind = trace.SpanKind.CLIENT
+        self._span = tracer.start_span(f"{operation} {group}", None, kind, attributes, start_time=began)
+        self._follow()
+
+    def release(self, raised: type[Exception] | None) -> None:
+        """Let a held span end.  `raised` is the class of the exception that the caller gets, if any."""
+
+        def finish(_: object) -> None:
+            self._raised = raised
+            self._is_held = False
+            self._end_if_known()
+
+        released = self._client.sleep_async(0, then=finish)
+        _ending.add(released)
+        released.when_done(_ending.discard)
+
+    def _follow(self, _: object = None) -> None:
+        while self._pending:
+            if not (future := self._pending.pop()).done():
+                future.when_done(self._follow)
+                return
+        self._answered_at = time.time_ns()
+        self._end_if_known()
+
+    def _end_if_known(self) -> None:
+        if self._span is None or self._answered_at is None or self._is_held:
+            return
+        if (error := self._error_class()) is not None:
+            # Only the class: the text and the traceback may hold values.
+            module = "" if error.__module__ == "builtins" else f"{error.__module__}."
+            self._span.set_attribute("error.type", module + error.__qualname__)
+            self._span.set_status(trace.StatusCode.ERROR)
+        self._span.end(self._answered_at)
+
+    def _error_class(self) -> type[BaseException] | None:
+        errors = [type(error) for future in self._futures if (error := future.exception()) is not None]
+        if errors:
+            return self._raised or errors[0]
+        if self._raised is not None and not issubclass(self._raised, _EMPTY_ANSWERS):
+            return self._raised
+        return None
+
+
+class _Call:
+    """One call of a function that `raftplug.facade` has made.  It holds the span of its latest request."""
+
+    def __init__(self) -> None:
+        self.is_running = True
+        self.is_traced = not _is_background()
+        self._handled_by_caller = sys.exception()
+        self._held: _Span | None = None
+
+    def is_cleaning_up(self) -> bool:
+        """Whether it handles an exception.  A request that it sends meanwhile, such as a rollback, is not the cause."""
+        return sys.exception() not in (None, self._handled_by_caller)
+
+    def hold(self, span: _Span) -> None:
+        """Hold the span of another request: the call has got past the one before."""
+        self.release(None)
+        self._held = span
+        if not self.is_running:  # It has ended while the client's thread sent this request for it.
+            self.release(None)
+
+    def release(self, raised: type[Exception] | None) -> None:
+        """Let the held span end, with the class of the call's exception."""
+        span = self._held
+        self._held = None
+        if span is not None:
+            span.release(raised)
+
+
+def _await_spans() -> None:
+    """At the exit, wait briefly for the spans of the last calls: they end just after those have returned."""
+    deadline = time.monotonic() + _EXIT_WAIT_S
+    for released in _ending.copy():
+        with suppress(TimeoutError, RaftplugError):
+            released.result(deadline - time.monotonic())
 
 
 def _bound(wrapper: Callable[..., Any], tracer: trace.Tracer, original: Any) -> Callable[..., Any]:
@@ -57,7 +179,7 @@ def _request(tracer: trace.Tracer, send: Any, client: Client, method: Any, timeo
     began, kind = time.time_ns(), getattr(method, "__name__", "")
     future = send(client, method, timeout, *arguments)
     if kind in ("propose", "read", "wait") and arguments:
-        _trace(tracer, client, began, lambda: _operation(codec.decode(arguments[0])) or kind, [future])
+        _trace(tracer, client, began, lambda: _operation(codec.decode(arguments[0])) or kind, [future], _running_call())
     elif kind in ("status", "info", "ask"):
         _trace(tracer, client, began, lambda: "admin" if kind == "ask" else kind, [future])
     return future
@@ -73,7 +195,7 @@ def _merged(tracer: trace.Tracer, submit: Any, batcher: Any, request: Any, ended
     began, client = time.time_ns(), getattr(batcher._scheduler, "_client", None)
     submit(batcher, request, ended, size)
     if client is not None and not callable(ended):
-        _trace(tracer, client, began, lambda: _operation(request) or "request", [ended])
+        _trace(tracer, client, began, lambda: _operation(request) or "request", [ended], _running_call())
 
 
 def _call(_: trace.Tracer, request_of: Any, name: str, *arguments: Any) -> Any:
@@ -86,6 +208,33 @@ def _typed_call(_: trace.Tracer, request: Any, own: proxies.Calls, name: str, *a
     return request(own, name, *arguments)
 
 
+def _steps(_: trace.Tracer, start: Any, /, *args: Any, **kwargs: Any) -> facade.Steps[Any]:
+    call = _Call()
+    outer = _running_call()
+    raised = None
+    try:
+        _current_call.set(call)
+        return (yield from start(*args, **kwargs))
+    except Exception as error:
+        raised = type(error)
+        raise
+    finally:
+        call.is_running = False
+        if _current_call.get() is call:  # The garbage collector may close a generator in another context.
+            _current_call.set(outer)
+        call.release(raised)
+
+
+def _failure(_: trace.Tracer, __: Any, error: Exception) -> None:
+    if (call := _running_call()) is not None:
+        call.release(type(error))
+
+
+def _running_call() -> _Call | None:
+    call = _current_call.get()
+    return call if call is not None and call.is_running else None
+
+
 _WRAPPERS: Final[list[tuple[Any, str, Any]]] = [
     (Client, "_request", _request),
     (Client, "_submit", _request),
@@ -93,6 +242,8 @@ _WRAPPERS: Final[list[tuple[Any, str, Any]]] = [
     (Batcher, "submit", _merged),
     (proxies, "request_of", _call),
     (proxies.Calls, "request", _typed_call),
+    (facade, "_start", _steps),
+    (facade, "_on_failure", _failure),
 ]
 
 
@@ -111,33 +262,30 @@ def _operation(request: Any) -> str | None:
     return None
 
 
-def _trace(tracer: trace.Tracer, client: Client, began: int, name: Callable[[], str], futures: list[Future]) -> None:
-    """Have the client's thread make a span that ends with `futures`: the SDK would swallow a signal's exception."""
-    is_background = threads.here.is_own and not trace.get_current_span().get_span_context().is_valid
-    if is_background or not (threads.here.may_wait and futures):
-        return  # The client's own traffic: a renewal, a mirror's poll, or requests that a batcher has merged.
-    context, pending = copy_context(), futures.copy()
+def _is_background() -> bool:
+    """Whether this thread sends the client's own traffic: a renewal, a mirror's poll, or merged requests."""
+    if not threads.here.may_wait:
+        return True
+    return threads.here.is_own and not trace.get_current_span().get_span_context().is_valid
 
-    def begin() -> None:
-        operation, group = name(), client._group
-        attributes: dict[str, Any] = {
-            "db.system.name": "raftplug",
-            "db.namespace": group,
-            "db.operation.name": operation,
-        }
-        if len(futures) > 1:
-            attributes["db.operation.batch.size"] = len(futures)
-        follow(tracer.start_span(f"{operation} {group}", None, trace.SpanKind.CLIENT, attributes, start_time=began))
 
-    def follow(span: trace.Span) -> None:
-        while pending:
-            if not (future := pending.pop()).done():
-                future.when_done(lambda _: follow(span))
-                return
-        if errors := [type(error) for each in futures if (error := each.exception()) is not None]:
-            # Only the class: the text and the traceback may hold values.
-            span.set_attribute("error.type", f"{errors[0].__module__}.{errors[0].__qualname__}")
-            span.set_status(trace.StatusCode.ERROR)
-        span.end()
-
-    client.sleep_async(0, then=lambda _: context.run(begin))
+def _trace(
+    tracer: trace.Tracer,
+    client: Client,
+    began: int,
+    name: Callable[[], str],
+    futures: list[Future],
+    call: _Call | None = None,
+) -> None:
+    """Have the client's thread make a span that ends with `futures`, and takes the exception of `call`."""
+    # A call may have the client's thread send a request for it, in a copy of its context.
+    is_traced = not _is_background() if call is None else call.is_traced
+    if not (is_traced and futures):
+        return
+    if call is not None and call.is_cleaning_up():
+        call = None
+    span = _Span(client, futures, is_held=call is not None)
+    context = copy_context()
+    client.sleep_async(0, then=lambda _: context.run(span.begin, tracer, name, began))
+    if call is not None:
+        call.hold(span)

@@ -1,6 +1,8 @@
 """Each request of a client is a span of its caller, without values."""
 
 import asyncio
+import queue
+import sqlite3
 import subprocess
 import sys
 import tomllib
@@ -21,6 +23,10 @@ from support.interruptions import attempts
 SECRET = "secret"
 
 
+class Sealed(Exception):
+    pass
+
+
 class Vault(raftplug.Replicated):
     def __init__(self):
         self.items = {}
@@ -32,6 +38,10 @@ class Vault(raftplug.Replicated):
     @raftplug.replicated
     def fail(self, text):
         raise ValueError(text)
+
+    @raftplug.replicated
+    def open(self):
+        raise Sealed(SECRET)
 
     def find(self, key):
         return self.items.get(key)
@@ -53,6 +63,11 @@ class Traces:
 
     def names(self, cluster):
         return [each.attributes["db.operation.name"] for each in self.take(cluster)]
+
+    def failures(self, cluster):
+        """The operation and the error's type of each failed span."""
+        failed = [span.attributes for span in self.take(cluster) if span.status.status_code is StatusCode.ERROR]
+        return [(attributes["db.operation.name"], attributes["error.type"]) for attributes in failed]
 
 
 @pytest.fixture
@@ -104,12 +119,64 @@ def test_a_failure_has_its_type_but_not_its_text(traces):
             client.read({"op": f"{SECRET} 1"})
         spans = traces.take(cluster)
     assert [(each.name, each.attributes["error.type"].removeprefix("raftplug.errors.")) for each in spans] == [
-        ("fail default", "TransitionFailed"),
+        ("fail default", "ValueError"),
         ("propose default", "TransitionFailed"),
         ("batch default", "TransitionFailed"),
         ("read default", "QueryFailed"),
     ]
     assert {each.status.status_code for each in spans} == {StatusCode.ERROR}
+
+
+def test_a_span_names_the_exception_that_the_caller_of_a_proxy_gets(traces):
+    with VirtualCluster(Vault) as cluster:
+        with pytest.raises(Sealed):
+            raftplug.proxy(Vault, cluster.client).open()
+        with pytest.raises(Sealed):
+            cluster.run(raftplug.async_proxy(Vault, cluster.client).open())
+        assert traces.failures(cluster) == [("open", f"{__name__}.Sealed")] * 2
+
+
+@pytest.mark.parametrize("autocommit", [True, False])
+def test_a_failed_sql_statement_is_a_failed_span(traces, autocommit):
+    dbapi = pytest.importorskip("raftplug_sqlite.dbapi")
+    with VirtualCluster("sqlite") as cluster:
+        db = dbapi.connect(cluster.client, autocommit=autocommit)
+        db.execute("CREATE TABLE users(name PRIMARY KEY)")
+        db.execute("WITH one AS (SELECT 1) INSERT INTO users SELECT * FROM one")
+        db.commit()
+        assert traces.failures(cluster) == []
+        with pytest.raises(sqlite3.IntegrityError):
+            db.execute("INSERT INTO users VALUES (1)")
+        with pytest.raises(sqlite3.OperationalError):
+            db.execute(f"SELECT * FROM {SECRET}")
+        db.close()
+        assert traces.failures(cluster) == [
+            ("execute", "sqlite3.IntegrityError"),
+            ("query", "sqlite3.OperationalError"),
+        ]
+
+
+def test_an_sql_error_that_is_returned_as_a_value_is_a_failed_span(traces):
+    sql = pytest.importorskip("raftplug_sqlite.client")
+    with VirtualCluster("sqlite") as cluster:
+        database = sql.Database(cluster.client)
+        assert "error" in database.execute([("DROP TABLE missing", ())])[0]
+        assert "error" in cluster.run(sql.AsyncDatabase(cluster.client).query("SELECT * FROM missing"))
+        assert traces.failures(cluster) == [(name, "sqlite3.OperationalError") for name in ("execute", "query")]
+
+
+def test_a_refusal_in_an_ordinary_result_is_a_failure_but_an_empty_answer_is_none(traces):
+    primitives = pytest.importorskip("raftplug_primitives")
+    with VirtualCluster("primitives") as cluster:
+        with pytest.raises(queue.Empty):
+            primitives.Queue(cluster.client, SECRET).get_nowait()
+        with (
+            primitives.Lock(cluster.client, SECRET),
+            pytest.raises(primitives.NotAcquired),
+            primitives.Lock(cluster.client, SECRET, timeout=0),
+        ):
+            pass
+        assert [kind for _, kind in traces.failures(cluster)] == ["raftplug_primitives.errors.NotAcquired"]
 
 
 def test_a_span_lasts_until_the_outcome_is_known(traces):

@@ -15,7 +15,7 @@ import msgpack
 
 from raftplug import Client, Consistency, Future, Node
 from raftplug.errors import OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed, Unavailable
-from raftplug.facade import Steps, coroutine, sync
+from raftplug.facade import Steps, coroutine, report_failure, sync
 from raftplug.kit import forks
 from raftplug.kit.state import size_of
 from raftplug_sqlite import pragmas, scripts
@@ -62,6 +62,21 @@ def guarded(method: F) -> F:
             elif self._lease:
                 self._lease.rest()
             raise
+
+    return cast(F, call)
+
+
+def _reporting(method: F) -> F:
+    """For a call that returns the error of a statement as a result: its span must fail all the same."""
+
+    @wraps(method)
+    def call(*arguments: Any, **options: Any) -> Steps[Any]:
+        answer = yield from method(*arguments, **options)
+        for result in answer if type(answer) is list else [answer]:
+            if "error" in result:
+                report_failure(exception_of(result))
+                break
+        return answer
 
     return cast(F, call)
 
@@ -472,7 +487,9 @@ class _Calls(Pages):
 class Database(_Calls):
     """Runs lists of statements, and returns their results as plain data.  It has at most one open transaction."""
 
-    execute, query, fetch = sync(_Calls._execute), sync(_Calls._query), sync(_Calls._fetch)
+    execute = sync(_reporting(_Calls._execute))
+    query = sync(_reporting(_Calls._query))
+    fetch = sync(_Calls._fetch)
     begin, commit, rollback = sync(guarded(_Calls._begin)), sync(_Calls._commit), sync(_Calls._rollback)
     discard, export, load = sync(_Calls._discard), sync(_Calls._export), sync(_Calls._load)
 
@@ -495,6 +512,8 @@ class Database(_Calls):
 class AsyncDatabase(_Calls):
     """`Database` for asyncio."""
 
-    execute, query, fetch = coroutine(_Calls._execute), coroutine(_Calls._query), coroutine(_Calls._fetch)
+    execute = coroutine(_reporting(_Calls._execute))
+    query = coroutine(_reporting(_Calls._query))
+    fetch = coroutine(_Calls._fetch)
     begin, commit, rollback = coroutine(guarded(_Calls._begin)), coroutine(_Calls._commit), coroutine(_Calls._rollback)
     discard, export, load = coroutine(_Calls._discard), coroutine(_Calls._export), coroutine(_Calls._load)
