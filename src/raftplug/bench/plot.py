@@ -83,8 +83,8 @@ _BARS: Final = (
     _Bars("Durable writes: latency", "ms; less is better", SUITE, "client_p50"),
     _Bars("Log replication", "entries a second", SUITE, r"replication_\w+"),
     _Bars("Vote counting", "counts a second", SUITE, r"\w+_votes"),
-    _Bars("Transports: throughput", "writes a second", "transports", r".+\.throughput"),
-    _Bars("Transports: median latency of a client", "µs; less is better", "transports", r".+\.client_p50"),
+    _Bars("Transports: throughput of a counter", "writes a second", "transports", r".+\.throughput"),
+    _Bars("Transports: latency of a counter", "µs; less is better", "transports", r".+\.client_p50"),
 )
 
 
@@ -199,7 +199,7 @@ def _short(value: float) -> str:
     """1024 as 1,024, and 1e6 as 1 M."""
     if value >= 1e6:
         return f"{value / 1e6:.3g} M"
-    return f"{value:,.0f}" if value >= 1 else f"{value:g}"
+    return f"{value:,.0f}" if value >= 100 else f"{value:g}"
 
 
 def main(source: str, target: str) -> None:
