@@ -94,7 +94,7 @@ class Dialect(SQLiteDialect):
 
     def reset_isolation_level(self, dbapi_conn: Any) -> None:
         """Return a pooled connection to its first level.  SQLAlchemy restores AUTOCOMMIT only if it has set it."""
-        super().reset_isolation_level(dbapi_conn)
+        super().reset_isolation_level(dbapi_conn)  # type: ignore[no-untyped-call]
         if self._opens_in_autocommit:
             self.set_isolation_level(dbapi_conn, "AUTOCOMMIT")
 
