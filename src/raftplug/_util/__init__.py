@@ -6,6 +6,7 @@ libraries.py   tells the user's own code from libraries; distributions.py reads 
 reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions
 sources.py     the files of modules: syntax, imports and distribution
+exits.py       runs functions after the last `atexit` handler
 threads.py     starts threads, and knows which of them may wait
 uwsgi.py       the forks of uWSGI
 """

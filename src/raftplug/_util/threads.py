@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from raftplug._util import forks, uwsgi
 from raftplug._util.foreign import is_interrupt
-from raftplug.errors import InvalidArgument, Unavailable
+from raftplug.errors import InvalidArgument, Unavailable, Unconfirmed
 
 _logger = logging.getLogger("raftplug")
 RETRY_S = 1.0
@@ -94,6 +94,8 @@ class Clock:
 
     def wait_for_future(self, is_done: Callable[[], bool], timeout_s: float | None) -> float | None:
         """Called before the current thread blocks on a future.  Returns how long it is to block, in real seconds."""
+        if sys.is_finalizing() and timeout_s != 0:  # The thread that would complete the future is frozen.
+            raise Unconfirmed("the process is exiting, so no answer can arrive")
         return timeout_s
 
 
@@ -217,12 +219,19 @@ def sleep(calls: Sleeper, wait: Callable[[float], object], timeout_s: Callable[[
         calls.sleeping = False
 
 
+def refuse_while_finalizing() -> None:
+    """Raise Unavailable once the interpreter finalizes: no other thread runs any more, and imports fail."""
+    if sys.is_finalizing():
+        raise Unavailable("the process is exiting")
+
+
 def start(name: str, target: Callable[..., object], *arguments: Any) -> threading.Thread:
     """Start a daemon thread.
 
     Raises:
-        Unavailable: this process can have no more threads.
+        Unavailable: this process can have no more threads, or is exiting.
     """
+    refuse_while_finalizing()  # Python 3.11 would wait for ever for the thread to begin.
     uwsgi.repair_workers()
     if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
         target = partial(_run_as_greenlet, target)

@@ -5,7 +5,7 @@ answers; `discovery` finds the nodes of the group.  `download` fetches a snapsho
 `restore` makes a new cluster of the file.  `status_request` asks the nodes for their status, `status` merges the
 answers, `status_groups` their summaries of all groups.  `admin` changes members and leadership.
 `status_conflicts` finds groups with two logs, `status_rivals` clusters that serve the same group.
-`assembly` makes the loop and its parts.
+`assembly` makes the loop and its parts.  `repairs` has the background work that a closing client waits for.
 `groups` lists the groups of a cluster.
 """
 

@@ -74,6 +74,8 @@ class Client(forks.OfOneProcess):
     It is a context manager, also of `async with`.  Methods that wait raise InvalidArgument when a state machine calls
     them.
 
+    A client that is not closed works until the last `atexit` handler has returned, and refuses calls after that.
+
     In a forked child the client opens its own connection and session at its first use.  A client with a `Cluster`,
     `session` or a transport inside the process raises InvalidArgument there instead.
 
@@ -97,7 +99,7 @@ class Client(forks.OfOneProcess):
     Raises:
         InvalidArgument: an argument is invalid.
         TransportError: the Redis cannot be used as it is configured.
-        Unavailable: no thread could be started.
+        Unavailable: no thread could be started, or the interpreter is finalizing.
     """
 
     def __init__(
@@ -114,6 +116,7 @@ class Client(forks.OfOneProcess):
         session: str | None = None,
         plugins: Plugins | None = None,
     ) -> None:
+        threads.refuse_while_finalizing()
         check_group(group)
         name, cluster = cluster_name(cluster), None if isinstance(cluster, str) else cluster
         url = transport_url(url, redis, cluster)
@@ -145,6 +148,7 @@ class Client(forks.OfOneProcess):
         try:
             # Ends the thread when the client is garbage: the thread refers to the runner, not to the client.
             self._finalizer = weakref.finalize(self, self._connection.stop)
+            self._finalizer.atexit = False  # Other `atexit` handlers may still need the client.
         except BaseException:
             self._connection.stop()
             raise
@@ -565,6 +569,9 @@ class Client(forks.OfOneProcess):
 
     def close(self) -> None:
         """Fail all pending requests, release the session unless it is named, and close the transport.
+
+        First it waits up to three seconds for repairs that run in the background, such as the release of a lock whose
+        `acquire` was cancelled.
 
         A write that may have been executed ends with OutcomeUnknown, every other request with Unavailable.  It waits up
         to five seconds for the callbacks of futures, unless it is called by one.  It affects only this process.

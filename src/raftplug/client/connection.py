@@ -7,6 +7,7 @@ import encodings.idna  # noqa: F401
 import logging
 import os
 import random
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -16,10 +17,11 @@ from raftplug import urls
 from raftplug._base.constants import NEVER, TEND_S
 from raftplug._base.ids import NO_CLUSTER
 from raftplug._base.settings import Settings
-from raftplug._util import forks, threads
+from raftplug._util import exits, forks, threads
 from raftplug._util.foreign import described, log_raised
 from raftplug.client.assembly import make_loop
 from raftplug.client.loop import ClientLoop
+from raftplug.client.repairs import REPAIR_S, Repairs
 from raftplug.core import Loan, now_us
 from raftplug.transport.cluster import Cluster, with_defaults
 from raftplug.transport.memory import MemoryCluster, MemoryHub
@@ -32,6 +34,8 @@ _logger = logging.getLogger("raftplug")
 
 _FINISH_S: Final = 5.0
 """How long `close` waits for the callbacks of futures."""
+_EXIT_S: Final = REPAIR_S + 1.0
+"""How long the exit waits for all clients: for their repairs, and then for their transports to close."""
 _LONGEST_WAIT_S: Final = 10.0
 """The longest wait in the transport."""
 
@@ -81,6 +85,7 @@ class Connection:
     def runner(self) -> Runner:
         """Return the runner of this process, and open it if necessary.  After an error the next call tries again."""
         self.require_usable()
+        threads.refuse_while_finalizing()
         with self._lock:
             if self._runner is None:
                 opened = self._closed_runner() if self._is_closed else self._start(None, _new_id())
@@ -103,6 +108,8 @@ class Connection:
 
     def close(self) -> None:
         """Close, and wait for the thread."""
+        if sys.is_finalizing():  # The thread is frozen or gone, and so may be the holder of the lock.
+            return
         with self._lock:
             self.stop()
         if self._runner is not None:
@@ -119,9 +126,11 @@ class Connection:
             )
         try:
             runner = self._assemble(cluster if is_given else with_defaults(cluster), own_id)
+            _end_at_exit(runner)
             runner.thread = self._parameters.clock.start(f"raftplug-client-{self._parameters.group}", runner.run)
         except BaseException:
             if runner is None or runner.claim.acquire(False):
+                _running.discard(runner)
                 (cluster if is_given else with_defaults(cluster)).close()
             else:  # A signal came after the thread's start.
                 runner.stop()
@@ -183,8 +192,10 @@ class Runner:
         self.thread: threading.Thread | None = None
         self.claim = threading.Lock()  # Who takes it closes the transport: the thread, or an opener that gives up.
         self._generation = forks.generation
-        self._stopping = False
+        self.is_stopping = False
+        self._is_exiting = False  # Whether it is the exit that stops it, and not `close`.
         self._ended = False
+        self.repairs = Repairs()
         self.callbacks = threads.Worker(f"raftplug-callbacks-{group}", clock=clock)
         self.loan = Loan(loop, self.callbacks)
         clock.follow(self._idle_until)
@@ -197,11 +208,31 @@ class Runner:
             self.loan.give_back()
             self.loop.cluster.wake()
             raise
-        if self._ended:  # The last turn may have missed the call, so this thread makes it: the closed loop refuses it.
-            self.loop.drain()
+        if self._ended:
+            self._refuse_calls()
+
+    def _refuse_calls(self) -> None:
+        """Make the calls that the last turn has missed, in this thread: the closed loop refuses them."""
+        if self._is_exiting:
+            if threading.current_thread().daemon and not sys.is_finalizing():
+                return  # Python is about to freeze this thread.  An error would only print a traceback.
+            self.loop.close("the process is exiting")
+        self.loop.drain()
+
+    def stop_for_exit(self) -> None:
+        """As `stop`, but pending requests do not fail: only daemon threads can still be waiting for them."""
+        self._is_exiting = not self.is_stopping
+        self.stop()
+
+    def give_up(self) -> None:
+        """Refuse all later calls, even if the thread has not ended: the interpreter is about to freeze it."""
+        if not self._ended:
+            self._is_exiting = True
+            self._ended = True
 
     def stop(self) -> None:
-        self._stopping = True
+        """Have the thread finish the repairs, and end.  It never blocks."""
+        self.is_stopping = True
         self.loan.end()
         if not self._ended:
             self.loop.cluster.wake()
@@ -219,7 +250,7 @@ class Runner:
         here = threads.here
         here.is_own, here.may_wait, here.callbacks, here.waiting = True, False, self.callbacks, []
         loop, failures = self.loop, 0
-        while not self._stopping:
+        while not (self.is_stopping and self._has_repaired()):
             try:
                 self._turn()
                 failures = 0
@@ -238,16 +269,27 @@ class Runner:
         threads.release_waiting(from_now_on=True)
         self.finish()
 
+    def _has_repaired(self) -> bool:
+        """After `stop`: whether the thread may end."""
+        if self.repairs.deadline_us is None:
+            self.repairs.begin(self.loop, self._now_us())
+        return self.repairs.are_over(self._now_us())
+
     def _turn(self) -> None:
         loop = self.loop
         self.callbacks.tend()
         due = loop.turn(self._now_us())
-        if not threads.here.waiting and self.loan.lend(due):
+        if self.is_stopping:
+            if self._has_repaired():
+                return
+            due = min(due, self.repairs.deadline_us or due)
+        elif not threads.here.waiting and self.loan.lend(due):
             return
 
         def timeout_s() -> float:
             longest_s = TEND_S if self.callbacks.has_jobs() else _LONGEST_WAIT_S
-            return 0.0 if loop.has_calls() or self._stopping else min(longest_s, (due - self._now_us()) / 1e6)
+            is_stop_new = self.is_stopping and self.repairs.deadline_us is None
+            return 0.0 if loop.has_calls() or is_stop_new else min(longest_s, (due - self._now_us()) / 1e6)
 
         threads.sleep(loop, loop.cluster.wait, timeout_s)
 
@@ -256,17 +298,52 @@ class Runner:
         if self._ended:
             return NEVER
         held = self.loop.inspect().held
-        return 0 if held["requests for status"] or held["downloads"] else self.loop.requester.deadline()
+        if held["requests for status"] or held["downloads"]:
+            return 0
+        return min(self.loop.requester.deadline(), self.repairs.deadline_us or NEVER)
 
     def finish(self) -> None:
         """End what is pending, refuse what comes later, and close the transport."""
         self.loan.close()
-        self.loop.close()
-        self._ended = True
-        self.loop.drain()
+        if not self._is_exiting:
+            self.loop.close()
+            self._ended = True
+            self.loop.drain()
         try:
             with closing(self.loop.cluster):
                 self.loop.release_session()
         except Exception as error:
             _logger.error("while a client was closed: %s", described(error))
         self.callbacks.stop(0)
+        _running.discard(self)
+
+
+def runner_of(client: object) -> Runner | None:
+    """Return a client's runner in this process; None for a node or a stand-in for a client, which has none."""
+    forks.notice()
+    return getattr(client, "_runner", None)
+
+
+_running: set[Runner] = set()  # Those of this process whose threads have not ended.
+forks.on_fork(_running.clear)
+
+
+def _end_at_exit(runner: Runner) -> None:
+    if runner.clock is threads.REAL:  # Virtual time stands still once its test is over.
+        _running.add(runner)
+        exits.at_exit(_end_all)
+
+
+def _end_all() -> None:
+    """Stop the clients that are still open, all at once, and wait a bounded time for them."""
+    runners = _running.copy()
+    deadline = threads.REAL.monotonic() + _EXIT_S
+    try:
+        for runner in runners:
+            runner.stop_for_exit()
+        for runner in runners:
+            if runner.thread is not None:
+                runner.thread.join(max(0.0, deadline - threads.REAL.monotonic()))
+    finally:
+        for runner in runners:
+            runner.give_up()

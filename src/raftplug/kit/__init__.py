@@ -3,6 +3,7 @@
 listener/       a service's URL options, socket, TLS, tokens and connection budget
 batching/       batches of concurrent requests; shared waiting queries
 mirror/         local copies of a part of the state, with a proven age
+closing.py      work that must be done before a client closes or its process exits
 forks.py        hooks for forked children
 groups.py       names the state machine of a wrong group
 guards.py       repairs an acquisition or release that a signal interrupts

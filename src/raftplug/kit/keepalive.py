@@ -15,13 +15,15 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 from raftplug._util import forks, threads
 from raftplug.client.client import Client
+from raftplug.client.connection import runner_of
 from raftplug.core import Future
 from raftplug.errors import RaftplugError
 from raftplug.facade import Steps
@@ -63,9 +65,11 @@ class Hold:
         renew_at: the `clock` time of the next renewal; infinity while one is in flight.
         lost: a future that completes when the lease is lost, but not when it is released.
         anchor: None, or a weak reference: once its object is garbage, the lease is lost instead of being renewed.
+        on_close: None, or a transition that ends the lease.  When the client closes or the process exits, the lease
+            is lost and this is proposed, so that others need not wait for the TTL.
     """
 
-    __slots__ = ("_clock", "anchor", "deadline", "id", "lost", "pid", "renew_at", "renews", "token", "ttl")
+    __slots__ = ("_clock", "anchor", "deadline", "id", "lost", "on_close", "pid", "renew_at", "renews", "token", "ttl")
 
     def __init__(self, id: int, ttl: float) -> None:
         self.id = id
@@ -76,6 +80,7 @@ class Hold:
         self.renew_at = math.inf
         self.lost: Future[None] = Future()
         self.anchor: Callable[[], object] | None = None
+        self.on_close: Any = None
         self.pid = os.getpid()
         self._clock: Callable[[], float] = clock
 
@@ -123,12 +128,13 @@ class Keepalive:
         self._lock = threading.RLock()  # A signal handler may use a lock while its thread does.
         self._holds: dict[int, Hold] = {}
         self._timer: tuple[float, Future] = (math.inf, Future())  # The last one that was set, and when it ends.
+        self._follows_close = False  # Whether this process's connection calls `_closing`.
         forks.follow(self)
 
     @property
     def _mutex(self) -> threading.RLock:
         forks.notice()
-        return self._lock
+        return threading.RLock() if sys.is_finalizing() else self._lock  # A frozen thread may hold it for ever.
 
     def keep(self, hold: Hold, sent: float, renew: bool = True) -> None:
         """`add` and `grant` in one step, for a lease without a fencing token.  If it is overdue, it is lost at once."""
@@ -144,6 +150,8 @@ class Keepalive:
         """Start renewing a lease.  `sent` is when the request that created it was sent."""
         with self._mutex:
             self._wake_at(sent + _PERIOD * hold.ttl)  # First, since a signal may end this call anywhere.
+            if hold.on_close is not None:
+                self._follow_close()
             hold._clock = self._clock
             hold.renewed(sent)
             self._holds[hold.id] = hold
@@ -186,6 +194,18 @@ class Keepalive:
         """Forget a released lease: it is no longer renewed or reported as lost."""
         with self._mutex:
             self._holds.pop(hold.id, None)
+
+    def _follow_close(self) -> None:
+        if not self._follows_close and (runner := runner_of(self._client())):
+            runner.repairs.add_source(self._closing)
+            self._follows_close = True
+
+    def _closing(self) -> list[Any]:
+        """Lose the leases that end with the client, and return their last transitions.  In the client's thread."""
+        with self._mutex:
+            ending = self._take([hold for hold in self._holds.values() if hold.on_close is not None])
+        self._end(ending)  # First: no owner may rely on a lease that another process can already have.
+        return [hold.on_close for hold in ending]
 
     def _wake_at(self, when: float) -> None:
         """Have `_woken` called at `when`, or before."""

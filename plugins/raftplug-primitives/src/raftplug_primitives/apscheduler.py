@@ -36,12 +36,14 @@ class LeaderOnly:
 
     Args:
         scheduler: any scheduler of APScheduler 3.
-        election: an `Election` object that nothing else uses.
+        election: an `Election` object that nothing else uses.  It is released when its client closes or the process
+            exits, as with `release_on_close`.
     """
 
     def __init__(self, scheduler: BaseScheduler, election: Election) -> None:
         self._scheduler = scheduler
         self._election = election
+        election._release_on_close = True  # A web server ends its workers without shutting their schedulers down.
         # `scheduler.pause` would come too late if the process was suspended: the scheduler's thread may wake first.
         self._process_jobs = scheduler._process_jobs
         scheduler._process_jobs = self._process_if_leader

@@ -147,7 +147,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery ships no types.
             conf = self.app.conf
             name = f"celery beat {conf.get('raftplug_name') or self.app.main}"
             client = Client(conf.raftplug_redis, conf.get("raftplug_group", "default"))
-            self._election = Election(client, name, self._fingerprint, ttl=self._ttl)
+            self._election = Election(client, name, self._fingerprint, ttl=self._ttl, release_on_close=True)
             self._runs = Map(client, name)
             self._client = client
 

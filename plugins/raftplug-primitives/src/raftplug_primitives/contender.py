@@ -25,6 +25,7 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.facade import Steps
+from raftplug.kit.closing import finish_before_close, is_closing
 from raftplug.kit.guards import Repair
 from raftplug.kit.keepalive import clock, keepalive
 from raftplug.outcomes import may_take_effect
@@ -82,6 +83,8 @@ class Contender:
         renew: if False, the resource is lost when the TTL expires, unless `extend` is called.
         holder: the name that others see; by default the host and process id.
         value: plain data that others see.
+        release_on_close: whether closing the client, or the exit of this process, releases the resource and completes
+            `lost`.  Otherwise it stays held until the TTL expires, which gives threads that still work time to stop.
 
     Raises:
         InvalidArgument: an argument is invalid.
@@ -102,6 +105,7 @@ class Contender:
         *,
         holder: str | None = None,
         value: Any = None,
+        release_on_close: bool = False,
     ) -> None:
         check_place(client, name)
         self.name = name
@@ -112,6 +116,7 @@ class Contender:
         self._renew = renew
         self._given_holder = None if holder is None else holder_of(holder)
         self._value = value
+        self._release_on_close = release_on_close
         self._keepalive = keepalive(client, renew_tickets)
         # No mutex, because a signal handler or a forked child may use the object: each change is one atomic operation.
         self._granted: list[Ticket] = []  # One for each acquisition that is not released; it may be lost.
@@ -385,6 +390,10 @@ class Contender:
 
     def _wait(self, hold: Ticket, until: float, limit: float) -> Steps[dict[str, Any] | None]:
         """Take a ticket, and wait until it is granted.  Returns the last answer about it, or None if it has ended."""
+        if self._release_on_close:
+            if is_closing(self._client):  # It has released its tickets, and would not release another.
+                raise Unavailable("the client was closed")
+            hold.on_close = {"op": "release", "ticket": hold.id}
         asked, waits, sent = None, clock(self._client) < until, clock(self._client)
         try:
             asked = self._client.propose_async(self._request(hold, waits), self._patience(limit))
@@ -411,7 +420,7 @@ class Contender:
                     return answer
                 answer = None
             self._keepalive.remove(hold)
-            released = self._client.propose_async({"op": "release", "ticket": hold.id}, hold.ttl)
+            released = self._end_ticket(hold, "release", hold.ttl)
             with suppress(ClusterError):  # The ticket ends with its lease at the latest.
                 yield bounded(self._client, released, min(limit, clock(self._client) + TRY_S))
             return answer
@@ -437,7 +446,7 @@ class Contender:
             self._withdraw(hold, None)
             return False
         timeout = max(hold.ttl, left_until(self._client, until))
-        asked = self._client.propose_async({"op": op, "ticket": hold.id}, timeout)
+        asked = self._end_ticket(hold, op, timeout)
         if op == "release":
             with may_take_effect("the lease is no longer renewed, and ends with its TTL"):
                 return bool((yield bounded(self._client, asked, limit)))
@@ -453,11 +462,14 @@ class Contender:
         """
         hold.token = 0
         self._keepalive.remove(hold)
-        client, transition = self._client, {"op": op, "ticket": hold.id}
         if asked is None:
-            client.propose_async(transition, hold.ttl)
+            self._end_ticket(hold, op, hold.ttl)
         else:
-            asked.when_done(lambda _: client.propose_async(transition, hold.ttl))
+            finish_before_close(self._client, asked).when_done(lambda _: self._end_ticket(hold, op, hold.ttl))
+
+    def _end_ticket(self, hold: Ticket, op: str, timeout: float) -> Future:
+        """Send the request that ends a ticket.  A closing client waits for it, since the caller may not."""
+        return finish_before_close(self._client, self._client.propose_async({"op": op, "ticket": hold.id}, timeout))
 
     def _request(self, hold: Ticket, waits: bool) -> dict[str, Any]:
         return {

@@ -20,6 +20,7 @@ from raftplug.errors import (
     Unavailable,
 )
 from raftplug.facade import Steps
+from raftplug.kit.closing import finish_before_close
 from raftplug_primitives._compat import lacks_staging
 from raftplug_primitives.requests import end_of, left_until, proposed
 from raftplug_primitives.staging import IDLE_S, ROWS, room_for
@@ -99,7 +100,8 @@ def _attempt(client: Client, head: dict[str, Any], parts: list[bytes], room: int
     except BaseException as error:
         if count or not isinstance(error, _Unsupported):
             with suppress(RaftplugError):
-                client.propose_async({"op": "commit", "id": id, "count": 0}, timeout)  # Frees its room.
+                frees_room = {"op": "commit", "id": id, "count": 0}
+                finish_before_close(client, client.propose_async(frees_room, timeout))
         raise
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from raftplug import Client, Future
 from raftplug.errors import InvalidArgument, RaftplugError
 from raftplug.facade import Steps, coroutine, sync
+from raftplug.kit.closing import finish_before_close
 from raftplug.kit.guards import Repair, guarded
 from raftplug.kit.keepalive import clock
 from raftplug_primitives.arguments import Duration, check_place, leading_flag, seconds_of
@@ -215,7 +216,7 @@ class _Items(_Calls):
                 client.propose_async(put, None).when_done(lambda _: returned.set_result(None))
 
         client.propose_async({"op": "release", "ticket": taken.id}, taken.ttl).when_done(put_back)
-        return returned
+        return finish_before_close(client, returned)
 
 
 class Queue(_Items, _Shared):

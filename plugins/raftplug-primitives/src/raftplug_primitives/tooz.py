@@ -21,6 +21,7 @@ from tooz.coordination import Characteristics, CoordinatorResult
 from raftplug import Client
 from raftplug.errors import ClusterError, InvalidArgument, OutcomeUnknown, RaftplugError
 from raftplug.facade import sync
+from raftplug.kit.closing import finish_before_close
 from raftplug.kit.guards import Repair, guarded
 from raftplug_primitives.arguments import ttl_of
 from raftplug_primitives.election import Election
@@ -249,7 +250,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
             answer = self._propose("join", name=name, ticket=ticket, **member)
         except ToozError as error:
             if isinstance(error.__cause__, OutcomeUnknown):  # Another try would find this member.
-                self.client.propose_async({"op": "release", "ticket": ticket})
+                finish_before_close(self.client, self.client.propose_async({"op": "release", "ticket": ticket}))
             raise
         if answer is None:
             raise coordination.GroupNotCreated(group_id)

@@ -12,6 +12,7 @@ from raftplug import Client, Future, reading
 from raftplug.errors import ClusterError, InvalidArgument, QueryFailed, QuotaExceeded, TransitionFailed
 from raftplug.facade import Steps
 from raftplug.kit.batching import RETRY
+from raftplug.kit.closing import finish_before_close
 from raftplug.kit.groups import require_machine
 from raftplug.kit.ops import short
 from raftplug_queue.errors import Draining, LeaseExpired
@@ -84,13 +85,17 @@ def proposed(client: Client, request: Request, timeout: float | None) -> Steps[A
 
 
 def insist(client: Client, request: Request, timeout: float = 10.0) -> Future:
-    """Repeat an idempotent transition until it is answered or the client is closed.  Returns the first attempt."""
+    """Repeat an idempotent transition until it is answered or the client is closed.  Returns the first attempt.
+
+    A closing client waits briefly for the answer.
+    """
 
     def ended(attempt: Future) -> None:
         if isinstance(attempt.exception(), ClusterError):
-            client.sleep_async(PAUSE_S).when_done(lambda pause: pause.exception() or insist(client, request))
+            pause = finish_before_close(client, client.sleep_async(PAUSE_S))
+            pause.when_done(lambda _: pause.exception() or insist(client, request))
 
-    first = client.propose_async(request, timeout)
+    first = finish_before_close(client, client.propose_async(request, timeout))
     first.when_done(ended)
     return first
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
@@ -12,17 +11,17 @@ from typing import Final
 from raftplug import Client
 from raftplug.errors import RaftplugError
 from raftplug.facade import Steps
+from raftplug.kit.closing import finish_before_close
 from raftplug.kit.keepalive import Hold, Keepalive, clock, keepalive
 from raftplug_sqlite.turns import LEASE_US
 
 LEASE_S: Final = LEASE_US / 1e6
-EXIT_S: Final = 1.0
 _LEAST_S: Final = 0.3
 
 
 class Lease(Hold):
     """Args:
-    owner: the ticket is rolled back when this becomes garbage.
+    owner: the ticket is rolled back when this becomes garbage, the client closes or the process exits.
     idle_s: for how long a transaction that `blocks` may go without a request.
 
     Attributes:
@@ -36,6 +35,8 @@ class Lease(Hold):
         self.blocks, self.idle_s, self.used_at, self.was_idle = blocks, idle_s, clock(client), False
         self._keeper = keepalive(client, _renew)
         self._dropped = weakref.finalize(owner, _drop, client, self._keeper, self)
+        self._dropped.atexit = False  # An `atexit` handler may still commit.
+        self.on_close = {"op": "rollback", "ticket": id}
 
     def start(self) -> None:
         """Begin to renew it, once its owner is able to stop that."""
@@ -65,12 +66,9 @@ def _renew(client: Client, ids: list[int], timeout: float) -> Steps[Iterable[int
 
 
 def _drop(client: Client, keeper: Keepalive, hold: Hold) -> None:
-    """Roll back a transaction whose owner has become garbage, or whose process exits."""
+    """Roll back a transaction whose owner has become garbage."""
     if hold.is_inherited():
         return
     keeper.remove(hold)
-    with suppress(RaftplugError, TimeoutError):
-        future = client.propose_async({"op": "rollback", "ticket": hold.id}, LEASE_S)
-        future.when_done(lambda _: client)  # Keeps it open: it may have no other owner.
-        if not threading.main_thread().is_alive():
-            future.exception(EXIT_S)
+    with suppress(RaftplugError):
+        finish_before_close(client, client.propose_async({"op": "rollback", "ticket": hold.id}, LEASE_S))

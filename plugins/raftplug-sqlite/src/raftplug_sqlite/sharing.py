@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
 import os
+import sys
 import threading
 import weakref
 from collections import deque
@@ -12,9 +12,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftplug import Client, Node
-from raftplug.facade import is_interrupt
+from raftplug.errors import InvalidArgument
 from raftplug.kit import forks
-from raftplug_sqlite.leases import EXIT_S
+from raftplug.kit.closing import finish_before_close
 
 LINGER_S: Final = 5.0
 _MOST_LINGERING: Final = 16
@@ -31,10 +31,11 @@ class Shared:
         self.client, self._key = client, key
         self.users: weakref.WeakSet[object] = weakref.WeakSet()
         self._may_linger, self._was_used = hash(key) in _closed, False
-        self._last_request: Any = None
 
     def retire(self) -> None:
         """Give later connections a new client: this one has failed, perhaps since a restore replaced its cluster."""
+        if sys.is_finalizing():  # A frozen thread may hold the mutex.
+            return
         forks.notice()
         with _mutex:
             if _shared.get(self._key) is self:
@@ -42,10 +43,15 @@ class Shared:
 
     def release(self, user: object, last_request: Any) -> None:
         """`last_request` is a future that a closing client first waits for, or None."""
+        if sys.is_finalizing():  # The client has ended, and a frozen thread may hold the mutex.
+            return
         forks.notice()
+        if last_request is not None:
+            with suppress(InvalidArgument):  # It is a request of the process that this one was forked from.
+                finish_before_close(self.client, last_request)
         with _mutex:
             self.users.discard(user)
-            self._last_request, self._was_used = last_request or self._last_request, True
+            self._was_used = True
             if self.users or self._linger():
                 return
             self.retire()
@@ -73,12 +79,6 @@ class Shared:
 
     def _close(self) -> None:
         _closed.append(hash(self._key))
-        if self._last_request is not None:
-            try:
-                self._last_request.exception(EXIT_S)
-            except Exception as error:
-                if is_interrupt(error):
-                    raise
         self.client.close()
 
 
@@ -94,12 +94,6 @@ def _forked() -> None:
     _shared.clear()
     _lingering.clear()
     _closed.clear()
-
-
-def _close_lingering() -> None:
-    forks.notice()
-    for shared in list(_lingering):
-        shared.end_period()
 
 
 forks.on_fork(_forked)
@@ -118,8 +112,6 @@ def share(user: object, url: str | list[str] | Node, group: str, options: dict[s
         if (shared := _shared.get(key)) is None:
             given = {**url.client_options(), **options} if isinstance(url, Node) else {"url": url, **options}
             shared = _shared[key] = Shared(Client(**{**given, "group": group}), key)
-            atexit.unregister(_close_lingering)
-            atexit.register(_close_lingering)  # After the client's finalizer, so that it runs before that.
         shared.users.add(user)
         return shared
 

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 import random
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -106,7 +107,7 @@ class Follower(Generic[S]):
         """Start this process's thread, unless it runs."""
         forks.notice()
         self.resumed = min(self.resumed, self.now())
-        if not self._is_started:
+        if not self._is_started and not sys.is_finalizing():
             self._given._clock.start("raftplug-mirror", self._run)
             self._is_started = True
 
@@ -125,6 +126,7 @@ class Follower(Generic[S]):
         return future
 
     def require_open(self) -> None:
+        threads.refuse_while_finalizing()
         if self.ended:
             raise Unavailable(f"{self.name} {self.ended}")
 

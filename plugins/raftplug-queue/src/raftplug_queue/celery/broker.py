@@ -6,7 +6,6 @@ under way fail, and later ones get a new client.
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
 import re
@@ -25,6 +24,7 @@ from kombu.utils.compat import detect_environment
 from raftplug import Client, Future, Settings, reading
 from raftplug.errors import ClusterError, InvalidArgument, OutcomeUnknown, QueryFailed, RaftplugError, Unavailable
 from raftplug.facade import sync
+from raftplug.kit.closing import at_exit, cancel_at_exit
 from raftplug.kit.groups import require_machine
 from raftplug_queue import calls
 from raftplug_queue.calls import Request
@@ -95,7 +95,7 @@ class Broker:
         self._silent_until = 0.0  # After a timeout, attempts are short until then, or until one is answered.
         self._thread = threading.local()
         self._pid = os.getpid()
-        atexit.register(self.close)
+        at_exit(self.close)
 
     # -- versions --------------------------------------------------------------------------------------------------
 
@@ -277,7 +277,7 @@ class Broker:
 
     def close(self) -> None:
         """Send the last messages and acknowledgements, and end the lease."""
-        atexit.unregister(self.close)
+        cancel_at_exit(self.close)
         if self._pid != os.getpid():
             return
         if self._renewal is not None:
