@@ -266,7 +266,7 @@ def test_a_signal_ends_a_publication_or_a_wait_and_harms_no_later_one(cluster, j
                 stalls.Stalls(cells := [0.0, 0.0]).begin()
                 with attempt:
                     call()
-                assert not (cells[0] or publishing._here.is_together), attempt
+                assert not (cells[0] or publishing._here().is_together), attempt
                 assert broker.outbox.submit({"op": "forget", "key": "key"}, True).exception(60) is None, attempt
                 assert all(each.done() for each in broker.unconfirmed), attempt
 
@@ -358,3 +358,16 @@ def test_the_options_of_the_redis_broker_are_honoured_or_named_once(caplog):
     several = Connection("raftplug+redis://:pw@a;raftplug+redis://b").clone()
     assert several.transport.options.place.urls == ("redis://:pw@a", "redis://b")
     assert several.as_uri() == "raftplug+redis://a"
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_greenlets_publish_apart_if_gevent_patches_after_the_import():
+    program = """
+from raftplug_queue.celery import publishing
+from gevent import monkey
+monkey.patch_thread()
+import gevent
+assert publishing.together(lambda: gevent.spawn(lambda: publishing._here().is_together).get()) is False
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

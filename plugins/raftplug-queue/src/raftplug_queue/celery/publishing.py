@@ -40,7 +40,7 @@ class _Pending(NamedTuple):
     check: Callable[[Any], None]
 
 
-class _Here(threading.local):
+class _Here:
     """Set and reset by functions, not by `with` blocks: a signal could skip the end of those."""
 
     pending: list[_Pending] | None = None  # Within `together`, from its second message on.
@@ -48,15 +48,26 @@ class _Here(threading.local):
     chord: tuple[Broker, str, Iterator[int]] | None = None
 
 
-_here = _Here()
+_locals: dict[type, threading.local] = {}
+
+
+def _here() -> _Here:
+    """Return the state of this thread or greenlet."""
+    kind = threading.local  # gevent may replace it after this import, and greenlets share objects of the old class.
+    local = _locals.get(kind) or _locals.setdefault(kind, kind())
+    if not hasattr(local, "state"):
+        local.state = _Here()
+    state: _Here = local.state
+    return state
 
 
 def together(send: Callable[[], Any]) -> Any:
     """Call `send`, and wait for its tasks at the end.  The first is confirmed at once, under the retry policy."""
-    if _here.is_together:
+    here = _here()
+    if here.is_together:
         return send()
     try:
-        _here.is_together = True
+        here.is_together = True
         result = send()
         try:
             _settle(0)
@@ -64,14 +75,14 @@ def together(send: Callable[[], Any]) -> Any:
         except ClusterError as error:
             raise OperationalError(f"some of the tasks were not confirmed, and may still run: {error}") from error
     finally:
-        pending, _here.pending, _here.is_together = _here.pending or [], None, False
+        pending, here.pending, here.is_together = here.pending or [], None, False
         for broker in {each.broker for each in pending}:
             broker.outbox.withdraw([each.future for each in pending])
 
 
 def _settle(left: int) -> None:
     """Wait until only so many messages of `together` are not confirmed."""
-    pending = _here.pending or []
+    pending = _here().pending or []
     while len(pending) > left:
         broker, future, check = pending[0]
         with holding_back(broker):
@@ -81,12 +92,13 @@ def _settle(left: int) -> None:
 
 def as_callback(broker: Broker, chord: str, send: Callable[[], object]) -> None:
     """Call `send`, and number its tasks as those of a chord's callback, so that the queue stores each once."""
-    before = _here.chord
+    here = _here()
+    before = here.chord
     try:
-        _here.chord = broker, chord, count()
+        here.chord = broker, chord, count()
         send()
     finally:
-        _here.chord = before
+        here.chord = before
 
 
 @contextmanager
@@ -125,8 +137,9 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
     room = {"room": CONTROL} if is_control and broker.version > 1 else broker.room()
     if is_control and exchange.startswith("reply."):
         body = _masked(body, options.secrets())
-    if is_task and _here.chord and _here.chord[0] is broker:
-        request |= {"chord": _here.chord[1], "number": next(_here.chord[2])}
+    here = _here()
+    if is_task and here.chord and here.chord[0] is broker:
+        request |= {"chord": here.chord[1], "number": next(here.chord[2])}
 
     def check(routed: Any) -> None:
         if request["op"] == "publish" and not routed:
@@ -141,15 +154,15 @@ def publish(broker: Broker, options: Options, message: dict[str, Any], exchange:
             check(broker.propose(request))
         elif is_task and options.confirms_later and not (broker.is_refusing or worker.is_worker()):
             _send_unconfirmed(broker, request, check)
-        elif _here.pending is not None:
-            _here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check))
-            if len(_here.pending) > _window(request):
+        elif here.pending is not None:
+            here.pending.append(_Pending(broker, broker.outbox.submit(request, worker.is_worker()), check))
+            if len(here.pending) > _window(request):
                 _settle(_window(request) // 2)
         else:
             check(broker.write(request))
             broker.is_refusing = False
-            if _here.is_together:
-                _here.pending = []
+            if here.is_together:
+                here.pending = []
     except RaftplugError as error:
         if not isinstance(error, ClusterError):
             if "staged" in request:
