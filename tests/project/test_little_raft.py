@@ -357,9 +357,10 @@ class Till(StateMachine):
         return pending
 
 
-def test_transitions_and_the_noop_have_the_types_that_the_machine_declares(core: Any, caplog: Any) -> None:
+@pytest.mark.parametrize("is_encoded", [False, True])
+def test_transitions_and_the_noop_have_the_types_that_the_machine_declares(core: Any, caplog: Any, is_encoded) -> None:
     till, noop, payment = Till(), Payment(0, ()), Payment(1, (Decimal("9.90"),))
-    till.pending = [object(), payment]
+    till.pending = [object(), Till.types.encode(payment) if is_encoded else payment]
     link = Link(0, Network([0]))
     link.halt = lambda: 1 in till.applied_ids
     wake_ups: queue.SimpleQueue[Any] = queue.SimpleQueue()

@@ -184,7 +184,10 @@ class Replica:
 
     def _plain(self, transition: Any) -> Any:
         """Return a transition as the log holds it: converted by the machine's `Types`, if it declares them."""
-        return transition if self._types is None else self._types.encode(transition)
+        if self._types is None:
+            return transition
+        # A program may have converted it already.  Decoding leaves any other value as it is.
+        return self._types.encode(self._types.decode(transition))
 
     def _receive(self, data: bytes) -> None:
         try:
