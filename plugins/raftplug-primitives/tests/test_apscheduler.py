@@ -86,3 +86,14 @@ def test_jobs_run_only_while_the_process_leads() -> None:
         wait_until(lambda: len(runs) > before, "jobs run again")
         scheduler.shutdown()
         assert None in election.observe(PATIENCE_S)  # Nobody leads any more.
+
+
+def test_the_leader_resigns_when_its_client_closes(client):
+    scheduler = BackgroundScheduler()
+    with client._another() as own:
+        election = Election(own, "closed", ttl=600)
+        LeaderOnly(scheduler, election)
+        scheduler.start()
+        wait_until(election.is_leader, "it leads")
+    assert Election(client, "closed").leader() is None
+    scheduler.shutdown()
