@@ -8,12 +8,18 @@ are no members.  `Replica` runs one replica over your own `Cluster`.
 from __future__ import annotations
 
 import sys
+from contextlib import suppress as _suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from raftplug import errors as errors
 from raftplug._compat.aliases import MODULES as _MODULES
 from raftplug._compat.aliases import Finder as _Finder
+
+# redis-py needs this module, which cannot be imported once the main thread has ended.  Another thread or an `atexit`
+# handler may open the first client after that.
+with _suppress(RuntimeError):
+    import_module("concurrent.futures.thread")
 
 if TYPE_CHECKING:
     from raftplug import heaps as heaps

@@ -1,6 +1,8 @@
 """However a process ends, its clients work until then, finish their repairs, and refuse afterwards."""
 
 import os
+import subprocess
+import sys
 from contextlib import closing, contextmanager
 
 import pytest
@@ -40,7 +42,7 @@ def lines(when, outcome):
 def expected_output(ending):
     if ending.startswith("multiprocessing"):
         return lines("thread", "works")
-    if ending in ("garbage", "first import in atexit", "os.fork"):
+    if ending in ("garbage", "first client in atexit", "os.fork"):
         return []
     working = {"thread": ["thread"], "atexit": ["late handler", "early handler"]}.get(ending, [])
     return [line for when in working for line in lines(when, "works")] + lines("destructor", "refuses")
@@ -84,6 +86,21 @@ def test_clients_end_likewise_over_tcp(tmp_path, monkeypatch):
     with cluster_at(f"tcp://127.0.0.1:{free_ports(1)[0]}", tmp_path) as url:
         end("atexit", url)
         check_what_is_left("atexit", url)
+
+
+def test_a_process_ends_although_its_node_is_stopped_during_finalization(tmp_path):
+    program = """if True:
+        import sys, raftplug
+        def serve():
+            with raftplug.Node("n", peers=["n"], url="memory://a", data_dir=sys.argv[1], machine="kv", bootstrap=True):
+                yield
+        half_read = serve()
+        next(half_read)
+    """
+    done = subprocess.run(
+        [sys.executable, "-c", program, tmp_path], capture_output=True, timeout=PATIENCE_S, check=True
+    )
+    assert b"Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize("ending", ["end of main", "async close"])

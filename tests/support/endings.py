@@ -23,7 +23,7 @@ ENDINGS = {
     "SIGTERM": 4,
     "thread": 0,
     "atexit": 0,
-    "first import in atexit": 0,
+    "first client in atexit": 0,
     "os.fork": 0,
     "multiprocessing fork": 0,
     "multiprocessing forkserver": 0,
@@ -108,7 +108,9 @@ def end_at_once(ending, clients):
 
 
 def main(ending, url, name, *_):
-    if ending == "first import in atexit":
+    if ending == "first client in atexit":
+        import raftplug  # noqa: F401
+
         return atexit.register(whole_life, url, name)
     if ending == "garbage":
         return whole_life(url, name)

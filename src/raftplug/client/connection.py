@@ -250,7 +250,7 @@ class Runner:
         here = threads.here
         here.is_own, here.may_wait, here.callbacks, here.waiting = True, False, self.callbacks, []
         loop, failures = self.loop, 0
-        while not (self.is_stopping and self._has_repaired()):
+        while not (self.is_stopping and self.repairs.are_over(self._now_us())):
             try:
                 self._turn()
                 failures = 0
@@ -269,18 +269,15 @@ class Runner:
         threads.release_waiting(from_now_on=True)
         self.finish()
 
-    def _has_repaired(self) -> bool:
-        """After `stop`: whether the thread may end."""
-        if self.repairs.deadline_us is None:
-            self.repairs.begin(self.loop, self._now_us())
-        return self.repairs.are_over(self._now_us())
-
     def _turn(self) -> None:
         loop = self.loop
+        if self.is_stopping and self.repairs.deadline_us is None:
+            self.repairs.begin(loop, self._now_us())
+            return  # Without repairs, nothing more is sent.
         self.callbacks.tend()
         due = loop.turn(self._now_us())
         if self.is_stopping:
-            if self._has_repaired():
+            if self.repairs.are_over(self._now_us()):
                 return
             due = min(due, self.repairs.deadline_us or due)
         elif not threads.here.waiting and self.loan.lend(due):

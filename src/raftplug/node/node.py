@@ -6,6 +6,7 @@ import contextlib
 import logging
 import os
 import random
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
@@ -414,7 +415,7 @@ class Node(forks.OfOneProcess):
         """
         self._require_own_process()
         thread, loop = self._thread, self._loop
-        if thread is None or loop is None:
+        if thread is None or loop is None or sys.is_finalizing():  # In the last case its threads are frozen.
             self._stopping = True
             return
         if not threads.here.may_wait:

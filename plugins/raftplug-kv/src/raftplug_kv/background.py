@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import concurrent.futures  # Its ThreadPoolExecutor cannot be imported once the main thread has ended, but clients can.
 import os
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
 from threading import Semaphore
 from typing import Final
@@ -30,6 +29,6 @@ def answer(read: Callable[[], Request]) -> Request | Future[Request]:
 
 
 @cache
-def _worker(pid: int) -> tuple[concurrent.futures.Executor, Semaphore]:
+def _worker(pid: int) -> tuple[ThreadPoolExecutor, Semaphore]:
     """By process, because a fork copies no threads."""
-    return concurrent.futures.ThreadPoolExecutor(1, "raftplug-kv-ranges"), Semaphore(_MOST_PENDING)
+    return ThreadPoolExecutor(1, "raftplug-kv-ranges"), Semaphore(_MOST_PENDING)

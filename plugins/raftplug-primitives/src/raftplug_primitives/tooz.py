@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -197,7 +197,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
         ended = set(self._propose("renew", tickets=list(tickets.values()))) if tickets else set()
         for name, ticket in tickets.items():
             if ticket in ended:
-                self._executor.submit(self._rejoin, name, ticket).result()  # Ordered with `leave_group`.
+                self._in_order(self._rejoin, name, ticket).result()  # Ordered with `leave_group`.
         for election in list(self._elections.values()):
             with _errors(), suppress(LockLost, NotHeld):
                 election.extend()
@@ -292,7 +292,19 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers):  # type: ignore[
 
     def _submit(self, function: Callable[[], Any]) -> CoordinatorResult[Any]:
         self.client  # noqa: B018  Raises if there is none.
-        return CoordinatorResult(self._executor.submit(function))
+        return CoordinatorResult(self._in_order(function))
+
+    def _in_order(self, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
+        """Call a function in the executor, or at once after the main thread's end, which shuts all executors down."""
+        try:
+            return self._executor.submit(function, *arguments)
+        except RuntimeError:
+            outcome: Future[Any] = Future()
+        try:
+            outcome.set_result(function(*arguments))
+        except Exception as error:
+            outcome.set_exception(error)
+        return outcome
 
     def _propose(self, op: str, **fields: Any) -> Any:
         with _errors():

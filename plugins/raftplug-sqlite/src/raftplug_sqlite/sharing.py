@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftplug import Client, Node
-from raftplug.errors import InvalidArgument
+from raftplug.errors import InvalidArgument, Unavailable
 from raftplug.kit import forks
 from raftplug.kit.closing import finish_before_close
 
@@ -101,6 +101,8 @@ forks.on_fork(_forked)
 
 def share(user: object, url: str | list[str] | Node, group: str, options: dict[str, Any]) -> Shared:
     """The client for these arguments of `connect`."""
+    if sys.is_finalizing():  # A frozen thread may hold the mutex.
+        raise Unavailable("the process is exiting")
     variables = sorted((name, os.environ[name]) for name in os.environ if name.startswith("RAFTPLUG_"))
     key: Hashable = (_frozen(url), group, _frozen([*sorted(options.items()), *variables]))
     try:
