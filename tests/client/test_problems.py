@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from raftplug import Client, Node, codec
-from raftplug.cli.status import _show
+from raftplug.cli.status import _show_details
 from raftplug.client.status import merge_status
 from raftplug.problems import CODES, Problem, columns
 from raftplug.transport.memory import MemoryCluster
@@ -28,7 +28,7 @@ def test_plain_and_coded_problems_of_a_transport_reach_the_client(tmp_path, monk
         found.clear()
         assert codes(node.status()) == []
     assert codes(status["nodes"][0]) == ["transport", "quota"]
-    _show(status, as_json=False)
+    _show_details(status)
     assert "remedy for n1 [quota]: Raise it." in capsys.readouterr().out
 
 
@@ -53,7 +53,7 @@ def test_status_prints_a_row_for_a_silent_learner_without_counting_it_as_a_voter
     row = {"id": "n1", "role": "leader", "term": 1, "voters": ["n1"], "learners": ["n55"], "peers": [["n55", 9, True]]}
     status = merge_status("g", {"n1": row}, set())
     assert [node["id"] for node in status["nodes"]] == ["n1"]
-    _show(status, False)
+    _show_details(status)
     headline, _, _, learner, remedy = capsys.readouterr().out.splitlines()[:5]
     assert "1 of 1 up" in headline and learner.split()[:2] == ["n55", "learner"]
     assert remedy.startswith("remedy for n55 [node_down]") and "members remove n55" in remedy

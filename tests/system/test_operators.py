@@ -527,7 +527,7 @@ def paste(lines: list[str], tmp_path: Path, starts: int) -> tuple[list[str], lis
 def test_the_commands_of_the_operations_page_can_be_pasted(valkey_server: EmbeddedServer, tmp_path: Path) -> None:
     block = next(each for each in (ROOT / "docs/operations.md").read_text().split("```") if "for n in n1 n2 n3" in each)
     lines = block.replace("redis://localhost:6379", valkey_server.url).splitlines()[1:]
-    words, made = paste(lines, tmp_path, 3)
+    words, made = paste(lines, tmp_path, 6)
     assert words[:2] == ["null", "1"]
     assert any(line.startswith("group kv: leader ") for line in words)
     assert made == ["kv-n1", "kv-n2", "kv-n3", "kv.backup", "n1.pid", "n2.pid", "n3.pid", "new"]

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
-from raftplug.cli import terminal
+from raftplug.cli.terminal import Column, escaped, escaped_line, table_lines, width_of, wrapped
 
 # The option of a command for each argument that an error of the library names.
 _OPTIONS: Final = {
@@ -111,7 +111,7 @@ def note(text: str) -> None:
 
 def say(text: str) -> None:
     """Print a sentence on stdout: in one line, or in a terminal wrapped between words."""
-    lines = terminal.wrapped(clean(text), _width(), "  ") if is_terminal() else [clean(text)]
+    lines = wrapped(clean(text), _width(), "  ") if is_terminal() else [clean(text)]
     click.echo("\n".join(lines))
 
 
@@ -188,7 +188,7 @@ class _EscapingWriter(io.RawIOBase):
 
     def _show(self, text: str) -> None:
         encoding = sys.stdout.encoding or "utf-8"
-        sys.stdout.write(terminal.escaped(text).encode(encoding, "backslashreplace").decode(encoding))
+        sys.stdout.write(escaped(text).encode(encoding, "backslashreplace").decode(encoding))
 
 
 @contextmanager
@@ -200,7 +200,7 @@ def progress(what: str) -> Iterator[Callable[[int, int], None]]:
         nonlocal shown
         share = done / of if of else 1.0
         text = f"{clean(what)}  [{'#' * round(30 * share):<30}]  {100 * share:3.0f} %  {done / 1e6:,.0f} MB"
-        if terminal.width_of(text) >= _width():  # A line that wraps cannot be overwritten.
+        if width_of(text) >= _width():  # A line that wraps cannot be overwritten.
             text = text.removeprefix(clean(what)).lstrip().ljust(_width() - 1)
         if text != shown:
             shown = text
@@ -235,24 +235,24 @@ def _width() -> int:
 
 def _columns(
     header: Sequence[str], rows: Sequence[Sequence[Any]], shown: Callable[[Any], str], *, may_wrap: bool
-) -> list[terminal.Column]:
+) -> list[Column]:
     columns = []
     for name, *values in zip(header, *rows, strict=True):
         is_numeric = bool(values) and all(map(_is_number, values))
         if is_terminal() and all(value is None for value in values):
             is_numeric = False
-        heading = terminal.escaped_line(name) if is_terminal() else name
-        columns.append(terminal.Column(heading, list(map(shown, values)), is_numeric, may_wrap))
+        heading = escaped_line(name) if is_terminal() else name
+        columns.append(Column(heading, list(map(shown, values)), is_numeric, may_wrap))
     return columns
 
 
-def _print_table(columns: Sequence[terminal.Column], optional: Sequence[str] = ()) -> None:
-    lines = terminal.table_lines(columns, _width(), optional) if is_terminal() else _piped_lines(columns)
+def _print_table(columns: Sequence[Column], optional: Sequence[str] = ()) -> None:
+    lines = table_lines(columns, _width(), optional) if is_terminal() else _piped_lines(columns)
     for line in lines:
         click.echo(line)
 
 
-def _piped_lines(columns: Sequence[terminal.Column]) -> Iterator[str]:
+def _piped_lines(columns: Sequence[Column]) -> Iterator[str]:
     """One line for each row, however long: scripts read them."""
     padded = []
     for column in columns:
@@ -265,7 +265,7 @@ def _piped_lines(columns: Sequence[terminal.Column]) -> Iterator[str]:
 def _exact_cell(value: Any) -> str:
     """A cell that keeps the spaces of a text, and shows which control characters it has."""
     if isinstance(value, str):
-        return terminal.escaped_line(value)
+        return escaped_line(value)
     if isinstance(value, list | tuple) and value:
         return ", ".join(map(_exact_cell, value))
     return _cell(value)

@@ -57,7 +57,7 @@ def command(ctx: click.Context, as_json: bool) -> None:
 def _by_kind(plugin: dict[str, Any]) -> Iterator[tuple[Any, ...]]:
     """The rows of a plugin: one for each kind of thing that it provides."""
     provided = [f"{kind}: {', '.join(plugin[kind])}" for kind in _KINDS if plugin[kind]]
-    return zip_longest([plugin["name"]], [plugin["version"]], provided or [None], fillvalue=output.BLANK)
+    return zip_longest([plugin["name"]], [plugin["version"]], provided or [output.MISSING], fillvalue=output.BLANK)
 
 
 def _wrapped(cells: list[Any]) -> Iterator[tuple[Any, ...]]:

@@ -30,6 +30,7 @@ class Screen:
 
     def __init__(self, *, to_stderr: bool) -> None:
         self._to_stderr = to_stderr
+        self._is_terminal = (sys.stderr if to_stderr else sys.stdout).isatty()
         self._begun = time.monotonic()
         self._shown_at = self._begun
         self._shown_operations = 0
@@ -57,10 +58,12 @@ class Screen:
             p50, p99 = load.recent_ms(self._marks)
             rate = (operations - self._shown_operations) / (now - self._shown_at)
             self._shown_operations = operations
-            self._numbers = (
-                f"{rate:7,.0f} operations/s   p50 {_ms(p50)}   p99 {_ms(p99)}   "
-                f"{load.history.acknowledged:,} writes acknowledged"
-            )
+            latency = f"p50 {_ms(p50)}   p99 {_ms(p99)}"
+            writes = f"{load.history.acknowledged:,} writes"
+            if self._is_terminal and self._live is None:  # The line also holds the time and the leader.
+                self._numbers = f"{rate:6,.0f}/s  {latency}  {writes}"
+            else:
+                self._numbers = f"{rate:7,.0f} operations/s   {latency}   {writes} acknowledged"
         self._shown_at = now
         if self._live is not None:
             self._live.update(_table(status, dead, self._numbers))
@@ -71,7 +74,7 @@ class Screen:
 
     def _print(self, line: str) -> None:
         """Print a line that begins with the time.  In a terminal, a long one continues below its text."""
-        if (sys.stderr if self._to_stderr else sys.stdout).isatty():
+        if self._is_terminal:
             width = shutil.get_terminal_size().columns
             parts = terminal.wrapped(line[_MARGIN:], width - _MARGIN)
             line = line[:_MARGIN] + ("\n" + " " * _MARGIN).join(parts)
