@@ -7,7 +7,7 @@ import os
 import shutil
 import sys
 from collections.abc import Collection
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,9 +25,10 @@ from raftplug_sqlite.command.output import Progress
 
 def load(database: Database, name: str, replace: bool) -> dict[str, int]:
     """Load a file.  A pipe is read to its end first, so that a slow one does not hold up other writers."""
-    with TemporaryDirectory(prefix="raftplug-sql-") as directory:
+    with ExitStack() as stack:
         path = Path(name)
         if name == "-" or not path.is_file():
+            directory = stack.enter_context(TemporaryDirectory(prefix="raftplug-sql-"))
             path = Path(directory, "input")
             with click.open_file(name, "rb") as source, path.open("wb") as file:
                 shutil.copyfileobj(source, file)
