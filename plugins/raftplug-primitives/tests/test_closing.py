@@ -29,6 +29,17 @@ def test_a_waiter_with_the_option_leaves_the_queue_and_gets_an_error(virtual):
     assert len(holder.contenders()) == 1
 
 
+def test_a_lock_that_is_granted_while_its_client_closes_is_released(virtual):
+    with virtual.client._another() as client:
+        lock = Lock(client, "a", ttl=600, release_on_close=True)
+        assert not lock.locked()
+        virtual.kill(virtual.leader())
+        waiting = virtual.spawn(lock.acquire)
+        virtual.sleep(0.01)
+    assert isinstance(waiting.exception(), Unavailable)
+    assert not Lock(virtual.client, "a").contenders()
+
+
 def test_close_releases_a_lock_through_an_election(virtual):
     with virtual.client._another() as client:
         Lock(client, "a", ttl=600, release_on_close=True).acquire()

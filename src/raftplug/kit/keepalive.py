@@ -150,8 +150,8 @@ class Keepalive:
         """Start renewing a lease.  `sent` is when the request that created it was sent."""
         with self._mutex:
             self._wake_at(sent + _PERIOD * hold.ttl)  # First, since a signal may end this call anywhere.
-            if hold.on_close is not None:
-                self._follow_close()
+            if hold.on_close is not None and not self._follow_close():
+                return  # Too late to end it with the client, so it is never granted.
             hold._clock = self._clock
             hold.renewed(sent)
             self._holds[hold.id] = hold
@@ -195,10 +195,15 @@ class Keepalive:
         with self._mutex:
             self._holds.pop(hold.id, None)
 
-    def _follow_close(self) -> None:
-        if not self._follows_close and (runner := runner_of(self._client())):
+    def _follow_close(self) -> bool:
+        """Have `_closing` called when the client begins to close.  Returns False if it has begun already."""
+        runner = runner_of(self._client())
+        if runner is None:
+            return True
+        if not self._follows_close:
             runner.repairs.add_source(self._closing)
             self._follows_close = True
+        return not runner.is_stopping
 
     def _closing(self) -> list[Any]:
         """Lose the leases that end with the client, and return their last transitions.  In the client's thread."""

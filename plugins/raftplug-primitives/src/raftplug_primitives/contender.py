@@ -397,6 +397,8 @@ class Contender:
         asked, waits, sent = None, clock(self._client) < until, clock(self._client)
         try:
             asked = self._client.propose_async(self._request(hold, waits), self._patience(limit))
+            if self._release_on_close:
+                finish_before_close(self._client, asked).when_done(partial(self._release_if_closing, hold))
             answer: dict[str, Any] | None = yield from answered(self._client, asked)
             if answer is None or (answer["token"] is None and not waits):
                 return answer
@@ -466,6 +468,11 @@ class Contender:
             self._end_ticket(hold, op, hold.ttl)
         else:
             finish_before_close(self._client, asked).when_done(lambda _: self._end_ticket(hold, op, hold.ttl))
+
+    def _release_if_closing(self, hold: Ticket, _: Future) -> None:
+        """End a ticket that was still being made when the client began to close."""
+        if is_closing(self._client):
+            self._end_ticket(hold, "release", hold.ttl)
 
     def _end_ticket(self, hold: Ticket, op: str, timeout: float) -> Future:
         """Send the request that ends a ticket.  A closing client waits for it, since the caller may not."""
