@@ -17,6 +17,7 @@ from raftplug import Client, Consistency, Future, Node
 from raftplug.errors import OutcomeUnknown, RaftplugError, TooLarge, TransitionFailed, Unavailable
 from raftplug.facade import Steps, coroutine, report_failure, sync
 from raftplug.kit import forks
+from raftplug.kit.closing import finish_before_close
 from raftplug.kit.state import size_of
 from raftplug_sqlite import pragmas, scripts
 from raftplug_sqlite._compat import is_too_new
@@ -181,6 +182,7 @@ class _Calls(Pages):
 
     def _forgo(self, future: Any) -> None:
         """Give a ticket back when it arrives."""
+        finish_before_close(self._target, future)
         future.when_done(lambda done: done.exception(0) or self._abandon(done.result(0).get("ticket", 0)))
 
     def _turn(self, seconds: float = math.inf, **fields: Any) -> Steps[int]:
@@ -211,7 +213,8 @@ class _Calls(Pages):
     def _abandon(self, ticket: int) -> Any:
         """Returns the future of the rollback, or None."""
         with suppress(RaftplugError):
-            return self._propose({"op": "rollback", "ticket": ticket}) if ticket else None
+            if ticket:
+                return finish_before_close(self._target, self._propose({"op": "rollback", "ticket": ticket}))
         return None
 
     def _enter(self, ticket: int, setting: bool | None, blocks: bool) -> None:
