@@ -11,11 +11,11 @@ import os
 import re
 import secrets
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
-from time import monotonic, sleep
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -130,12 +130,12 @@ class Broker:
     @stalls.waiting
     def require_results(self) -> None:
         """Wait for a version that stores results: a new group has it once all its nodes have started."""
-        until = monotonic() + self.timeout
+        until = time.monotonic() + self.timeout
         while self.version < 2:
             if not self.version:
                 self.connect()
-            elif monotonic() < until or worker.running():
-                sleep(calls.PAUSE_S)
+            elif time.monotonic() < until or worker.running():
+                time.sleep(calls.PAUSE_S)  # Looked up now: gevent may have replaced it since the import.
             else:
                 raise Unavailable("the result backend needs raftplug 0.3.0 or later, started on all nodes of the group")
 
@@ -153,17 +153,17 @@ class Broker:
 
     def _wait(self, future: Future, timeout: float, is_brief: bool = True) -> str:
         """Wait for a future.  Returns why it is not done, or nothing."""
-        until = monotonic() + timeout
+        until = time.monotonic() + timeout
         while True:
             with suppress(TimeoutError):
                 if not isinstance(future.exception(min(_LOOK_S, timeout)), ClusterError):
                     self._silent_until = 0.0
                 return ""
             problems = self.client.transport_problems()
-            if monotonic() >= until:
-                self._silent_until = monotonic() + self.timeout
+            if time.monotonic() >= until:
+                self._silent_until = time.monotonic() + self.timeout
             elif not (is_brief and self.place.fails_fast) or (
-                monotonic() >= self._silent_until
+                time.monotonic() >= self._silent_until
                 and (self.place.is_patient or all(each.code != "redis_unreachable" for each in problems))
             ):
                 continue
@@ -181,7 +181,7 @@ class Broker:
                 return future.result() if plain else _answered(self.client, future)
             except ClusterError:
                 if not insists:
-                    self._silent_until = monotonic() + self.timeout if future.done() else self._silent_until
+                    self._silent_until = time.monotonic() + self.timeout if future.done() else self._silent_until
                     raise
                 self.pause()
 
