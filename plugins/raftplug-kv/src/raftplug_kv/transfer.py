@@ -69,7 +69,8 @@ def dump(file: str, name: str, target: Target, timeout: float, as_json: bool) ->
         _warn(omitted)
         if file == "-":
             with binary_stdout() as stdout:
-                stdout.writelines(lines)
+                for line in lines:  # Not `writelines`, which click's test runner does not record.
+                    stdout.write(line)
             return
         part = Path(f"{file}.part")
         try:
