@@ -54,3 +54,12 @@ def test_close_waits_for_repairs_only_and_not_beyond_its_limit(virtual, repair_s
         finish_before_close(client, client.sleep_async(repair_s))
         began = virtual.now()
     assert virtual.now() - began == pytest.approx(min(repair_s, REPAIR_S), abs=0.1)
+
+
+def test_close_releases_a_lock_whose_owner_has_just_stopped_its_renewal(virtual):
+    with virtual.client._another() as client:
+        lock = Lock(client, "a", ttl=600, release_on_close=True)
+        lock.acquire()
+        ticket = lock._hold
+        assert lock._forget(ticket)  # The first step of `release`, in a thread that gets no further.
+    assert Lock(virtual.client, "a").acquire(0)

@@ -69,7 +69,20 @@ class Hold:
             is lost and this is proposed, so that others need not wait for the TTL.
     """
 
-    __slots__ = ("_clock", "anchor", "deadline", "id", "lost", "on_close", "pid", "renew_at", "renews", "token", "ttl")
+    __slots__ = (
+        "__weakref__",
+        "_clock",
+        "anchor",
+        "deadline",
+        "id",
+        "lost",
+        "on_close",
+        "pid",
+        "renew_at",
+        "renews",
+        "token",
+        "ttl",
+    )
 
     def __init__(self, id: int, ttl: float) -> None:
         self.id = id
@@ -128,6 +141,8 @@ class Keepalive:
         self._lock = threading.RLock()  # A signal handler may use a lock while its thread does.
         self._holds: dict[int, Hold] = {}
         self._timer: tuple[float, Future] = (math.inf, Future())  # The last one that was set, and when it ends.
+        # The leases with `on_close`, for as long as their owners refer to them: also before and after their renewal.
+        self._ending_with_client: weakref.WeakSet[Hold] = weakref.WeakSet()
         self._follows_close = False  # Whether this process's connection calls `_closing`.
         forks.follow(self)
 
@@ -150,7 +165,7 @@ class Keepalive:
         """Start renewing a lease.  `sent` is when the request that created it was sent."""
         with self._mutex:
             self._wake_at(sent + _PERIOD * hold.ttl)  # First, since a signal may end this call anywhere.
-            if hold.on_close is not None and not self._follow_close():
+            if hold.on_close is not None and not self.end_with_client(hold):
                 return  # Too late to end it with the client, so it is never granted.
             hold._clock = self._clock
             hold.renewed(sent)
@@ -195,21 +210,27 @@ class Keepalive:
         with self._mutex:
             self._holds.pop(hold.id, None)
 
-    def _follow_close(self) -> bool:
-        """Have `_closing` called when the client begins to close.  Returns False if it has begun already."""
+    def end_with_client(self, hold: Hold) -> bool:
+        """Have a lease's `on_close` proposed when the client closes.  Returns False if that has begun already.
+
+        `add` does this too.  Call it before you request the lease, so that it ends wherever its owner is at the close.
+        """
         runner = runner_of(self._client())
         if runner is None:
             return True
-        if not self._follows_close:
-            runner.repairs.add_source(self._closing)
-            self._follows_close = True
+        with self._mutex:
+            self._ending_with_client.add(hold)
+            if not self._follows_close:
+                runner.repairs.add_source(self._closing)
+                self._follows_close = True
         return not runner.is_stopping
 
     def _closing(self) -> list[Any]:
         """Lose the leases that end with the client, and return their last transitions.  In the client's thread."""
         with self._mutex:
-            ending = self._take([hold for hold in self._holds.values() if hold.on_close is not None])
-        self._end(ending)  # First: no owner may rely on a lease that another process can already have.
+            ending = sorted(self._ending_with_client, key=lambda hold: hold.id)
+            lost = self._take([hold for hold in ending if hold.id in self._holds])
+        self._end(lost)  # First: no owner may rely on a lease that another process can already have.
         return [hold.on_close for hold in ending]
 
     def _wake_at(self, when: float) -> None:

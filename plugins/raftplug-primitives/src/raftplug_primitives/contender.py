@@ -391,9 +391,9 @@ class Contender:
     def _wait(self, hold: Ticket, until: float, limit: float) -> Steps[dict[str, Any] | None]:
         """Take a ticket, and wait until it is granted.  Returns the last answer about it, or None if it has ended."""
         if self._release_on_close:
-            if is_closing(self._client):  # It has released its tickets, and would not release another.
-                raise Unavailable("the client was closed")
             hold.on_close = {"op": "release", "ticket": hold.id}
+            if not self._keepalive.end_with_client(hold):  # It has released its tickets, and would not release another.
+                raise Unavailable("the client was closed")
         asked, waits, sent = None, clock(self._client) < until, clock(self._client)
         try:
             asked = self._client.propose_async(self._request(hold, waits), self._patience(limit))
