@@ -44,6 +44,7 @@ _LEGEND: Final = (
     "The durable writes are what an application sees. --machine and --url",
     "measure them with your state machine and Redis; --full shows every figure.",
 )
+_LEGEND_OF_OWN: Final = ("The durable writes are what an application sees; --full shows every figure.",)
 
 
 def stages(quick: bool) -> list[str]:
@@ -137,7 +138,8 @@ def screen(report: Report) -> list[str]:
             ratio = python / cython if row.unit == "ms" else cython / python
             speedup = f"{ratio:.{2 if ratio < 10 else 0}f}x"
         lines.append(f"  {f'{row.label}, {row.unit}':40}{_figure(python):>12}{_figure(cython):>12}{speedup:>12}")
-    return [*lines, "", *_LEGEND] if values else []
+    is_users_own = "urls" in report.machine and "load" in report.machine
+    return [*lines, "", *(_LEGEND_OF_OWN if is_users_own else _LEGEND)] if values else []
 
 
 def _figure(value: float | None) -> str:
