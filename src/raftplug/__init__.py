@@ -8,18 +8,15 @@ are no members.  `Replica` runs one replica over your own `Cluster`.
 from __future__ import annotations
 
 import sys
-from contextlib import suppress as _suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from raftplug import errors as errors
 from raftplug._compat.aliases import MODULES as _MODULES
 from raftplug._compat.aliases import Finder as _Finder
+from raftplug._util.imports import import_thread_pool as _import_thread_pool
 
-# redis-py needs this module, which cannot be imported once the main thread has ended.  Another thread or an `atexit`
-# handler may open the first client after that.
-with _suppress(RuntimeError):
-    import_module("concurrent.futures.thread")
+_import_thread_pool()
 
 if TYPE_CHECKING:
     from raftplug import heaps as heaps

@@ -109,8 +109,6 @@ def end_at_once(ending, clients):
 
 def main(ending, url, name, *_):
     if ending == "first client in atexit":
-        import raftplug  # noqa: F401
-
         return atexit.register(whole_life, url, name)
     if ending == "garbage":
         return whole_life(url, name)

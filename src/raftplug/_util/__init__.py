@@ -2,7 +2,7 @@
 
 foreign.py     safe text of foreign objects and exceptions
 forks.py       objects in a forked child
-imports.py     recognises modules whose import is under way
+imports.py     imports during another import, or after the main thread has ended
 libraries.py   tells the user's own code from libraries; distributions.py reads their metadata
 reporters.py   connects listeners with the status of their node
 signatures.py  signatures of users' functions

@@ -1,8 +1,10 @@
-"""Recognises modules whose import has begun, in any thread, and has not ended."""
+"""Imports at awkward times: while another import is under way, or after the main thread has ended."""
 
 from __future__ import annotations
 
 import sys
+import threading
+from importlib import import_module
 from types import ModuleType
 
 
@@ -26,3 +28,20 @@ def unfinished_module(error: BaseException) -> str | None:
     elif isinstance(error, AttributeError) and isinstance(error.obj, ModuleType):
         name = error.obj.__name__
     return name if name and is_being_imported(name) else None
+
+
+def import_thread_pool() -> None:
+    """Import the module of `ThreadPoolExecutor`, which redis-py needs, also after the main thread has ended.
+
+    Another thread or an `atexit` handler may open the first client then.  The module registers a handler that joins its
+    pools at the end of the main thread, and `threading` refuses that with RuntimeError once it is too late.
+    """
+    try:
+        import_module("concurrent.futures.thread")
+    except RuntimeError:
+        flags = vars(threading)
+        flags["_SHUTTING_DOWN"] = False  # Python has no public way.  The handler is never called, which does no harm.
+        try:
+            import_module("concurrent.futures.thread")
+        finally:
+            flags["_SHUTTING_DOWN"] = True
