@@ -2,7 +2,7 @@
 
 A group writes the forms of protocol 1 until every member supports a later one and the leader has logged it.  Protocol 2
 adds SESSION_CLOSE entries, epochs, logged limits, and snapshot layout 3.  Protocol 3 adds SEAL entries and layout 4.
-Protocol 4 begins the present rules of `Replicated` classes; only groups that run such a class move to it.
+Protocols 4 and 5 each begin new rules for `Replicated` classes; only groups that run such a class move to them.
 
 The entry that begins a version is one of `FENCES`.  Epochs and limits are a TICK with the highest possible machine
 version.
@@ -17,13 +17,16 @@ from raftplug import codec
 from raftplug._base.settings import MOST
 from raftplug.errors import MalformedMessage
 
-SUPPORTED: Final = 4
+SUPPORTED: Final = 5
 """The highest protocol version of this release."""
 CLOSES_SESSIONS: Final = 2
 HAS_EPOCHS: Final = 2
 HAS_LIMITS: Final = 2
 HAS_SEALS: Final = 3
 HAS_SHAPES: Final = 4
+KEEPS_VALUES: Final = 5
+CLASS_RULES: Final = (HAS_SHAPES, KEEPS_VALUES)
+"""The versions that begin new rules for `Replicated` classes, in ascending order."""
 NO_MACHINE_VERSION: Final = (1 << 32) - 1
 """In the place of the machine version of a TICK that carries a `Protocol`."""
 FENCED: Final = 2
@@ -33,7 +36,9 @@ FENCE: Final = codec.encode([None] * 7 + ["protocol 2"])
 A process of protocol 1 would skip an entry of a new kind in silence, but it refuses a configuration with an eighth
 field, from a leader or from its own disk.  So its log ends before this entry, too short to get a vote.
 """
-FENCES: Final = {codec.encode([None] * 7 + [f"protocol {each}"]): each for each in (FENCED, HAS_SEALS, HAS_SHAPES)}
+FENCES: Final = {
+    codec.encode([None] * 7 + [f"protocol {version}"]): version for version in (FENCED, HAS_SEALS, *CLASS_RULES)
+}
 """The version that each such payload begins.  A process refuses those that it does not know."""
 
 _ENTRY: Final = Struct("<8xQIII")

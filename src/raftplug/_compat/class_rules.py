@@ -1,6 +1,7 @@
 """The rules of earlier releases for a `Replicated` class.
 
-Those of 0.3.0 hold until a group's first seal, and for its snapshots.  Those of 0.4.0 hold from then until protocol 4.
+Those of 0.3.0 hold until a group's first seal, and for its snapshots.  Those of 0.4.0 hold from then until protocol 4,
+and those of 0.5.0 until protocol 5.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from contextlib import suppress
 from dataclasses import fields, replace
 from typing import Any, Final
 
-from raftplug._base.protocol import HAS_SHAPES, NO_MACHINE_VERSION
+from raftplug._base.protocol import HAS_SHAPES, KEEPS_VALUES, NO_MACHINE_VERSION
 from raftplug._compat.earlier_types import NEEDS_SEALS, earlier_types
 from raftplug.classes.calls import ATOMICALLY, HANDLING, NEEDS_SHAPES, ONCE, SEALED, SHAPED, UNKNOWN, VERSION
 from raftplug.classes.rules import PRESENT, Rules
@@ -35,8 +36,11 @@ class _Rules030(Rules):
 
 
 _RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
-_RULES_040: Final = replace(
+_RULES_050: Final = replace(
     PRESENT,
+)
+_RULES_040: Final = replace(
+    _RULES_050,
     nests=False,
     checks_bases=False,
     has_transactions=False,
@@ -54,7 +58,9 @@ def rules_of_log(is_sealed: bool, protocol: int) -> Rules:
     """Return the rules of the entries before, or after, a group's first seal, at this protocol version."""
     if not is_sealed:
         return _RULES_030
-    return PRESENT if protocol >= HAS_SHAPES else _RULES_040
+    if protocol < HAS_SHAPES:
+        return _RULES_040
+    return _RULES_050 if protocol < KEEPS_VALUES else PRESENT
 
 
 def rules_of_snapshot(interface: dict[str, Any]) -> Rules:

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftplug._base.constants import CONFIGURATION, LEADER, NEVER, SESSION_TRANSITION, TICK, TRANSITION
 from raftplug._base.ids import Id
-from raftplug._base.protocol import FENCES, HAS_LIMITS, HAS_SEALS, HAS_SHAPES, StateLimits, new_epoch
+from raftplug._base.protocol import CLASS_RULES, FENCES, HAS_LIMITS, HAS_SEALS, StateLimits, new_epoch
 from raftplug.replica.apply.applier import Applier
 from raftplug.replica.environment import Context
 
@@ -90,7 +90,14 @@ class Upgrades:
 
     def reach_rules(self) -> bool:
         """Whether the machine follows its present rules in this leader's next entry; logs their version if it can."""
-        return not self._applier.abilities.tracks or self.reach(HAS_SHAPES)
+        if not self._applier.abilities.tracks:
+            return True
+        version = self.common_rules()
+        return version > 0 and self.reach(version) and version == CLASS_RULES[-1]
+
+    def common_rules(self) -> int:
+        """The latest version with new rules for classes that no member is known to lack; 0 if there is none."""
+        return max((version for version in CLASS_RULES if not self.is_missing(version)), default=0)
 
     def log_limits(self) -> bool:
         """Log this leader's limits; returns False if a member does not support that yet."""

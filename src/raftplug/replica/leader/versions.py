@@ -10,7 +10,7 @@ from typing import Final
 
 from raftplug._base.constants import LEADER, MACHINE_VERSION, NEVER
 from raftplug._base.ids import Id
-from raftplug._base.protocol import HAS_SEALS, HAS_SHAPES
+from raftplug._base.protocol import HAS_SEALS
 from raftplug.core import _cy as cython
 from raftplug.errors import MalformedMessage
 
@@ -73,10 +73,10 @@ class Versions:
         return min([self._own] + [known.get(member, 0) for member in self._others()])
 
     def _awaits_rules(self) -> bool:
-        """Whether the group is about to get seals, or the present rules of classes."""
+        """Whether the group is about to get seals, or later rules for classes."""
         if not self._applier.is_sealed:
             return not self._upgrades.is_missing(HAS_SEALS)
-        return self._applier.sessions.protocol.version < HAS_SHAPES and not self._upgrades.is_missing(HAS_SHAPES)
+        return self._applier.sessions.protocol.version < self._upgrades.common_rules()
 
     def notes(self) -> list[str]:
         """The members that keep the group at an older version, for the leader's `status`."""
