@@ -102,6 +102,12 @@ def test_keyed_objects_open_as_independent_copies(backup):
         len(carts)
 
 
+def test_a_pass_over_the_objects_of_a_backup_keeps_no_record_of_each(backup):
+    with raftplug.open_backup(raftplug.keyed(Lenient), backup, group="many") as carts:
+        assert len(dict(carts.items())) == 60
+        assert len(carts._replica.machine.state.captures) <= 2
+
+
 @pytest.mark.parametrize("is_keyed", [False, True])
 def test_timers_count_from_the_time_of_the_backup(is_keyed, tmp_path):
     with VirtualCluster(raftplug.keyed(Cart) if is_keyed else Cart) as cluster:

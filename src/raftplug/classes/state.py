@@ -214,7 +214,9 @@ class State(Atomic):
     def capture(self) -> Iterator[bytes]:
         """The bytes of the present state; any thread may take them while calls go on."""
         capture = self._capture(False)
-        self.captures = [*self.captures, weakref.ref(capture)]
+        # Forget the snapshots that have ended: a pass over keyed objects takes one of each, and may make no call.
+        unfinished = [reference for reference in self.captures if reference() is not None]
+        self.captures = [*unfinished, weakref.ref(capture)]
 
         def done(count: int) -> None:
             collector.note(self, count, True)
