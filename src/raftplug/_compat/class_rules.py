@@ -38,6 +38,8 @@ class _Rules030(Rules):
 _RULES_030: Final = _Rules030(**{each.name: False for each in fields(Rules)})
 _RULES_050: Final = replace(
     PRESENT,
+    has_free_marks=False,
+    keeps_defaults=False,
 )
 _RULES_040: Final = replace(
     _RULES_050,

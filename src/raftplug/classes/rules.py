@@ -35,6 +35,8 @@ class Rules:
     has_alarms: bool = True  # Timers on the wall clock work.
     has_serials: bool = True  # The calls and timers of one entry get different numbers from `logged.serial`.
     isolates: bool = True  # A call neither sees nor changes the context variables of its thread.
+    has_free_marks: bool = True  # The marks in a receipt do not count against the quota, and have a limit instead.
+    keeps_defaults: bool = True  # Kept outcomes and messages get a new field's default from the edit that added it.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry, or else `__init__`, may use."""
