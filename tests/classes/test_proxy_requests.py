@@ -1,6 +1,9 @@
 """What proxies and outbox workers send, and when they repeat it, against a client with scripted answers."""
 
+import copy
+import functools
 import inspect
+import weakref
 from concurrent.futures import Future
 from contextlib import nullcontext
 from itertools import count
@@ -11,6 +14,7 @@ import pytest
 import raftplug
 import raftplug.testing
 from raftplug import codec, errors
+from raftplug._compat import keywords
 from raftplug._compat.earlier_types import NEEDS_SEALS
 from raftplug._util import threads
 from raftplug.classes import calls
@@ -159,5 +163,39 @@ def test_a_positional_only_parameter_is_refused_as_a_keyword():
         calls.request_of("add", inspect.signature(lambda count=1, /: None), (), {"count": 2})
 
 
-def test_a_keyword_that_replaces_any_default_is_sent_in_the_form_of_every_release():
-    assert calls.request_of("add", inspect.signature(lambda tags=(): None), (), {"tags": [1]}) == ["add", [1]]
+def test_a_keyword_that_replaces_any_default_has_a_form_for_the_first_release():
+    assert keywords.as_list("add", inspect.signature(lambda tags=(): None), (), {"tags": [1]}) == ["add", [1]]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        raftplug.proxy,
+        raftplug.async_proxy,
+        lambda kind, client: raftplug.objects(kind, client)["alice"],
+        lambda kind, client: raftplug.async_objects(kind, client)["alice"],
+        lambda kind, client: raftplug.idempotent(raftplug.proxy(kind, client), "k"),
+    ],
+)
+def test_a_method_of_a_proxy_is_a_function_that_libraries_can_copy_and_mark(make):
+    cart, other = make(Cart, Scripted()), make(Cart, Scripted())
+    method = cart.count
+    assert inspect.isfunction(method)
+    assert copy.copy(method) is copy.deepcopy(method) is cart.count
+    assert (method.__name__, method.__qualname__, method.__doc__) == ("count", "Cart.count", Cart.count.__doc__)
+    assert inspect.iscoroutinefunction(functools.partial(method)) == isinstance(cart, raftplug.AsyncProxy)
+    assert len({method, cart.count, other.count}) == 2
+
+    method.label = "mine"
+    reference = weakref.ref(method)
+    del method
+    assert reference().label == cart.count.label == "mine"
+    assert not hasattr(other.count, "label")
+
+
+def test_a_method_that_was_wrapped_or_renamed_can_be_awaited():
+    cart = raftplug.proxy(Cart, client := Scripted(3, 3))
+    wrapper = functools.wraps(cart.count)(lambda name: None)
+    cart.count.__name__ = "other"
+    assert raftplug.wait(wrapper, "tea") == raftplug.wait(cart.count, "tea") == 3
+    assert client.requests == [{calls.WAIT: [["count", "tea"], None]}] * 2

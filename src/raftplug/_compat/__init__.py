@@ -11,6 +11,7 @@ nested.py           a `Replicated` object inside another, before it became a rec
 digests.py          the digests of calls in the receipts of release 0.4.0
 libraries.py        what release 0.4.0 takes for a library, in the scan and the fingerprint
 bare_state.py       the state of a class from before it had the base class
+keywords.py         keyword arguments as positions, for the nodes of release 0.1.1
 vote.py             the vote on digests, in a group that has a member of release 0.3.0
 """
 

@@ -54,6 +54,11 @@ def apply_transition(self: Any, transition: Any) -> Any:
     return call(self, transition, getattr(self, NAMES))
 
 
+def reads_own_requests(machine: Any) -> bool:
+    """Return whether a class has written its own `apply_transition`, which may expect each call as a list."""
+    return machine.apply_transition is not apply_transition
+
+
 def query(self: Any, request: Any) -> Any:
     """Call the method that the query names."""
     machine: Any = type(self)

@@ -2,7 +2,7 @@
 
 A transition or query is a list: the method's name, then its arguments.  Other calls are {FORM: [name, args, kwargs]}:
 
-"raftplug.call"   a keyword argument cannot be given by position; release 892cfac refuses it
+"raftplug.call"   it has keyword arguments; release 0.1.1 refuses it
 "raftplug.typed"  an argument is no plain data; a node whose class lacks the base class refuses it
 
 Two further queries wait.  {"raftplug.wait": [query, digest]} is answered with [digest, answer] once the answer has
@@ -54,8 +54,6 @@ UNKNOWN: Final = "a list is wanted"
 MARK: Final = "_raftplug_replicated"
 """The attribute of a marked method; `functools.wraps` passes it on."""
 
-_SCALARS: Final = (type(None), bool, int, float, str, bytes)
-
 
 def checked_key(key: object, what: str = "an object's key") -> str:
     """The key as an exact str, or InvalidArgument."""
@@ -83,21 +81,21 @@ def arity_of(signature: inspect.Signature) -> range:
 
 
 def request_of(name: str, signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """The transition or query for a call: a list, which every release executes, where that means the same."""
+    """Return the transition or query for a call, with its arguments as the caller wrote them.
+
+    The nodes may run an edit of the method, with other parameters or defaults.  So a keyword stays a keyword, and
+    defaults are left to the nodes.
+
+    Raises:
+        TypeError: the caller's own version of the method does not take these arguments.
+    """
     parameters = list(signature.parameters.values())
     checked = dict(kwargs)
-    for each in parameters:
-        if each.kind is each.POSITIONAL_ONLY and parameters[-1].kind is each.VAR_KEYWORD:
-            checked.pop(each.name, None)  # It belongs to **kwargs, but `bind` refuses it in some Python versions.
+    for parameter in parameters:
+        if parameter.kind is parameter.POSITIONAL_ONLY and parameters[-1].kind is parameter.VAR_KEYWORD:
+            checked.pop(parameter.name, None)  # It belongs to **kwargs, but `bind` refuses it in some Python versions.
     signature.bind(*args, **checked)
-    positional, rest = [name, *args], dict(kwargs)
-    for each in parameters[len(args) :]:
-        if not rest or each.kind is not each.POSITIONAL_OR_KEYWORD:
-            break
-        if each.name not in rest and type(each.default) not in _SCALARS:
-            break  # A tuple, a sentinel or a shared list would not arrive as itself.
-        positional.append(rest.pop(each.name, each.default))
-    return {CALL: [name, list(args), kwargs]} if rest else positional
+    return {CALL: [name, list(args), kwargs]} if kwargs else [name, *args]
 
 
 def call_in(request: Any, names: Any, forms: tuple[str, ...] = (CALL,)) -> tuple[str, list[Any], dict[str, Any]]:

@@ -9,10 +9,11 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, wraps
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from raftplug import codec, core
 from raftplug._base.constants import LINEARIZABLE, Consistency
+from raftplug._compat import keywords
 from raftplug._compat.class_rules import (
     awaiting_seals,
     awaiting_shapes,
@@ -67,6 +68,8 @@ Ts = TypeVarTuple("Ts")
 
 handled: ContextVar[str | None] = ContextVar("raftplug_handled", default=None)
 """The id of the message that this thread or task has received last, until it acknowledges that."""
+_ORIGIN: Final = "_raftplug_origin"
+"""The attribute of a proxy's method that holds the proxy's `Calls` and the method's name."""
 
 
 def proxy(
@@ -194,9 +197,9 @@ class Calls:
         if type(request) is list and _are_scalars(request):
             return request
         encode = self.client.types.encode
-        _, values, keywords = request[CALL] if type(request) is dict else (name, request[1:], {})
-        call: list[Any] = [name, encode(values), {key: encode(each) for key, each in keywords.items()}]
-        return request if _is_plain(request) and call[1:] == [values, keywords] else {TYPED: call}
+        _, values, named = request[CALL] if type(request) is dict else (name, request[1:], {})
+        call: list[Any] = [name, encode(values), {key: encode(each) for key, each in named.items()}]
+        return request if _is_plain(request) and call[1:] == [values, named] else {TYPED: call}
 
     def call(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Steps[Any]:
         request = self.request(name, args, kwargs)
@@ -292,22 +295,57 @@ class _NoAttributes:
         object.__setattr__(self, name, value)
 
 
-@cache
-def _function(form: Callable[..., Any], machine: type, name: str) -> Callable[..., Any]:
-    """A method of the proxies of a class, blocking or for asyncio."""
-    definition = definition_of(machine)
-    if (signature := definition.writes.get(name) or definition.reads.get(name)) is None:
-        raise _no_method(machine, name)
+class _Method:
+    """A method of a class's proxies, blocking or for asyncio.
 
-    def call(_proxy: Proxy, /, *args: Any, **kwargs: Any) -> Steps[Any]:
-        return _proxy._calls.call(name, args, kwargs)
+    Each proxy gets a plain function for it, not a bound method.  Libraries copy their callbacks and set attributes on
+    them: a bound method takes no attributes, and a deep copy of it would copy the proxy with its client.
+    """
 
-    function, own = form(call), getattr(machine, name)
-    first = inspect.Parameter("_raftplug_proxy", inspect.Parameter.POSITIONAL_ONLY)
-    function.__name__, function.__qualname__, function.__doc__ = name, getattr(own, "__qualname__", name), own.__doc__
-    function.__signature__ = signature.replace(parameters=[first, *signature.parameters.values()])
-    del function.__wrapped__, function.__annotations__
-    return function  # type: ignore[no-any-return]
+    def __init__(self, form: Callable[..., Any], machine: type, name: str) -> None:
+        definition = definition_of(machine)
+        self._signature = definition.writes.get(name) or definition.reads.get(name)
+        if self._signature is None:
+            raise _no_method(machine, name)
+        original = getattr(machine, name)
+        self._name = name
+        self._qualname = getattr(original, "__qualname__", name)
+        self._doc = original.__doc__
+        self._run = form(Calls.call)
+        self._run.__name__ = name  # For the error in a thread that must not wait.
+        self._is_async = inspect.iscoroutinefunction(self._run)
+
+    def __get__(self, proxy: Proxy | None, owner: type | None = None) -> Any:
+        if proxy is None:
+            return self
+        attributes = proxy.__dict__
+        if self._name not in attributes:
+            # The function lives as long as its proxy, and so do its attributes and weak references to it.
+            attributes[self._name] = self.function_for(proxy._calls)
+        return attributes[self._name]
+
+    def function_for(self, calls: Calls) -> Callable[..., Any]:
+        """Return a new function that makes this call, with the name, docstring and signature of the class's method."""
+        run = self._run
+        name = self._name
+        function: Any
+        if self._is_async:
+
+            async def function(*args: Any, **kwargs: Any) -> Any:
+                return await run(calls, name, args, kwargs)
+        else:
+
+            def function(*args: Any, **kwargs: Any) -> Any:
+                return run(calls, name, args, kwargs)
+
+        function.__name__ = name
+        function.__qualname__ = self._qualname
+        function.__doc__ = self._doc
+        function.__dict__ = {"__signature__": self._signature, _ORIGIN: (calls, name)}
+        return function  # type: ignore[no-any-return]
+
+
+_method_of = cache(_Method)
 
 
 @cache
@@ -317,7 +355,7 @@ def proxy_class(base: type[Proxy], machine: type) -> Callable[[Calls], Any]:
     wanted = ("__getitem__",) if issubclass(base, AsyncProxy) else (*OPERATORS, "__setitem__", "__delitem__")
     names = [name for name in definition.arities if name in wanted or not name.startswith("_")]
     members: dict[str, Any] = {
-        name: _function(base._form, machine, name) for name in names if name not in definition.properties
+        name: _method_of(base._form, machine, name) for name in names if name not in definition.properties
     }
     if not set(wanted).isdisjoint(names):
         members["__iter__"] = (lambda self: iter(self._method("__iter__")())) if "__iter__" in names else None
@@ -337,12 +375,14 @@ class Proxy(_NoAttributes):
 
     def __getattr__(self, name: str) -> Any:
         method = self._method(name)
-        return method() if name in self._calls.definition.properties else method
+        if name in self._calls.definition.properties:
+            return method()
+        return vars(self).setdefault(name, method)
 
     def _method(self, name: str) -> Callable[..., Any]:
         if name == "_calls":  # As in a copy that is being made.
             raise _no_method(type(self), name)
-        return MethodType(_function(self._form, self._calls.route.machine, name), self)
+        return _method_of(self._form, self._calls.route.machine, name).function_for(self._calls)
 
     def __dir__(self) -> list[str]:
         return [*self._calls.definition.writes, *self._calls.definition.reads]
@@ -393,23 +433,42 @@ class _BareProxy(_NoAttributes):
 
         @wraps(method)
         def call(*args: Any, **kwargs: Any) -> Any:
-            return ask(request_of(name, signature, args, kwargs), self._timeout)
+            request = request_of(name, signature, args, kwargs)
+            return ask(request, keywords.as_list(name, signature, args, kwargs) if kwargs else None)
 
         return call
 
-    def _read(self, request: Any, timeout: float | None) -> Any:
-        return self._client.read(request, timeout, **self._options)
+    def _read(self, request: Any, as_list: list[Any] | None) -> Any:
+        """Make a read.  If it has keywords, `as_list` is its form for a node that takes none, if it has one."""
+        if as_list is None:
+            return self._client.read(request, self._timeout, **self._options)
+        left = _countdown(self._timeout)
+        try:
+            return self._client.read(request, self._timeout, **self._options)
+        except QueryFailed as error:
+            if not keywords.has_refused_keywords(error):
+                raise
+        return self._client.read(as_list, left(), **self._options)
 
-    def _propose(self, request: Any, timeout: float | None) -> Any:
-        if type(request) is dict:
-            began = time.monotonic()
+    def _propose(self, request: Any, as_list: list[Any] | None) -> Any:
+        """Make a write.  If it has keywords, `as_list` is its form for a group that takes none, if it has one."""
+        if type(request) is list:
+            return self._client.propose(request, self._timeout)
+        left = _countdown(self._timeout)
+        if as_list is None:
             try:
-                self._client.upgrade_protocol(timeout)
+                self._client.upgrade_protocol(self._timeout)
             except Unconfirmed as error:  # The call itself was not sent.
                 raise Unavailable(str(error)) from None
-            if timeout is not None:
-                timeout = max(0.0, began + timeout - time.monotonic())
-        return self._client.propose(request, timeout)
+        elif bare.reads_own_requests(self._machine) or not keywords.takes_keywords(self._client, left):
+            request = as_list
+        return self._client.propose(request, left())
+
+
+def _countdown(timeout: float | None) -> Callable[[], float | None]:
+    """Return a function that returns the rest of a timeout."""
+    began = time.monotonic()
+    return lambda: None if timeout is None else max(0.0, began + timeout - time.monotonic())
 
 
 def _no_method(machine: type, name: str) -> AttributeError:
@@ -466,14 +525,15 @@ def getter(target: Any, member: Any, /) -> Any:
 
 def read_of(method: Any, args: tuple[Any, ...]) -> tuple[Calls, Any]:
     """The calls of the proxy that a read method belongs to, and the request for these arguments."""
-    bound = inspect.unwrap(method) if callable(method) else None  # A decorator of the caller's may wrap it.
-    calls = bound.__self__._calls if inspect.ismethod(bound) and isinstance(bound.__self__, Proxy) else None
-    if calls is None or method.__name__ not in calls.definition.reads:
+    # A decorator of the caller's may wrap it.
+    function = inspect.unwrap(method, stop=lambda wrapper: hasattr(wrapper, _ORIGIN)) if callable(method) else None
+    calls, name = getattr(function, _ORIGIN, (None, ""))
+    if calls is None or name not in calls.definition.reads:
         raise InvalidArgument(
             f"expected a method of a Replicated class's proxy that only reads, not {short(method)}; for a property, "
             "pass raftplug.getter(proxy, Class.name)"
         )
-    return calls, calls.request(method.__name__, args, {})
+    return calls, calls.request(name, args, {})
 
 
 def _waiting(calls: Calls, request: Any, seen: bytes | None, timeout: float | None) -> Steps[Any]:

@@ -1,0 +1,132 @@
+"""A call through a proxy means what it means in Python on the nodes' code, whatever version the caller has."""
+
+from concurrent.futures import Future
+from decimal import Decimal
+from unittest.mock import Mock
+
+import pytest
+
+import raftplug
+from raftplug import codec, errors
+from raftplug.classes import calls
+from raftplug.testing import VirtualCluster
+from support.carts import Driven
+
+OLD = "amount, note='', tip=0"
+EDITS = [
+    "amount, note='', discount=0, tip=0",
+    "tip=0, note='', amount=0",
+    "amount, note='new', tip=0",
+    "amount, *, tip=0, note=''",
+    "amount, **more",
+]
+
+
+def till(parameters, base=raftplug.Replicated):
+    """Return a class whose methods have these parameters, and return their arguments."""
+    source = f"""
+class Till(base):
+    def __init__(self):
+        self.charges = 0
+
+    @raftplug.replicated
+    def charge(self, {parameters}):
+        self.charges += 1
+        return arguments
+
+    def quote(self, {parameters}):
+        return arguments
+
+    def count(self):
+        return self.charges
+"""
+    names = [name.split("=")[0].strip("* ") for name in parameters.split(",")]
+    arguments = ", ".join(f"{name!r}: {name}" for name in names if name)
+    namespace = {"__name__": "tills", "raftplug": raftplug, "base": base}
+    exec(source.replace("arguments", f"{{{arguments}}}"), namespace)  # noqa: S102
+    return namespace["Till"]
+
+
+class Direct:
+    """A client that gives each request to a driven machine."""
+
+    def __init__(self, driven):
+        self.driven = driven
+
+    def propose_async(self, request, timeout):
+        return self._answer(self.driven.apply, request)
+
+    def read_async(self, request, timeout, consistency=None):
+        return self._answer(self.driven.machine.query, request)
+
+    def _answer(self, execute, request):
+        future = Future()
+        future.set_result(execute(codec.decode(codec.encode(request))))
+        return future
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("tip", [2, Decimal("2.5")])
+def test_a_keyword_reaches_the_parameter_of_its_name(edit, tip, tmp_path):
+    old, new = till(OLD), till(edit)
+    expected = new().quote(amount=10, tip=tip)
+    single = raftplug.proxy(old, Direct(Driven(new)))
+    keyed = Driven(new, tmp_path)
+    tills = raftplug.objects(old, Direct(keyed))
+    for proxy in (single, tills["a"], raftplug.idempotent(single, "k")):
+        assert proxy.charge(amount=10, tip=tip) == proxy.quote(tip=tip, amount=10) == expected
+    assert tills.atomically(raftplug.Call("a", old.charge, amount=10, tip=tip)) == (expected,)
+    keyed.machine.store.close()
+
+
+def test_a_retry_is_the_same_call_by_keyword_or_by_position_and_after_an_edit():
+    old, driven = till(OLD), Driven(till(OLD))
+    once = raftplug.idempotent(raftplug.proxy(old, Direct(driven)), "k")
+    first = once.charge(10, "", 2)  # What earlier releases sent for the next call.
+    assert once.charge(amount=10, tip=2) == first
+    driven.restart(new := till(EDITS[0]))
+    edited = raftplug.idempotent(raftplug.proxy(new, Direct(driven)), "k")
+    assert once.charge(10, tip=2) == edited.charge(tip=2, amount=10) == first
+    with pytest.raises(errors.IdempotencyConflict):
+        edited.charge(10, discount=2)
+    assert once.count() == 1
+
+
+@pytest.mark.parametrize("base", [raftplug.Replicated, object])
+def test_in_a_cluster_a_keyword_arrives_or_its_call_fails_and_changes_nothing(base):
+    old = till(OLD, base)
+    with VirtualCluster(till("amount, discount=0, tip=0", base)) as cluster:
+        proxy = raftplug.proxy(old, cluster.client)
+        assert proxy.charge(10, tip=2) == proxy.quote(10, tip=2) == {"amount": 10, "discount": 0, "tip": 2}
+        with pytest.raises(errors.TransitionFailed, match="unexpected keyword argument 'note'"):
+            proxy.charge(10, note="lunch")
+        with pytest.raises(errors.QueryFailed, match="unexpected keyword argument 'note'"):
+            proxy.quote(10, note="lunch")
+        assert proxy.count() == 1
+        if base is not object:
+            later = raftplug.async_proxy(old, cluster.client)
+            assert cluster.run(later.charge(10, tip=2))["tip"] == 2
+
+
+@pytest.mark.parametrize("protocol", [None, 1, 2])
+def test_keywords_become_positions_only_while_a_group_may_have_the_first_release(protocol):
+    client = Mock(
+        **{"upgrade_protocol.side_effect": errors.Unconfirmed(""), "info.return_value": {"protocol": protocol}}
+    )
+    for _ in range(3):
+        raftplug.proxy(till(OLD, object), client).charge(10, tip=2)
+    expected = {calls.CALL: ["charge", [10], {"tip": 2}]} if protocol == 2 else ["charge", 10, "", 2]
+    assert [call.args[0] for call in client.propose.call_args_list] == [expected] * 3
+    assert client.upgrade_protocol.call_count == 2  # Only the first call has waited for an upgrade.
+
+
+def test_a_read_that_the_first_release_refuses_is_repeated_with_positions():
+    client = Mock(**{"read.side_effect": [errors.QueryFailed("ValueError", calls.UNKNOWN), 12]})
+    assert raftplug.proxy(till(OLD, object), client).quote(10, tip=2) == 12
+    assert client.read.call_args.args[0] == ["quote", 10, "", 2]
+
+
+def test_a_class_with_its_own_apply_transition_gets_lists():
+    kind = type("Own", (till(OLD, object),), {"apply_transition": lambda self, transition: transition[0]})
+    raftplug.proxy(kind, client := Mock()).charge(10, tip=2)
+    assert client.propose.call_args.args[0] == ["charge", 10, "", 2]
