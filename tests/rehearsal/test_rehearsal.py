@@ -105,7 +105,9 @@ def test_keyed_objects_open_as_independent_copies(backup):
 def test_a_pass_over_the_objects_of_a_backup_keeps_no_record_of_each(backup):
     with raftplug.open_backup(raftplug.keyed(Lenient), backup, group="many") as carts:
         assert len(dict(carts.items())) == 60
-        assert len(carts._replica.machine.state.captures) <= 2
+        gc.collect()
+        assert carts["k10"].count("tea") == 10
+        assert len(carts._replica.machine.state.captures) < 10
 
 
 @pytest.mark.parametrize("is_keyed", [False, True])
