@@ -71,6 +71,7 @@ def command(
       raftplug sim --seeds 300
       raftplug sim --seeds 100 --alarms
       raftplug sim --seeds 100 --deployments
+      raftplug sim --seeds 100 --deployments --scenario refactorings
       raftplug sim --seed 17 --trace trace.txt
     """
     from raftplug import core as cores

@@ -10,6 +10,7 @@ from raftplug.testing.simulation.deployments.faults import Faults
 from raftplug.testing.simulation.deployments.host import Host
 from raftplug.testing.simulation.deployments.load import Load
 from raftplug.testing.simulation.deployments.operator import Operator, Stalled
+from raftplug.testing.simulation.deployments.releases import Releases
 from raftplug.testing.simulation.deployments.rollouts import Rollouts
 from raftplug.testing.simulation.deployments.scenarios import SCENARIOS, Code, Promise
 from raftplug.testing.simulation.deployments.stage import Stage
@@ -60,6 +61,10 @@ class Deployment:
         if self.setup.name == "twins":
             self._load.is_on = False
             Twins(self._stage, self.hosts[0]).play()
+            return
+        if self.setup.scenario.code is Code.REFACTORED:
+            self._load.is_on = False
+            Releases(self._stage, self.hosts, self._load.clients[0], self._operator).play()
             return
         for host in self.hosts:
             host.start()

@@ -192,11 +192,17 @@ class Editions(dict[str, Draft]):
     def class_of(self, name: str) -> Any:
         """Return the class of an edition, after importing it if need be."""
         if name not in self._classes:
-            path = Path(self._resources.enter_context(TemporaryDirectory(prefix="raftplug-")), f"{name}.py")
-            path.write_text(self.source(name))
+            self.install(name, {name: self.source(name)})
+        return self._classes[name]
+
+    def install(self, edition: str, sources: dict[str, str]) -> None:
+        """Import modules from their sources, in this order.  The one that has the edition's name defines its class."""
+        directory = self._resources.enter_context(TemporaryDirectory(prefix="raftplug-"))
+        for name, source in sources.items():
+            path = Path(directory, f"{name}.py")
+            path.write_text(source)
             spec: Any = spec_from_file_location(name, path)
             module = sys.modules[name] = module_from_spec(spec)
             self._resources.callback(sys.modules.pop, name, None)
             spec.loader.exec_module(module)
-            self._classes[name] = module.Book
-        return self._classes[name]
+        self._classes[edition] = sys.modules[edition].Book

@@ -30,6 +30,8 @@ FAULTS: Final = {
     "mid_patch": "a member that copies the changed rows, or their donor, ends before they are saved",
     "rollout": "all nodes get another edition",
     "canary": "one node gets a generated edit",
+    "refactoring": "an edit that keeps the program's meaning is rolled out",
+    "refusal": "a node refuses a refactoring",
     "correction": "an edit is deployed again with other values",
     "rollback": "an edit is taken back",
     "away": "a member stays down while the others stop cleanly and start with an edit",

@@ -58,12 +58,14 @@ class Host(SimulatedHost):
 
     Attributes:
         failure: why its process last ended by itself, until `start`, or until it answers a read again.
+        must_keep_running: whether its process has accepted its code, so that it may not end by itself any more.
     """
 
     def __init__(self, stage: Stage, id: str, setup: Setup | None = None, network: Network | None = None) -> None:
         super().__init__(network or stage.network, id)
         self._setup = setup or stage.setup
         self.edition, self.failure = EDITS[0], ""
+        self.must_keep_running = False
         self.is_witness = id in stage.setup.witnesses
         self._stage, self._turns = stage, Turns(stage, self._turn)
         self._jobs: list[Callable[[], None]] = []
@@ -151,6 +153,7 @@ class Host(SimulatedHost):
         if edition not in (None, self.edition):
             self._stage.fault("edit", self.id)
         self.edition, self.failure = edition or self.edition, ""
+        self.must_keep_running = False
         self._boot()
 
     def _boot(self) -> None:
@@ -254,7 +257,8 @@ class Host(SimulatedHost):
     def _fail(self, error: Exception) -> None:
         self.failure = f"{type(error).__name__}: {error}"
         self._stage.note(self.id, "fails:", self.failure)
-        if POISON not in self.failure and not (isinstance(error, MachineFailed) and self._may_need_code()):
+        is_refusal = isinstance(error, MachineFailed) and self._may_need_code() and not self.must_keep_running
+        if POISON not in self.failure and not is_refusal:
             raise Violation(f"no crash: {self.id} stops: {self.failure}") from error
         self._close()
         if POISON in self.failure and self._joins and self._setup.kind is Kind.NO_SNAPSHOTS:
@@ -296,7 +300,7 @@ class Host(SimulatedHost):
             problems = self.problems()
             self._note_change("problems", sorted(problems))
             is_alarmed = problems.keys() & {"code_needed", "code_differs", "diverged"} and not self._may_need_code()
-            if is_alarmed or ("diverged" in problems and self._setup.scenario.code is Code.GENERATED):
+            if is_alarmed or ("diverged" in problems and self._setup.scenario.code.is_generated):
                 raise Violation(f"false alarm: {self.id} reports {problems}")
 
     def _on_event(self, name: str, **arguments: Any) -> None:

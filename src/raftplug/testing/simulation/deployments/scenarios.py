@@ -26,6 +26,11 @@ class Code(Enum):
     EDITED = auto()
     RANDOM = auto()
     GENERATED = auto()  # Edits of attributes, fields, timers and methods.
+    REFACTORED = auto()  # Generated edits that keep the meaning of the program.
+
+    @property
+    def is_generated(self) -> bool:
+        return self in (Code.GENERATED, Code.REFACTORED)
 
 
 class Scenario(NamedTuple):
@@ -55,6 +60,7 @@ SCENARIOS: Final = {
     "random-strict": Scenario(Code.RANDOM, _ALL, Promise.NOTHING),
     "edits": Scenario(Code.GENERATED, ("stop", "kill", "away", "remove", "stop_unsealed"), Promise.HEALS),
     "twins": Scenario(Code.GENERATED, ("stop",), Promise.HEALS),
+    "refactorings": Scenario(Code.REFACTORED, ("stop", "kill", "power_loss"), Promise.HEALS),
 }
 
 
@@ -110,7 +116,7 @@ def draw(seed: int, name: str | None) -> Setup:
     }
     if scenario.code is Code.RANDOM:
         kind, settings["strict_outcomes"] = Kind.PLAIN, 1
-    elif scenario.code is Code.GENERATED:
+    elif scenario.code.is_generated:
         kind = choice((Kind.REPLICATED, Kind.KEYED))
     elif kind is Kind.STABLE:
         scenario = scenario._replace(code=Code.HARMLESS, promise=Promise.HEALS)
@@ -145,4 +151,7 @@ def draw(seed: int, name: str | None) -> Setup:
     if name == "edits":  # Slow disks and five voters would only make its runs long.
         calls, disk_us, apply_us = (*differing, "timer", "use", "use"), setup.disk_us // 10, setup.apply_us // 10
         return replace(setup, voters=setup.voters[:3], calls=calls, disk_us=disk_us, apply_us=apply_us)
+    if name == "refactorings":  # Its runs are kept short in the same way, and have no learner.
+        short = replace(setup, voters=setup.voters[:3], learners=[])
+        return replace(short, disk_us=setup.disk_us // 10, apply_us=setup.apply_us // 10)
     return setup

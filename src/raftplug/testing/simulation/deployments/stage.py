@@ -22,7 +22,7 @@ class Stage(Run):
         super().__init__(seed, core=core, faults=(), keep_trace=keep_trace)
         self.setup = setup = draw(seed, scenario)
         of_frames = [name for name in ("drop", "delay", "duplicate", "reorder") if self.random.random() < 0.4]
-        if setup.scenario.code is Code.GENERATED:
+        if setup.scenario.code.is_generated:
             of_frames = [name for name in of_frames if name != "delay"]  # It would make the runs several times as long.
         settings = Settings(**setup.settings).validate()
         self.plan = replace(

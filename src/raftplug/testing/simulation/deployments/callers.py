@@ -1,0 +1,230 @@
+"""The callers of a refactored program: they use raftplug's real proxies, and compare each answer with the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, Final, NamedTuple
+
+from raftplug import codec
+from raftplug.classes.keyed.proxies import async_objects
+from raftplug.classes.proxies import async_proxy, idempotent
+from raftplug.core import Future
+from raftplug.errors import ClusterError, OutcomeUnknown, SessionExpired
+from raftplug.testing.simulation.deployments import model
+from raftplug.testing.simulation.deployments.editions import Kind
+from raftplug.testing.simulation.deployments.host import TIMEOUT_MS
+from raftplug.testing.simulation.deployments.load import Client
+from raftplug.testing.simulation.deployments.programs import PARAMETERS
+from raftplug.testing.simulation.deployments.stage import Stage
+from raftplug.testing.simulation.plan import MS
+from raftplug.testing.simulation.report import Violation
+
+_WRITE_TIMEOUT_MS: Final = 120_000  # The model must learn the outcome of each write, so the client keeps asking.
+
+
+class _Reply(NamedTuple):
+    """Lets a coroutine await a future without asyncio: `Callers._resume` takes the place of the event loop."""
+
+    future: Future
+
+    def __await__(self) -> Generator[Future, None, Any]:
+        yield self.future
+        return self.future.result(0)
+
+
+class _Connection:
+    """What a proxy needs of `raftplug.Client`, on the simulated network.  Timeouts are the simulation's own.
+
+    Args:
+        reader: the only node that is asked for reads; None asks the group.
+    """
+
+    def __init__(self, stage: Stage, client: Client, reader: str | None) -> None:
+        self._stage = stage
+        self._client = client
+        self._reader = reader
+
+    def propose_async(self, transition: Any, timeout: float | None) -> _Reply:
+        return self._send(self._client.loop.propose, transition, _WRITE_TIMEOUT_MS)
+
+    def read_async(self, query: Any, timeout: float | None, consistency: str) -> _Reply:
+        return self._send(self._client.loop.read, query, TIMEOUT_MS, consistency, self._reader)
+
+    def wait_async(self, query: Any, timeout: float | None) -> _Reply:
+        return self._send(self._client.loop.wait, query, TIMEOUT_MS)
+
+    def _send(self, method: Callable[..., None], request: Any, timeout_ms: int, *options: Any) -> _Reply:
+        future = Future()
+        self._client.loop.call(method, codec.encode(request), future, self._stage.now + timeout_ms * MS, *options)
+        self._client.wake()
+        return _Reply(future)
+
+
+class _Call(NamedTuple):
+    """A call that means the same in every release: only the first parameter never moves, so the others are named."""
+
+    method: str
+    first: Any
+    keywords: dict[str, int]
+    idempotency_key: str | None = None
+
+    def on(self, target: Any) -> Any:
+        return getattr(target, self.method)(self.first, **self.keywords)
+
+    def __str__(self) -> str:
+        arguments = [repr(self.first), *(f"{name}={value}" for name, value in self.keywords.items())]
+        repetition = f" with the key {self.idempotency_key}" if self.idempotency_key else ""
+        return f"{self.method}({', '.join(arguments)}){repetition}"
+
+
+class _Subject:
+    """An object of the group, and what its callers know of it.
+
+    It has one call at a time, so that the order of its calls is known and the model gives each one's exact result.
+
+    Attributes:
+        key: its key, or a name for the trace if it is the single instance.
+        writes: the methods that change it.  Without "buy", it holds no record.
+        is_cold: whether no call changes it after the first ones.
+        kept: the calls with an idempotency key that were answered, and their results.
+    """
+
+    def __init__(self, key: str, writes: tuple[str, ...], *, is_cold: bool = False) -> None:
+        self.key = key
+        self.writes = writes
+        self.is_cold = is_cold
+        self.model = model.Book()
+        self.kept: list[tuple[_Call, Any]] = []
+        self.is_busy = False
+
+
+class Callers:
+    """Makes random calls while `is_on`, each with the class of any release so far, and single ones on request.
+
+    Attributes:
+        releases: the editions that callers have imported.  None is ever retired.
+        writes: how many were answered.
+    """
+
+    def __init__(self, stage: Stage, client: Client) -> None:
+        self.releases: list[str] = []
+        self.is_on = False
+        self.writes = 0
+        self._stage = stage
+        self._client = client
+        self._is_keyed = stage.setup.kind is Kind.KEYED
+        self._subjects = [_Subject("book", ("charge", "buy"))]
+        if self._is_keyed:
+            keys = stage.random.sample("abcd", 4)  # Any of the objects may be the first in the store.
+            self._subjects = [
+                _Subject(keys[0], ("charge", "buy")),
+                _Subject(keys[1], ("charge",)),
+                _Subject(keys[2], ("charge", "buy"), is_cold=True),
+                _Subject(keys[3], ("charge",), is_cold=True),
+            ]
+        self._confirmed_reads = 0
+        stage.after(0, self._call_now_and_then)
+
+    def is_idle(self) -> bool:
+        """Return whether no call waits for its answer."""
+        return not any(subject.is_busy for subject in self._subjects)
+
+    def fill(self, wait: Callable[[Callable[[], bool]], None]) -> None:
+        """Give each object its first values.  `wait` runs the simulation until a condition holds."""
+        for method in ("charge", "buy"):
+            subjects = [subject for subject in self._subjects if method in subject.writes]
+            for subject in subjects:
+                self._start(subject, self._new_call(method, is_complete=True))
+            wait(self.is_idle)
+
+    def write(self) -> None:
+        """Begin a write, unless each object is busy."""
+        if subjects := self._available():
+            subject = self._stage.random.choice(subjects)
+            self._start(subject, self._new_write(subject))
+
+    def read_all(self, node: str) -> bool:
+        """Read every value of every object at one node, and return whether it has answered.  All must be idle."""
+        expected = self._confirmed_reads + len(self._subjects)
+        for subject in self._subjects:
+            self._start(subject, self._new_call("statement", is_complete=True), node)
+        self._stage.wait(2 * TIMEOUT_MS, self.is_idle)
+        return self._confirmed_reads == expected
+
+    def _available(self) -> list[_Subject]:
+        return [subject for subject in self._subjects if not subject.is_cold and not subject.is_busy]
+
+    def _call_now_and_then(self) -> None:
+        chance = self._stage.random
+        self._stage.after(chance.randint(1, 250) * MS, self._call_now_and_then)
+        if not self.is_on or not self._available():
+            return
+        if chance.random() < 0.7:
+            self.write()
+        else:
+            self._start(chance.choice(self._available()), self._new_call("statement"))
+
+    def _new_write(self, subject: _Subject) -> _Call:
+        chance = self._stage.random
+        if subject.kept and chance.random() < 0.15:
+            return chance.choice(subject.kept)[0]
+        call = self._new_call(chance.choice(subject.writes))
+        if chance.random() < 0.2:
+            return call._replace(idempotency_key=f"request-{chance.getrandbits(48)}")
+        return call
+
+    def _new_call(self, method: str, *, is_complete: bool = False) -> _Call:
+        """Choose distinct arguments that differ from the defaults.  Unless `is_complete`, some may be left out."""
+        chance = self._stage.random
+        names = [*PARAMETERS[method]]
+        chosen = chance.sample(names, len(names) if is_complete else chance.randint(0, len(names)))
+        keywords = dict(zip(chosen, chance.sample(range(1, 10), len(chosen)), strict=True))
+        number = chance.randint(1, 9)
+        return _Call(method, number if method == "charge" else f"text {number}", keywords)
+
+    def _start(self, subject: _Subject, call: _Call, reader: str | None = None) -> None:
+        subject.is_busy = True
+        self._resume(self._make_call(subject, call, reader))
+
+    def _resume(self, task: Coroutine[Future, None, None]) -> None:
+        try:
+            future = task.send(None)
+        except StopIteration:
+            return
+        future.add_done_callback(lambda _: self._stage.after(0, self._resume, task))
+
+    async def _make_call(self, subject: _Subject, call: _Call, reader: str | None) -> None:
+        release = self._stage.random.choice(self.releases)
+        text = f"{subject.key}.{call} by a caller with {release}"
+        try:
+            answer = await call.on(idempotent(self._proxy(release, subject, reader), call.idempotency_key))
+        except OutcomeUnknown as error:
+            raise Violation(f"liveness: {text} has no answer") from error
+        except (ClusterError, SessionExpired) as error:  # The call was not executed.
+            self._stage.note(text, "->", type(error).__name__)
+        except Exception as error:
+            raise Violation(f"model: {text} fails: {error}") from error
+        else:
+            self._stage.note(text, "->", answer)
+            self._check(subject, call, answer, text)
+        subject.is_busy = False
+
+    def _proxy(self, release: str, subject: _Subject, reader: str | None) -> Any:
+        book = self._stage.editions.class_of(release)
+        connection: Any = _Connection(self._stage, self._client, reader)
+        if self._is_keyed:
+            return async_objects(book, connection, timeout=None)[subject.key]
+        return async_proxy(book, connection, timeout=None)
+
+    def _check(self, subject: _Subject, call: _Call, answer: Any, text: str) -> None:
+        first_results = [result for kept_call, result in subject.kept if kept_call == call]
+        expected = first_results[0] if first_results else call.on(subject.model)
+        if answer != expected:
+            raise Violation(f"model: {text} gives {answer}, and plain Python {expected}")
+        if call.idempotency_key is not None:
+            subject.kept.append((call, expected))
+        self._stage.report.acknowledged += 1
+        if call.method == "statement":
+            self._confirmed_reads += 1
+        else:
+            self.writes += 1

@@ -1,0 +1,205 @@
+"""Deploys refactorings of a program one after another, as the manual says, while callers of all releases run.
+
+Nodes may refuse a refactoring, unless the manual allows it.  Then it is rolled back.  Either way the group keeps
+serving, no node ends once it has started, and `Callers` compares every answer with a model in plain Python.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any, Final
+
+from raftplug._base.constants import LINEARIZABLE
+from raftplug._machine.adapters import driven
+from raftplug.core import Future
+from raftplug.testing.simulation.deployments.callers import Callers
+from raftplug.testing.simulation.deployments.host import TIMEOUT_MS, Host
+from raftplug.testing.simulation.deployments.load import Client
+from raftplug.testing.simulation.deployments.operator import Operator
+from raftplug.testing.simulation.deployments.programs import Program, first_program, modules_of
+from raftplug.testing.simulation.deployments.refactorings import Refactoring, refactor
+from raftplug.testing.simulation.deployments.stage import Stage
+from raftplug.testing.simulation.report import Violation
+
+_ROUNDS: Final = 4
+
+
+class Releases:
+    """Plays the scenario "refactorings".  Each round begins and ends with one release on all nodes."""
+
+    def __init__(self, stage: Stage, hosts: list[Host], client: Client, operator: Operator) -> None:
+        self._stage = stage
+        self._hosts = hosts
+        self._operator = operator
+        self._callers = Callers(stage, client)
+        self._numbers = count()
+        # A generator of its own, so that a seed keeps its refactorings when a change of raftplug moves the events.
+        self._author = Random(f"{stage.report.seed} refactorings")
+        self._program = first_program(self._author)
+        self._release = self._install(self._program)
+
+    def play(self) -> None:
+        """Play all rounds.  A violation names the refactorings that led to it."""
+        history: list[str] = []
+        try:
+            self._found_group()
+            for _ in range(_ROUNDS):
+                refactoring = refactor(self._program, self._author)
+                history.append(refactoring.text)
+                self._play_round(refactoring)
+        except Violation as violation:
+            raise Violation(f"{violation}; after: {'; '.join(history)}") from violation.__cause__
+
+    def _install(self, program: Program) -> str:
+        release = f"release_{next(self._numbers)}"
+        modules = modules_of(program, release)
+        self._stage.editions.install(release, modules)
+        for name, source in modules.items():
+            self._stage.note(f"module {name}:\n{source}")
+        return release
+
+    def _found_group(self) -> None:
+        for host in self._hosts:
+            host.edition = self._release
+            host.start()
+        for host in self._hosts:
+            self._require_start(host)
+        self._callers.releases.append(self._release)
+        self._callers.fill(partial(self._expect, "the first writes"))
+
+    def _play_round(self, refactoring: Refactoring) -> None:
+        release = self._install(refactoring.program)
+        self._stage.fault("refactoring", release, refactoring.text)
+        self._callers.is_on = True
+        if self._roll_out(release, refactoring):
+            self._program = refactoring.program
+            self._release = release
+            self._callers.releases.append(release)  # The manual says to deploy the callers after the nodes.
+        else:
+            self._roll_back()
+        self._operator.expect("the version to take effect", self._is_migrated)
+        self._expect_write()
+        self._audit()
+
+    def _roll_out(self, release: str, refactoring: Refactoring) -> bool:
+        """Restart one node after another with a release.  Return False if it is refused or withdrawn."""
+        chance = self._stage.random
+        raises_version = refactoring.program.version > self._program.version
+        for host in chance.sample(self._hosts, len(self._hosts)):
+            self._restart(host, release)
+            if refusal := self._await_verdict(host):
+                if refactoring.must_be_accepted:
+                    raise Violation(f"refused: {host.id} does not take an edit that the manual allows: {refusal}")
+                self._stage.fault("refusal", host.id)
+                self._expect_write_by_quorum()
+                return False
+            self._expect_write()
+            self._disturb()
+            is_final = raises_version and all(replica.edition == release for replica in self._operator.replicas)
+            if not is_final and chance.random() < 0.2 / len(self._hosts):
+                return False
+        return True
+
+    def _roll_back(self) -> None:
+        """Return to the release before, beginning with the node that refuses the new one."""
+        self._stage.fault("rollback", self._release)
+        edited = [host for host in self._hosts if host.edition != self._release]
+        for host in sorted(edited, key=lambda host: not _refusal(host)):
+            self._restart(host, self._release)
+            self._require_start(host)
+
+    def _restart(self, host: Host, release: str) -> None:
+        self._callers.write()
+        self._stage.wait(self._stage.random.choice((0, 2, 20)))
+        host.stop()
+        if self._stage.random.random() < 0.25:
+            self._expect_write_by_quorum()
+        host.start(release)
+
+    def _disturb(self) -> None:
+        """Sometimes crash a node, which returns with the code that it had, or let another node lead."""
+        chance = self._stage.random
+        fault = chance.choice(("kill", "power_loss", "transfer", None, None, None, None, None))
+        if fault is None:
+            return
+        host = chance.choice(self._hosts)
+        self._callers.write()
+        self._stage.wait(chance.choice((0, 2, 20)))
+        self._stage.fault(fault, host.id, host.position())
+        if fault == "transfer":
+            for leader in filter(Host.leads, self._hosts):
+                leader.transfer()
+            return
+        if fault == "kill":
+            host.kill()
+        else:
+            host.lose_power()
+        host.start()
+        self._require_start(host)
+
+    def _await_verdict(self, host: Host) -> str:
+        """Wait until a node that has just started is ready, or refuses its code.  Return the refusal, or ""."""
+        self._operator.expect(f"{host.id} to be ready, or to refuse", lambda: _refusal(host) or self._is_ready(host))
+        refusal = _refusal(host)
+        host.must_keep_running = not refusal
+        return refusal
+
+    def _require_start(self, host: Host) -> None:
+        if refusal := self._await_verdict(host):
+            raise Violation(f"refused: {host.id} does not take {host.edition}, which it has run before: {refusal}")
+
+    def _is_ready(self, host: Host) -> bool:
+        if not host.is_witness:
+            read = host.ask(LINEARIZABLE, lambda machine: None)
+            # A node that refuses its code answers no read, so a longer wait would only delay the verdict.
+            if not self._succeeds(read, limit_ms=200):
+                return False
+        return bool(host.status().get("ready"))
+
+    def _is_migrated(self) -> bool:
+        """Return whether every replica has the program's version, and has converted all its keyed objects."""
+        for replica in self._operator.replicas:
+            if replica.status().get("machine_version") != self._program.version:
+                return False
+            sweep = replica.ask(LINEARIZABLE, _is_sweeping)
+            if not self._succeeds(sweep) or sweep.result(0):
+                return False
+        return True
+
+    def _succeeds(self, future: Future, limit_ms: int = TIMEOUT_MS) -> bool:
+        return self._stage.wait(limit_ms, future.done) and future.exception(0) is None
+
+    def _expect(self, what: str, condition: Callable[[], bool]) -> None:
+        self._operator.expect(what, lambda: self._stage.wait(50, condition))
+
+    def _expect_write(self) -> None:
+        answered = self._callers.writes
+        self._callers.write()
+        self._expect("a write", lambda: self._callers.writes > answered)
+
+    def _expect_write_by_quorum(self) -> None:
+        """The other nodes must serve while one is down or refuses its code, if they are a quorum."""
+        setup = self._stage.setup
+        # A witness never leads, so entries that only it and the missing node hold block every election.
+        if len(setup.voters) > 2 and not setup.witnesses:
+            self._expect_write()
+
+    def _audit(self) -> None:
+        """Compare every value on every replica with the model."""
+        self._callers.is_on = False
+        self._expect("the answers to all calls", self._callers.is_idle)
+        for replica in self._operator.replicas:
+            self._operator.expect(f"reads at {replica.id}", partial(self._callers.read_all, replica.id))
+
+
+def _is_sweeping(machine: Any) -> bool:
+    """Within a read: return the metric that must be 0 before a release drops what `migrate` reads."""
+    return any(gauge.name == "objects_migrating" and gauge.value for gauge in driven(machine).state_gauges())
+
+
+def _refusal(host: Host) -> str:
+    """Return why a node has exited, or why it asks for other code; "" if neither is the case."""
+    return host.failure or host.problems().get("code_needed", "")
