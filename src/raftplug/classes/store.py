@@ -24,6 +24,7 @@ from raftplug._base.constants import NEVER
 from raftplug.classes import changes
 from raftplug.classes.changes import Changes
 from raftplug.errors import LocalFailure, MalformedMessage, OutOfSpace
+from raftplug.space import NO_SPACE, has_room, sqlite_lacks_space
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -42,6 +43,7 @@ _SCHEMA: Final = "CREATE TABLE saved(head, note);" + "".join(
 _SELECT: Final = {each: f"SELECT * FROM {each} WHERE key = ?" for each in _TABLES}
 _ADDED: Final = f"{changes.SCHEMA} CREATE INDEX IF NOT EXISTS objects_tag ON objects(tag);"  # Older files lack them.
 _PRAGMAS: Final = (
+    "PRAGMA fullfsync=ON; PRAGMA checkpoint_fullfsync=ON;"  # On macOS, fsync leaves the data in the drive's cache.
     "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; PRAGMA cache_size=-8000;"
     "PRAGMA wal_autocheckpoint=8000; PRAGMA journal_size_limit=67108864;"
 )
@@ -56,7 +58,6 @@ _FRAME_BYTES: Final = 32 << 10
 _SAMPLE_BYTES: Final = 1 << 10
 _LARGEST_FRAME: Final = 256 << 20
 _EARLIEST: Final = -(1 << 63)
-_FULL: Final = 13  # SQLite's result code.
 
 
 class Row(NamedTuple):
@@ -194,13 +195,26 @@ class Store:
         """Stop using the rows, and have the next start rebuild them."""
         self._forget_rows()
         text = f"{self._path or 'a table in memory'}: {cause}"
-        if self._reset is not None and getattr(cause, "sqlite_errorcode", 0) == _FULL:
-            self._failure = OutOfSpace(text, self._reset)
+        if self._lacks_space(cause):
+            self._failure = OutOfSpace(text, self._reset_if_room)
         else:
             self._failure = LocalFailure(f"{text}; restart this node, which rebuilds it from the snapshot and the log")
             with suppress(OSError):
                 self._discard()
         raise self._failure
+
+    def _lacks_space(self, cause: object) -> bool:
+        """Return whether the cause of a failure is a full disk, from which the owner can recover."""
+        if self._path is None or self._reset is None:
+            return False
+        if isinstance(cause, OSError):
+            return cause.errno in NO_SPACE
+        return sqlite_lacks_space(getattr(cause, "sqlite_errorcode", 0), self._path.parent)
+
+    def _reset_if_room(self) -> bool:
+        """Have the owner start again, unless the file still cannot grow: a quota does not show in the free space."""
+        assert self._path is not None and self._reset is not None
+        return has_room(self._path.parent) and self._reset()
 
     def commit(self, head: bytes, note: bytes | None = None) -> None:
         """Make the present rows those of the file.  A power loss may return it to an earlier commit."""

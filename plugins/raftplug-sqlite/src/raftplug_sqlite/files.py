@@ -2,7 +2,6 @@
 
 import errno
 import os
-import shutil
 import tempfile
 import threading
 import uuid
@@ -14,15 +13,18 @@ from typing import IO, Any, TypeVar
 
 import apsw
 
+from raftplug.space import NO_SPACE, ROOM_BYTES, has_room, sqlite_lacks_space
 from raftplug.system import read_at
 
 T = TypeVar("T")
 PIECE_BYTES = 60_000
 MAX_TEMPORARY_BYTES = 4 << 30
-ROOM_BYTES = 1 << 20
-"""The least free space with which a disk does not count as full."""
 _FULL = "the disk is full"
-_NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+_RESULT_CODES: dict[type, int] = {
+    apsw.FullError: apsw.SQLITE_FULL,
+    apsw.IOError: apsw.SQLITE_IOERR,
+    apsw.CantOpenError: apsw.SQLITE_CANTOPEN,
+}
 _UNIX_EPOCH_MS = 210_866_760_000_000
 _TEMPORARY = apsw.SQLITE_OPEN_TRANSIENT_DB | apsw.SQLITE_OPEN_TEMP_JOURNAL | apsw.SQLITE_OPEN_TEMP_DB
 
@@ -117,32 +119,13 @@ def opened(path: Callable[[], Path], open: Callable[[Path], T], close: Callable[
             remove(tried)  # SQLite may have made its other files again.
 
 
-def has_room(directory: Path, needed: int = ROOM_BYTES) -> bool:
-    """Whether so many bytes are free, and no quota or limit of file sizes keeps the largest file from growing."""
-    if shutil.disk_usage(directory).free < needed:
-        return False
-    end = 0
-    for path in directory.glob("state-*"):
-        with suppress(FileNotFoundError):
-            end = max(end, path.stat().st_size)
-    try:
-        with tempfile.TemporaryFile(dir=directory) as file:
-            file.seek(end)
-            file.write(bytes(ROOM_BYTES))
-    except OSError as error:
-        if error.errno not in _NO_SPACE:
-            raise
-        return False
-    return True
-
-
 def is_lack_of_space(error: BaseException, directory: Path) -> bool:
     """Whether a full disk explains an error.  SQLite reports some of these as other I/O errors."""
     if isinstance(error, OSError):
-        return error.errno in _NO_SPACE
-    if isinstance(error, apsw.IOError | apsw.CantOpenError):
-        return str(error) == _FULL or not has_room(directory)
-    return isinstance(error, apsw.FullError)
+        return error.errno in NO_SPACE
+    if isinstance(error, apsw.IOError) and str(error) == _FULL:  # `Host` has seen SQLITE_FULL.
+        return True
+    return sqlite_lacks_space(_RESULT_CODES.get(type(error), apsw.SQLITE_ERROR), directory)
 
 
 class Copy:

@@ -15,8 +15,8 @@ from typing import Final
 import apsw
 
 from raftplug.errors import LocalFailure
+from raftplug.space import ROOM_BYTES, has_room
 from raftplug_sqlite import libraries
-from raftplug_sqlite.files import ROOM_BYTES, has_room
 from raftplug_sqlite.pool import Pool
 from raftplug_sqlite.views import Snapshot
 

@@ -21,9 +21,10 @@ from raftplug import ApplyContext, Wait
 from raftplug.errors import LocalFailure, OutOfSpace
 from raftplug.kit.state import digest_of, read_stream, unpacked, write_stream
 from raftplug.problems import Problem
+from raftplug.space import ROOM_BYTES, has_room
 from raftplug_sqlite import kept_views, libraries, operations, parts, wal
 from raftplug_sqlite.engine import MAX_STEPS, REVISION
-from raftplug_sqlite.files import ROOM_BYTES, Copy, Spool, has_room, is_lack_of_space, new_path, remove
+from raftplug_sqlite.files import Copy, Spool, is_lack_of_space, new_path, remove
 from raftplug_sqlite.loaded import fault_of, written
 from raftplug_sqlite.readers import Readers
 from raftplug_sqlite.results import MAX_STAGED_BYTES, Result, ended, failure

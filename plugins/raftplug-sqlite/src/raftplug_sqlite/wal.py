@@ -12,7 +12,8 @@ from pathlib import Path
 
 import apsw
 
-from raftplug_sqlite.files import ROOM_BYTES, Copy, has_room, new_path, remove
+from raftplug.space import ROOM_BYTES, has_room
+from raftplug_sqlite.files import Copy, new_path, remove
 
 MAX_BYTES = 256 << 20
 
