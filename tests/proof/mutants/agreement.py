@@ -96,3 +96,15 @@ MUTANTS += tuple(
         ("batch: a seal for each job", SEALER, "Sealer._extends_batch", "change <= last", "False"),
     )
 )
+MUTANTS += (
+    Mutant(
+        "hold: results of a replaced state are shown",
+        "replica/execution.py",
+        "Execution._end_load",
+        "index, False, [], 0",
+        "index, False, self._held, 0",
+        tests=(
+            "tests/replica/agreement/test_agreement.py::test_a_result_that_was_held_for_a_replaced_state_is_never_shown",
+        ),
+    ),
+)

@@ -18,7 +18,7 @@ from raftplug._machine.fingerprint import Code
 from raftplug.classes.calls import CALL
 from raftplug.client.status import needs_code
 from raftplug.core import Future
-from raftplug.errors import Diverged, MachineFailed, MalformedMessage, TransitionFailed, Unavailable
+from raftplug.errors import Diverged, MachineFailed, MalformedMessage, OutcomeUnknown, TransitionFailed, Unavailable
 from raftplug.replica.agreement.entries import Act, Seal, Sums, seals_in
 from raftplug.replica.agreement.reports import Report
 from support.fleet import Bank, Digested, Fleet, Plain, doubling
@@ -521,3 +521,31 @@ def test_a_damaged_report_or_seal_is_read_or_refused(place, value, data):
         assert type(Report.decode(codec.encode(fields))[place]) is kind
     with contextlib.suppress(MalformedMessage):
         assert Seal.decode(data).act == data[0]
+
+
+def test_a_result_that_was_held_for_a_replaced_state_is_never_shown(core):
+    fleet = Fleet(core, settings=Settings(strict_outcomes=1, snapshot_entries=5, keep_entries=0))
+    assert fleet.add(1) == 1
+    held = fleet.propose(fleet.first, 10, 60_000)
+    apply = fleet.machines[fleet.first].shows
+
+    def cut_off(value):  # The entry is committed and executed, and its seal reaches nobody.
+        fleet.cut.add(fleet.first)
+        return apply(value)
+
+    fleet.machines[fleet.first].shows = cut_off
+    fleet.until(lambda: fleet.first in fleet.cut)
+    fleet.machines[fleet.first].shows = apply
+    for id in fleet.followers:
+        fleet.machines[id].rate = 2
+    fleet.until(lambda: any(fleet.raft(id).leader == id for id in fleet.followers))
+    successor = fleet.raft(fleet.followers[0]).leader
+    assert [fleet.add(0, successor) for _ in range(20)] == [21] * 20
+    fleet.run(1_000)
+    assert not held.done()
+    fleet.cut.clear()
+    fleet.until(lambda: fleet.machines[fleet.first].value == 21)
+    fleet.run(1_000)
+    assert isinstance(held.exception(0), OutcomeUnknown)
+    assert fleet.values() == [21] * 3
+    assert not fleet.problems(fleet.first)
