@@ -337,9 +337,9 @@ def problems() -> Iterator[str]:
     yield paragraph("""In `raftplug status --json`, `Client.status` and `Node.status`, a node's row has the texts of its
         problems under `problems`, and the `code`, `text` and `remedy` of each under `problem_details`. Match on codes:
         texts may change. A transport can add codes by returning a `raftplug.problems.Problem`.""")
-    yield paragraph("""A problem disappears within 10 seconds after its cause ends. `snapshot_failed` and
-        `digest_failed` last until the node restarts, as does `group_failed` unless a disk was full; `reload_failed`
-        lasts until a reload succeeds, and `diverged` until the replica has copied a state.""")
+    yield paragraph("""A problem disappears within 10 seconds after its cause ends. `digest_failed` lasts until
+        the node restarts, as does `group_failed` unless a disk was full; `snapshot_failed` and `reload_failed` last
+        until an attempt succeeds, and `diverged` until the replica has copied a state.""")
     sections = {
         code: f"[{heading}](../{page}.md#{heading.lower().replace(' ', '-')})"
         for page, headings in tomllib.loads((DOCS / "remedies.toml").read_text()).items()

@@ -168,8 +168,8 @@ CODES: Final = {
         "Implement create_snapshot and set_snapshot in the state machine.",
     ),
     "snapshot_failed": _Code(
-        "The state machine failed to make a snapshot, and is not asked again.",
-        "Find the error in the node's log, fix the state machine and restart the node.",
+        "The state machine failed to make a snapshot.",
+        "Find the error in the node's log and remove its cause; the node tries again automatically.",
     ),
     "snapshot_no_room": _Code(
         "A snapshot, also that of a backup, was abandoned because the disk has no room for it beside the log.",

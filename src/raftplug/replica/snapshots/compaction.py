@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
@@ -22,8 +21,10 @@ from raftplug.replica.apply.replay import Replay
 from raftplug.replica.environment import Context
 from raftplug.replica.snapshots.checkpoints import Checkpoints
 from raftplug.replica.snapshots.install import Installer
+from raftplug.replica.snapshots.retry import Retry
 from raftplug.replica.snapshots.snapshot_steps import SnapshotSteps
 from raftplug.replica.snapshots.snapshots import Snapshots, SnapshotWrites
+from raftplug.space import NO_SPACE
 from raftplug.storage import snapshot_format, snapshot_transfer
 from raftplug.storage.interface import StoredSnapshot, Write
 from raftplug.storage.snapshot_format import SnapshotBuilder
@@ -57,7 +58,7 @@ class Compaction:
         agreement: returns what a snapshot of the present state keeps of its outcomes.
 
     Attributes:
-        failed: whether the state machine failed to make one; none is made until it has loaded one.
+        failed: whether the state machine failed to make one, and has neither made nor loaded one since.
         has_given_up: whether the snapshot of a stop did not fit on the disk.
         has_begun: whether one was begun or continued since the last turn, so that another turn must follow.
         is_capturing: whether the state machine's present job captures its state.
@@ -76,6 +77,8 @@ class Compaction:
     ) -> None:
         self.failed = self.has_given_up = False
         self.has_begun = self.is_capturing = False
+        self._retry = Retry()
+        self._failure_text = ""
         self._replay = replay
         self._checkpoints = checkpoints
         self._agreement = agreement
@@ -159,10 +162,13 @@ class Compaction:
 
     def deadline(self) -> int:
         """When `turn` is due: µs."""
-        return self._checkpoints.due
+        return min(self._checkpoints.due, self._retry.due)
 
     def turn(self, now: int) -> None:
-        """Let a checkpoint fall due."""
+        """Let a checkpoint, or another attempt at a failed snapshot, fall due."""
+        if now >= self._retry.due:
+            self._retry.end_pause()
+            self.due_from = 0
         if self._checkpoints.turn(now):
             self.due_from = 0
 
@@ -178,7 +184,9 @@ class Compaction:
             self.due_from = min(self.due_from, self._kept_index)
         if applied < self.due_from or not self._standing.may_save:
             return False
-        return not self.failed and self._may_make() and not self._applier.is_ahead()
+        if self.failed and not self._retry.allows_attempt(self._applier.sessions.protocol.version):
+            return False
+        return self._may_make() and not self._applier.is_ahead()
 
     def _due_index(self, applied: int) -> int:
         """At most `applied` if the log calls for a snapshot; else the index at which to look again."""
@@ -215,13 +223,11 @@ class Compaction:
         Returns: the index, and the snapshot's fields once it is durable, else None: ask again with the index then.
 
         Raises:
-            InvalidArgument: the state machine makes none, or it did not fit on the disk.
+            InvalidArgument: the state machine makes none, it has just failed to, or it did not fit on the disk.
             ChangeRefused: nothing is applied yet.
         """
         if not self._applier.abilities.snapshots:
             raise InvalidArgument("the state machine makes no snapshots")
-        if self.failed:
-            raise InvalidArgument("the state machine failed to make a snapshot: its node's log says why")
         least = max(applied, self._replay.until) if index is None else index
         if least <= 0:
             raise ChangeRefused("this replica has applied nothing yet")
@@ -229,12 +235,19 @@ class Compaction:
         if current is not None and current.index >= least and self._standing.may_save:
             return [least, [*snapshot_transfer.fields_of(current)]]
         if index is not None and least <= self._raft.commit:
+            if self._has_just_failed(least):
+                raise InvalidArgument("the state machine failed to make a snapshot: its node's log says why")
+            self._retry.end_pause()
             shortage, until, self._tell_until = self._store.shortage, self._tell_until, 0
             if shortage.text and least <= self._asked_index and self._raft.now < until:
                 raise InvalidArgument(shortage.text)  # Clients retry after any other error.
             shortage.retry_at = 0
             self.want(least)
         return [least, None]
+
+    def _has_just_failed(self, least: int) -> bool:
+        """Return whether the attempt that a client waits for has failed.  A later request gets one of its own."""
+        return self.failed and self._retry.index >= least and self._raft.now < self._retry.failed_at + _TOLD_US
 
     def want(self, index: int) -> None:
         """Have a snapshot made at `index` or later, unless there is one."""
@@ -253,8 +266,8 @@ class Compaction:
             self._kept_index, self.due_from = index, 0
 
     def is_keeping(self) -> bool:
-        """Whether the snapshot that `keep` asked for is on its way."""
-        return self._kept_index > self._raft.snapshot_index and self.is_at_work()
+        """Whether the snapshot that `keep` asked for is on its way.  Entries do not wait for a repeated attempt."""
+        return self._kept_index > self._raft.snapshot_index and not self.failed and self.is_at_work()
 
     def can_make(self, index: int) -> bool:
         """Whether `want` would have an effect on the state at `index`."""
@@ -288,6 +301,7 @@ class Compaction:
             self._steps.run(making, index, lambda error: self._stepped(making, error))
             return
         raft, applier = self._raft, self._applier
+        self._retry.begin_attempt(raft.now, index, applier.sessions.protocol.version)
         term, checksum = raft.log.term_at(index), raft.log.checksum_at(index)
         configuration, agreement = raft.configuration_at(index).plain(), self._agreement()
         contents = partial(snapshot_format.contents, is_empty=self.is_empty())
@@ -352,9 +366,7 @@ class Compaction:
                 self._measured, self._store.making = making.taken, None
         if error is None or making is not self._store.making:  # An installed snapshot may have replaced its state.
             return
-        if isinstance(error, OutOfSpace) or (
-            isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
-        ):
+        if isinstance(error, OutOfSpace) or (isinstance(error, OSError) and error.errno in NO_SPACE):
             self._give_up("a snapshot", described(error))  # Its iterator has changed nothing of the state.
         elif results.is_exhausted(error) or not isinstance(error, Exception):
             self._job.stop(results.stopping(self._group, self._applier.machine, error))
@@ -384,10 +396,16 @@ class Compaction:
         return self._store.making is None and grown > 2 * max(_HELD_BYTES, self._size())
 
     def _fail(self, error: Exception) -> None:
-        """The log stays as it is: that costs space, and nothing else."""
+        """Abandon the attempt, and plan the next.  The log stays as it is: that costs space, and nothing else."""
+        text = described(error)
+        if not self.failed or text != self._failure_text:
+            _logger.error("group %s: the state machine made no snapshot: %s", self._group, text)
+        self._retry.pause(self._raft.now, is_repeated=self.failed)
         self.failed = True
+        self._failure_text = text
         self._store.abandon_making()
-        _logger.error("group %s: the state machine made no snapshot: %s", self._group, described(error))
+        self.want(self._retry.index)  # Only a snapshot ends the problem, also if the log no longer calls for one.
+        self._touch()
 
     def refuse(self, write: Write, reason: str) -> Write:
         """The disk has no room for the pieces in `write`: abandon their snapshots, and return the rest of it."""
@@ -434,6 +452,7 @@ class Compaction:
         """The last write is durable: compact the log if it completed a snapshot.  Returns that if it was made here."""
         made, self._writing = self._writing, None
         if made is not None:
+            self.failed = False
             self._store.adopt(made, self._raft.now)
             self._stored_at = self._raft.log.last_index
             self.count_writes()

@@ -1,0 +1,85 @@
+"""A failed snapshot is tried again, without a busy loop, and its problem ends with its cause."""
+
+import pytest
+
+from raftplug._base.settings import Settings
+from raftplug.errors import InvalidArgument
+from raftplug.replica.snapshots.retry import Retry
+from support.fleet import Bank, Fleet
+from support.world import IDS
+
+
+class Picky(Bank):
+    """Makes no snapshot of a negative value, or while it is broken."""
+
+    attempts = 0
+    is_broken = False
+
+    def create_snapshot(self, index, term):
+        self.attempts += 1
+        if self.value < 0 or self.is_broken:
+            raise ValueError("not now")
+        return super().create_snapshot(index, term)
+
+
+def failing(fleet):
+    return [id for id in IDS if "snapshot_failed" in fleet.problems(id)]
+
+
+@pytest.fixture
+def fleet(core):
+    fleet = Fleet(core, Picky, settings=Settings(snapshot_entries=10))
+    for _ in range(12):
+        fleet.add(-1)
+    fleet.until(lambda: failing(fleet) == [*IDS])
+    return fleet
+
+
+def test_attempts_are_rare_while_the_cause_stays_and_the_problem_ends_with_it(fleet, caplog):
+    for _ in range(60):
+        fleet.add(-1)
+        fleet.run(500)
+    assert all(4 <= machine.attempts <= 8 for machine in fleet.machines.values())
+    assert failing(fleet) == [*IDS]
+    assert "made no snapshot" not in caplog.text  # The first failure was logged.
+    fleet.add(100)
+    fleet.until(lambda: not failing(fleet), 10_000)
+    assert all(fleet.raft(id).snapshot_index > 70 for id in IDS)
+
+
+def test_an_idle_group_notices_that_a_cause_outside_the_state_has_gone(fleet):
+    for machine in fleet.machines.values():
+        machine.is_broken = True
+    fleet.add(100)
+    fleet.run(30_000)
+    assert failing(fleet) == [*IDS]
+    for machine in fleet.machines.values():
+        machine.is_broken = False
+    fleet.until(lambda: not failing(fleet), 10_000)
+
+
+def test_a_backup_gets_an_attempt_of_its_own_and_learns_how_it_ended(fleet):
+    driver = fleet.driver(fleet.first)
+
+    def backup():
+        index, _ = driver.compaction.ask(None, driver.applied)
+        driver.compaction.ask(index, driver.applied)
+        fleet.add(0)
+        fleet.run(50)
+        return driver.compaction.ask(index, driver.applied)[1]
+
+    fleet.add(-1)
+    with pytest.raises(InvalidArgument, match="failed to make a snapshot"):
+        backup()
+    fleet.add(100)
+    assert backup() is not None
+    assert fleet.first not in failing(fleet)
+
+
+def test_a_slow_attempt_lengthens_the_pause_and_a_new_protocol_ends_it():
+    retry = Retry()
+    retry.begin_attempt(0, index=7, protocol=3)
+    retry.pause(5_000_000, is_repeated=False)
+    assert retry.due == 55_000_000
+    assert not retry.allows_attempt(3)
+    assert retry.allows_attempt(4)
