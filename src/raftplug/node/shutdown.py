@@ -125,7 +125,7 @@ class Shutdown:
             return "the replica has stopped"
         if self._loop.is_disk_full() or driver.compaction.has_given_up:
             return "the disk is full"
-        if driver.compaction.failed:
+        if driver.compaction.has_failed_at_stop():
             return "the state machine failed to make one"
         if driver.standing.has(Status.STOPPING) and driver.job.since is None and driver.applied < driver.replay.until:
             return "its replay is not complete"

@@ -76,10 +76,21 @@ def test_a_backup_gets_an_attempt_of_its_own_and_learns_how_it_ended(fleet):
     assert fleet.first not in failing(fleet)
 
 
+@pytest.mark.parametrize(("amount", "is_saved"), [(100, True), (-1, False)])
+def test_a_stop_gets_one_attempt_without_a_pause(fleet, amount, is_saved):
+    fleet.add(amount)
+    fleet.run(50)
+    id = fleet.followers[0]
+    driver, machine = fleet.driver(id), fleet.machines[id]
+    fleet.stop(id)
+    assert machine.attempts == 2
+    assert (driver.raft.snapshot_index == driver.applied) == is_saved
+
+
 def test_a_slow_attempt_lengthens_the_pause_and_a_new_protocol_ends_it():
     retry = Retry()
-    retry.begin_attempt(0, index=7, protocol=3)
+    retry.begin_attempt(0, index=7, protocol=3, is_stopping=False)
     retry.pause(5_000_000, is_repeated=False)
     assert retry.due == 55_000_000
-    assert not retry.allows_attempt(3)
-    assert retry.allows_attempt(4)
+    assert not retry.allows_attempt(3, is_stopping=False)
+    assert retry.allows_attempt(4, is_stopping=False)

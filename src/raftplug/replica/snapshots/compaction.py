@@ -184,7 +184,8 @@ class Compaction:
             self.due_from = min(self.due_from, self._kept_index)
         if applied < self.due_from or not self._standing.may_save:
             return False
-        if self.failed and not self._retry.allows_attempt(self._applier.sessions.protocol.version):
+        protocol = self._applier.sessions.protocol.version
+        if self.failed and not self._retry.allows_attempt(protocol, self._steps.is_urgent):
             return False
         return self._may_make() and not self._applier.is_ahead()
 
@@ -264,10 +265,17 @@ class Compaction:
         """As `want`, also during a replay, unless the settings forbid snapshots."""
         if self._settings.snapshot_entries and index > self._kept_index:
             self._kept_index, self.due_from = index, 0
+            self._retry.end_pause()
 
     def is_keeping(self) -> bool:
         """Whether the snapshot that `keep` asked for is on its way.  Entries do not wait for a repeated attempt."""
-        return self._kept_index > self._raft.snapshot_index and not self.failed and self.is_at_work()
+        if self.failed and self._retry.index >= self._kept_index:
+            return False
+        return self._kept_index > self._raft.snapshot_index and self.is_at_work()
+
+    def has_failed_at_stop(self) -> bool:
+        """Return whether the state machine failed to make the snapshot of a stop."""
+        return self.failed and self._retry.has_failed_at_stop
 
     def can_make(self, index: int) -> bool:
         """Whether `want` would have an effect on the state at `index`."""
@@ -301,7 +309,7 @@ class Compaction:
             self._steps.run(making, index, lambda error: self._stepped(making, error))
             return
         raft, applier = self._raft, self._applier
-        self._retry.begin_attempt(raft.now, index, applier.sessions.protocol.version)
+        self._retry.begin_attempt(raft.now, index, applier.sessions.protocol.version, self._steps.is_urgent)
         term, checksum = raft.log.term_at(index), raft.log.checksum_at(index)
         configuration, agreement = raft.configuration_at(index).plain(), self._agreement()
         contents = partial(snapshot_format.contents, is_empty=self.is_empty())

@@ -21,34 +21,43 @@ class Retry:
     Attributes:
         due: when the pause ends; NEVER if there is none.
         failed_at: when the last attempt failed.
-        index: that of the state which the last attempt captured.
+        index: that of the state which the last failed attempt captured.
+        has_failed_at_stop: whether that attempt began while the replica was stopping.
     """
 
     def __init__(self) -> None:
         self.due = NEVER
         self.failed_at = 0
         self.index = 0
+        self.has_failed_at_stop = False
         self._began_at = 0
+        self._captured = 0
+        self._began_at_stop = False
         self._protocol = 0
         self._pause_us = 0
 
-    def begin_attempt(self, now: int, index: int, protocol: int) -> None:
+    def begin_attempt(self, now: int, index: int, protocol: int, is_stopping: bool) -> None:
         """Record that the state at `index` is being captured under this protocol version."""
         self.end_pause()
         self._began_at = now
-        self.index = index
+        self._captured = index
+        self._began_at_stop = is_stopping
         self._protocol = protocol
 
     def pause(self, now: int, is_repeated: bool) -> None:
         """Begin the pause after a failed attempt.  `is_repeated` says whether the attempt before it failed too."""
         self._pause_us = min(2 * self._pause_us, _LONGEST_PAUSE_US) if is_repeated else _FIRST_PAUSE_US
         self.failed_at = now
+        self.index = self._captured
+        self.has_failed_at_stop = self._began_at_stop
         self.due = now + max(self._pause_us, _PAUSE_PER_ATTEMPT * (now - self._began_at))
 
     def end_pause(self) -> None:
         """Allow the next attempt now."""
         self.due = NEVER
 
-    def allows_attempt(self, protocol: int) -> bool:
+    def allows_attempt(self, protocol: int, is_stopping: bool) -> bool:
         """Return whether an attempt may begin under this protocol version."""
+        if is_stopping:  # A stop cannot wait, and the next start may run code that needs the snapshot: it gets one try.
+            return not self.has_failed_at_stop
         return self.due == NEVER or protocol != self._protocol
