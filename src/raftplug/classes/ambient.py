@@ -12,6 +12,7 @@ from contextvars import Context, ContextVar
 from functools import wraps
 from typing import Any, Final
 
+from raftplug.classes import scratch
 from raftplug.classes.tracking.current import here
 
 _is_isolated: Final = ContextVar("raftplug_isolated", default=False)
@@ -30,9 +31,9 @@ def isolated_read(member: Any) -> Any:
         return member
     if member.__name__ in member.__code__.co_names:  # A wrapper would halve the depth that a recursion can reach.
         return member
-    method: Callable[..., Any] = member
+    method: Callable[..., Any] = scratch.given_its_object(member)
 
-    @wraps(method)
+    @wraps(member)
     def read(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         if _is_isolated.get() or here.state is not None:
             return method(self, *args, **kwargs)

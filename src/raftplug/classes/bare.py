@@ -18,9 +18,10 @@ from raftplug._machine.state_machine import Snapshot
 from raftplug._util.foreign import type_name
 from raftplug.classes.calls import call_in
 from raftplug.classes.decorators import refuse_cache
+from raftplug.classes.scratch import PLAIN as PLAIN
+from raftplug.classes.scratch import WRAPT_LOCK, in_bare_request
 from raftplug.classes.tracking.sharing import containers_in, counterparts, link, links_in, replaced
 
-PLAIN: Final = (type(None), bool, int, float, str, bytes, list, dict)
 NAMES: Final = "_replicated_methods"
 """The class attribute that holds the names of the marked methods."""
 is_query: Final = ContextVar("raftplug_bare_query", default=False)
@@ -67,7 +68,7 @@ def query(self: Any, request: Any) -> Any:
 
 def create_snapshot(self: Any, last_included_index: int, last_included_term: int) -> Snapshot:
     """Return the attributes."""
-    return Snapshot(last_included_index, last_included_term, deepcopy(vars(self)))
+    return Snapshot(last_included_index, last_included_term, deepcopy(_state_of(self)))
 
 
 def set_snapshot(self: Any, snapshot: Snapshot) -> None:
@@ -76,10 +77,15 @@ def set_snapshot(self: Any, snapshot: Snapshot) -> None:
     vars(self).update(deepcopy(snapshot.data))
 
 
+def _state_of(machine: Any) -> dict[str, Any]:
+    """Return the attributes without the lock of `wrapt.synchronized`, which belongs to this process."""
+    return {name: value for name, value in vars(machine).items() if name != WRAPT_LOCK}
+
+
 def require_plain(machine: Any, exempt: Container[str]) -> None:
     """Raise TypeError for an attribute on which the first snapshot would fail, days later."""
     for name, value in vars(machine).items():
-        if type(value) not in PLAIN and name not in exempt:
+        if type(value) not in PLAIN and name not in exempt and name != WRAPT_LOCK:
             raise TypeError(f"{type_name(machine)}.{name} is {type_name(value)}: use plain data, such as list and dict")
 
 
@@ -87,9 +93,11 @@ def call(machine: Any, request: Any, names: Any) -> Any:
     """Execute a request for one of these methods."""
     name, arguments, keywords = call_in(request, names)
     token = is_query.set(name not in getattr(machine, NAMES, names))
+    request_token = in_bare_request.set(True)
     try:
         return deepcopy(getattr(machine, name)(*deepcopy(arguments), **deepcopy(keywords)))
     finally:
+        in_bare_request.reset(request_token)
         is_query.reset(token)
 
 
@@ -198,7 +206,7 @@ class BareMachine(Adapter):
 
     def _create_snapshot(self, index: int, term: int) -> Snapshot:
         """A container of the class is stored only once it has changed, so that a constant can be edited."""
-        attributes = {**{name: getattr(self.subject, name) for name in self._shared}, **vars(self.subject)}
+        attributes = {**{name: getattr(self.subject, name) for name in self._shared}, **_state_of(self.subject)}
         data = {
             name: each for name, each in attributes.items() if name not in self._shared or each != self._shared[name]
         }

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, TypeVar
 
 from raftplug._compat.nested import APART
 from raftplug._machine.adapters import HOOK
-from raftplug.classes import definition, local
+from raftplug.classes import definition, local, scratch
 from raftplug.classes.ambient import isolated_read
 from raftplug.classes.calls import MARK
 from raftplug.classes.decorators import as_method, refuse_cache
@@ -76,7 +76,7 @@ class _Meta(ABCMeta):
         return definition.signature_in(cls, "__init__") if cls.__init__ is not object.__init__ else inspect.Signature()  # type: ignore[misc]
 
     def __setattr__(cls, name: str, value: Any) -> None:
-        if may_change() and not name.startswith(("__", "_abc_impl")):
+        if may_change() and not name.startswith(("__", "_abc_impl")) and not scratch.is_decorators(name):
             raise ReadOnlyState(f"{cls.__name__}.{name} belongs to the class, not to the state: assign to self.{name}")
         super().__setattr__(name, value)
 
@@ -147,9 +147,11 @@ class Replicated(Tracked, metaclass=_Meta):
     """Increase it to convert the stored state with `migrate`.  A change of behavior needs no new version."""
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if name not in self.__dict__ and hasattr(type(getattr(type(self), name, None)), "__set__"):
+        if name in self.__dict__:
+            self.__dict__[name] = value
+        elif hasattr(type(getattr(type(self), name, None)), "__set__"):
             object.__setattr__(self, name, value)
-        else:
+        elif not scratch.is_unneeded_lock(name):
             self.__dict__[name] = value
 
     def __delattr__(self, name: str) -> None:

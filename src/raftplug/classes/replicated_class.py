@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from types import FunctionType, MethodType
 from typing import Any, TypeVar, cast
 
 from raftplug._machine.fingerprint import PROXIED
-from raftplug.classes import bare
+from raftplug.classes import bare, scratch
 from raftplug.classes.base import Replicated
 from raftplug.classes.calls import MARK
 from raftplug.classes.decorators import ORDER, as_method
@@ -29,6 +29,8 @@ class _Mark:
 
     def __init__(self, given: Any) -> None:
         method = given if inspect.isfunction(given) else as_method(given)
+        if scratch.is_wrapt(method):
+            method = scratch.below_mark(method)
         setattr(method, MARK, True)
         update_wrapper(self, method)
         self._raftplug_given = given
@@ -43,12 +45,13 @@ class _Mark:
         """Another decorator calls the method.  Outside a transition, that decorator has hidden the mark."""
         if here.state is None and (bare.is_query.get() or (args and getattr(args[0], MACHINE, None) is not None)):
             raise InvalidArgument(f"{self.__wrapped__.__qualname__} was not called as a replicated method: {ORDER}")
-        return self.__wrapped__(*args, **kwargs)
+        return scratch.run_method(partial(self.__wrapped__, *args, **kwargs))
 
     def __set_name__(self, owner: type, name: str) -> None:
         method, member = self.__wrapped__, vars(owner).get(name, self)
         if member is not self:  # A decorator has passed this call on, as those of wrapt do.
             method = as_method(member)
+            method = scratch.around_decorator(method, is_above_mark=True)
             setattr(method, PROXIED, True)
         setattr(owner, name, method)
         if not issubclass(owner, Replicated):

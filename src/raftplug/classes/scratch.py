@@ -1,0 +1,145 @@
+"""Keeps what a decorator of wrapt stores for its own use, such as a lock, out of the state.
+
+Such a decorator is given the object, and often keeps a helper on it or on its class.  It runs inside the call, where
+every attribute is state and the class is read-only.  So the decorator stands between two wrappers, which tell its
+assignments from those of the method:
+
+    around_decorator -> the decorator -> run_method -> the method
+
+An attribute that the decorator adds is state if it can be stored.  Any other is *scratch*, and is deleted when the call
+ends.  Each call thus begins alike on all replicas, whether or not they have restarted.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial, wraps
+from types import FunctionType
+from typing import Any, Final
+
+from raftplug.classes.tracking.current import here, may_change
+from raftplug.errors import InvalidTransition
+
+WRAPT_LOCK: Final = "_synchronized_lock"
+"""The attribute in which `wrapt.synchronized` keeps the lock of an object or a class."""
+PLAIN: Final = (type(None), bool, int, float, str, bytes, list, dict)
+"""The types of the attributes of a class without the base class."""
+in_bare_request: Final = ContextVar("raftplug_bare_request", default=False)
+"""Whether an object without the base class is executing a transition or a query."""
+
+
+@dataclass(slots=True)
+class _Decorated:
+    """The object of a call whose decorator runs, and the names of the attributes that the decorator did not add."""
+
+    subject: Any
+    own_names: set[str]
+
+
+_decorated: Final[ContextVar[_Decorated | None]] = ContextVar("raftplug_decorated", default=None)
+
+
+def is_wrapt(member: Any) -> bool:
+    """Return whether this is a wrapper that poses as its function, as those of wrapt do."""
+    return inspect.isfunction(member) and type(member) is not FunctionType and hasattr(member, "_self_wrapper")
+
+
+def layers_of(member: Any) -> list[Any]:
+    """Return the wrappers of wrapt that a method begins with, the outermost first."""
+    layers = []
+    while is_wrapt(member):
+        layers.append(member)
+        member = member.__wrapped__
+    return layers
+
+
+def around_decorator(method: Any, *, is_above_mark: bool) -> Callable[..., Any]:
+    """Return a method that calls a decorated one, and then deletes the decorator's scratch."""
+
+    @wraps(method)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        bound = method.__get__(self, type(self))
+        if not _drops_scratch(is_above_mark):
+            return bound(*args, **kwargs)
+        decorated = _Decorated(self, set(vars(self)))
+        token = _decorated.set(decorated)
+        try:
+            return bound(*args, **kwargs)
+        finally:
+            _decorated.reset(token)
+            for name in sorted(vars(self).keys() - decorated.own_names):
+                if _is_scratch(name, vars(self)[name]):
+                    delattr(self, name)
+
+    return call
+
+
+def below_mark(member: Any) -> Callable[..., Any]:
+    """Return a method of wrapt between both wrappers.  Above the mark, the mark itself is the inner one."""
+    innermost = layers_of(member)[-1]
+    function = innermost.__wrapped__
+
+    @wraps(function)
+    def method(*args: Any, **kwargs: Any) -> Any:
+        return run_method(partial(function, *args, **kwargs))
+
+    if inspect.isfunction(function):
+        innermost.__wrapped__ = method
+    return around_decorator(member, is_above_mark=False)
+
+
+def given_its_object(read: Any) -> Callable[..., Any]:
+    """Return a read as a function of `self`.  A decorator of wrapt is told the object only if it was bound to it."""
+    layers = layers_of(read)
+    # A read cannot assign, so `wrapt.synchronized` is left unbound: it then keeps its lock on the function.
+    if not layers or any(type(layer).__qualname__.startswith("synchronized.") for layer in layers):
+        return read  # type: ignore[no-any-return]
+    return lambda self, /, *args, **kwargs: read.__get__(self, type(self))(*args, **kwargs)
+
+
+def run_method(method: Callable[[], Any]) -> Any:
+    """Call a method for its decorator.  Whatever the method assigns is state, under the usual rules."""
+    decorated = _decorated.get()
+    if decorated is None:
+        return method()
+    earlier_names = set(vars(decorated.subject))
+    token = _decorated.set(None)
+    try:
+        return method()
+    finally:
+        _decorated.reset(token)
+        decorated.own_names |= vars(decorated.subject).keys() - earlier_names
+
+
+def is_decorators(name: str) -> bool:
+    """Return whether this assignment to a class is a decorator's own, which a call may make."""
+    return _decorated.get() is not None or is_unneeded_lock(name)
+
+
+def is_unneeded_lock(name: str) -> bool:
+    """Return whether a `Replicated` object may ignore this new attribute: a node makes one call at a time anyway.
+
+    This covers `wrapt.synchronized` where no mark is near, as on a helper method or in a `with` statement.
+    """
+    return name == WRAPT_LOCK and (not may_change() or here.state.rules.keeps_defaults)
+
+
+def _drops_scratch(is_above_mark: bool) -> bool:
+    if here.state is None:
+        return in_bare_request.get()  # Otherwise this is a direct call of an ordinary object.
+    rules = here.state.rules
+    return bool(rules.keeps_defaults or (is_above_mark and not rules.has_shapes))
+
+
+def _is_scratch(name: str, value: Any) -> bool:
+    if here.state is None:
+        # An object without the base class may be shared by threads.  It keeps this lock, which its snapshots omit.
+        return name != WRAPT_LOCK and type(value) not in PLAIN
+    try:
+        here.state.types.encode(value)
+    except InvalidTransition:
+        return True
+    return False
