@@ -112,7 +112,8 @@ def uuid4() -> uuid.UUID:
 def call_later(delay: float | timedelta, method: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> int:
     """Schedule a method of the object to run once, atomically, after `delay` of logged time.  Return the timer's id.
 
-    The timer is a part of the state.  If the method raises, its changes are undone and the nodes log the error.
+    The timer is a part of the state.  If the method raises, its changes are undone, and the timer is kept until it
+    is retried or discarded: see `Outbox.failed_timers`.
 
     Args:
         delay: seconds, or a timedelta.
@@ -194,5 +195,8 @@ def emit(message: object) -> str:
 
 
 def cancel(timer: int | None) -> bool:
-    """Cancel a timer by its id; return False if it has run or was cancelled."""
+    """Cancel a timer by its id; return False if it has run or was cancelled.
+
+    A timer that has raised counts as having run.  It is discarded, so that no later retry can run it.
+    """
     return bool(_state("cancel").timers.cancel(timer))

@@ -223,8 +223,9 @@ CODES: Final = {
         "Run or repair the workers of `raftplug.outbox`, or raise history_bytes on every node.",
     ),
     "timer_failed": _Code(
-        "A timer of a `Replicated` class raised an exception in the last ten minutes, and was dropped.",
-        "See `raftplug.outbox(...).failed_timers()` and the node's log. Correct the method, and set the timer again.",
+        "A timer of a `Replicated` class raised an exception, and waits to be retried or discarded.",
+        "See `raftplug.outbox(...).failed_timers()` and the node's log. Deploy a corrected method, then call "
+        "`retry_failed_timers()` of that outbox; or give the timers up with `discard_failed_timers()`.",
     ),
     "unknown": _Code("The node reports a problem without a code.", "See the node's log."),
 }

@@ -105,12 +105,13 @@ def test_a_unit_test_sees_the_exception_of_a_timer_at_its_time():
         advance(clock, 1)
 
 
-def test_a_failed_timer_is_dropped_and_is_a_problem_for_ten_minutes(clock, monkeypatch):
+def test_beside_release_0_5_0_a_failed_timer_is_dropped_and_is_a_problem_for_ten_minutes(clock, monkeypatch):
     def reports(seconds):
         monkeypatch.setattr("time.time", lambda: clock.at.wall_us / 1e6 + seconds)
         gauges = {each.name: each.value for each in clock.machine.state_gauges() if "objects" not in each.name}
         return gauges, [each.code for each in clock.machine.state_problems()]
 
+    clock.machine.effects_for(True, 4)
     assert reports(0) == ({}, [])
     clock.call("a", "set", 1, "bug")
     clock.sleep(1)

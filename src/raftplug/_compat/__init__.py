@@ -8,6 +8,7 @@ refusals.py         refusals by state machines that have only a text
 class_rules.py      what entries do to a `Replicated` object under earlier releases; earlier_types.py has their `Types`
 filling.py          how a load added attributes, fields and timers before shapes were logged
 nested.py           a `Replicated` object inside another, before it became a record
+dropped_timers.py   the timers that failed before they were kept
 digests.py          the digests of calls in the receipts of release 0.4.0
 libraries.py        what release 0.4.0 takes for a library, in the scan and the fingerprint
 bare_state.py       the state of a class from before it had the base class

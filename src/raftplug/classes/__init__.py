@@ -15,13 +15,14 @@ shaper.py            changes a state by the logged shapes and versions of its cl
 rules.py             what an entry does, as far as releases differ in it
 ambient.py           the context in which each call begins
 timers.py            calls at a later logged time
+retries.py           retries and discards those that failed; failed_timer_calls.py has the caller's side
 snapshots.py         the objects of a state as a stream, and its reader
 capture.py           writes that stream while calls go on
 names.py             the names of factories and frozen constants in a snapshot
 machine.py           the adapter that a replica drives; execution.py has its calls, reads and timers
 local.py             drives an object without a replica, as in a unit test; local_keys.py has its key
 calls.py             the requests that stand for calls
-proxies.py           the caller's side; workers.py has that of messages and failed timers
+proxies.py           the caller's side; workers.py has that of messages
 store.py             rows in sqlite3, for keyed/ and ledger/; changes.py notes which have changed
 tracking/            makes calls atomic
 scan/                finds clocks, randomness, I/O and untracked changes in a class

@@ -15,6 +15,17 @@ each request for one object is {"key": key, "call": request}.  The other names b
 
 {"raftplug.atomically": [request, ...]} has calls and deletions of keyed objects, and may be the call of a
 "raftplug.once".  The query {"raftplug.shaped": None} is answered once the group has protocol 4, which executes those.
+
+The requests for failed timers are plain data, so a caller needs no class.  Ids are those of failures, and "" precedes
+them all.  Before protocol 5, a group refuses the two transitions as it does any unknown request.
+
+{"raftplug.timer_failures": [after, limit]}  answers [rows, last].  A row is [id, key, timer's id, method, error, wall
+                                             clock in µs].  `last` is the latest id; None before protocol 5.
+{"raftplug.timer_arguments": id}             asks the timer's object for [args, kwargs]; None if it is not kept.
+{"raftplug.retry_timers": id}                returns whether that timer was kept.
+{"raftplug.retry_timers": [after, last]}     does a part of this range, and returns [count, the next `after` or None].
+{"raftplug.discard_timers": ...}             has the same two forms.
+{"raftplug.failed_timers": None}             answers callers before release 0.6 with the last 100.
 """
 
 from __future__ import annotations
@@ -41,6 +52,10 @@ DEFER: Final = "raftplug.defer"
 READY: Final = "raftplug.ready"
 BACKLOG: Final = "raftplug.backlog"
 FAILED_TIMERS: Final = "raftplug.failed_timers"
+TIMER_FAILURES: Final = "raftplug.timer_failures"
+TIMER_ARGUMENTS: Final = "raftplug.timer_arguments"
+RETRY_TIMERS: Final = "raftplug.retry_timers"
+DISCARD_TIMERS: Final = "raftplug.discard_timers"
 KEYS: Final = "raftplug.keys"
 COUNT: Final = "raftplug.count"
 DELETE: Final = "raftplug.delete"

@@ -73,11 +73,20 @@ class Executor:
             result = self.ledger.apply(transition, at)
             if result is not OTHER:
                 return result
+            if (calls.RETRY_TIMERS in transition or calls.DISCARD_TIMERS in transition) and rules.keeps_failed_timers:
+                return self._resolve_failed_timers(transition, at)
         return self._route(transition, at)
 
     @cython.cfunc
     def _route(self, transition: Any, at: ApplyContext) -> Any:
-        return self._call(transition, at)
+        result = self._call(transition, at)
+        if self.state.timers.suspects:
+            self._forget_removed_timers()
+        return result
+
+    def _forget_removed_timers(self) -> None:
+        """Update the index of failed timers, after the present object may have cancelled some."""
+        self.ledger.failed_timers.forget(here.key or "", self.state.timers.take_removed())
 
     def _call(self, transition: Any, at: ApplyContext) -> Any:
         """Execute a request for one object."""
@@ -106,7 +115,7 @@ class Executor:
     def _used(self) -> Any:
         """The bytes that count against the quota."""
         size = self.state.size
-        return self.ledger.receipts.size + (0 if size is None else size.total)
+        return self.ledger.receipts.size + self.ledger.failed_timers.size + (0 if size is None else size.total)
 
     @cython.cfunc
     def _is_full(self, quota: int) -> cython.bint:
@@ -118,7 +127,7 @@ class Executor:
     def _admit(self, log: list[Entry], copies: dict[int, tuple[Any, Any]]) -> None:
         """At the end of a call: count its changes, or refuse them."""
         size, quota = self.state.size, self._quota
-        room = quota - self.ledger.receipts.size if quota else UNLIMITED
+        room = quota - self.ledger.receipts.size - self.ledger.failed_timers.size if quota else UNLIMITED
         if size is not None and not size.admit(log, copies, room):
             raise QuotaExceeded(
                 f"the state would exceed its quota of {quota:,} bytes: delete data, or raise max_state_bytes"
@@ -230,6 +239,8 @@ class Executor:
                 return self.state.rules.has_ledger or Wait(ALL, answer=False)
             if calls.SHAPED in request:
                 return self.state.rules.has_shapes  # No entry of the machine ends a wait for it.
+            if calls.TIMER_FAILURES in request:
+                return self._timer_failures(request[calls.TIMER_FAILURES])
             if (answer := self.ledger.query(request)) is not OTHER:
                 return answer
         return fresh().run(self._read, request)
@@ -269,7 +280,7 @@ class Executor:
 
     @cython.ccall
     def _run_timers(self, at: ApplyContext, most: int, random: Any) -> int:
-        """Call the timers that are due, and return their number.  One that fails is dropped, unless it lacked room."""
+        """Call the timers that are due, and return their number.  One that raises is postponed or kept as failed."""
         state = self.state
         state.at, state.random = at, random
         if state.rules.keeps_early and not self._bare and state.version < state.definition.version:
@@ -294,15 +305,23 @@ class Executor:
                     later = [at.wall_us + _POSTPONED_US for _ in wall]
                     state.atomically(state.timers.set, id, (at.time_us + _POSTPONED_US, name, args, kwargs, *later))
                     continue
-                name = timer_name(timer)
-                log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
-                if state.rules.has_ledger:
-                    self.ledger.timer_failed(here.key or "", name, raised, at)
+                self._timer_failed(id, timer, raised, at)
             finally:
                 size.release(size.spent)
                 size.spent = []
             at.touch(self._topic)
         return most
+
+    def _timer_failed(self, id: int, timer: Any, raised: Exception, at: ApplyContext) -> None:
+        """Keep and report a timer that has raised.  The rules of earlier releases drop it."""
+        state = self.state
+        name = timer_name(timer)
+        log_raised(_logger, raised, "the timer %s.%s failed, and changed nothing", type_name(self), name)
+        if state.rules.keeps_failed_timers:
+            state.atomically(state.timers.keep_failed, id, timer)
+            self.ledger.timer_failed(here.key or "", id, name, raised, at)
+        elif state.rules.has_ledger:
+            self.ledger.timer_failed(here.key or "", None, name, raised, at)
 
     def _ring(self, name: Any, args: Any, kwargs: Any) -> Any:
         return bound_method(self.subject, name)(*args, **dict(kwargs))
@@ -314,6 +333,14 @@ class Executor:
 
     def _leave_untracked(self) -> None:
         """Set `_bare`."""
+        raise NotImplementedError
+
+    def _timer_failures(self, page: Any) -> list[Any]:
+        """Answer the query for a page of failed timers."""
+        raise NotImplementedError
+
+    def _resolve_failed_timers(self, request: Any, at: ApplyContext) -> Any:
+        """Execute a request to retry or to discard failed timers."""
         raise NotImplementedError
 
     def _wait(self, request: Any) -> Any:

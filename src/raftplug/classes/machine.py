@@ -23,15 +23,18 @@ from raftplug._machine.adapters import Adapter, MigrationFailed
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import stops
 from raftplug._machine.state_machine import Snapshot, Wait
-from raftplug._util.foreign import described, type_name
+from raftplug._util.foreign import described, short, type_name
 from raftplug._util.libraries import is_own, roots_of
 from raftplug._util.sources import loaded
+from raftplug.classes import calls
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.execution import ALL, Executor, bound_method
 from raftplug.classes.ledger.ledger import OTHER, Ledger
+from raftplug.classes.retries import Resolution
 from raftplug.classes.store import Frames, Store
 from raftplug.classes.tracking.current import here
+from raftplug.classes.tracking.nested import timer_arguments
 from raftplug.errors import InvalidArgument
 from raftplug.gauges import Gauge
 from raftplug.problems import Problem
@@ -120,7 +123,40 @@ class ReplicatedMachine(Executor, Adapter):
                     return answer if self.types.decode(answer) else Wait(*self._topics(), answer=answer)
                 digest = blake2b(codec.encode(answer), digest_size=16).digest()
                 return Wait(*self._topics()) if digest == seen else [digest, answer]
+            case {calls.TIMER_ARGUMENTS: str(id)}:
+                return self._timer_arguments(id)
         return OTHER
+
+    def _timer_arguments(self, id: str) -> Any:
+        """Return the arguments of a failed timer of the present object as plain data; None if it is not kept."""
+        failure = self.ledger.failed_timers.get(id)
+        if failure is None or failure.key != (here.key or "") or not self.state.timers.has_failed(failure.timer):
+            return None
+        args, kwargs = timer_arguments(self.state.timers.table[failure.timer])
+        return self.state.types.encode([args, kwargs])
+
+    def _timer_failures(self, page: Any) -> list[Any]:
+        match page:
+            case [str(after), int(limit)] if limit > 0:
+                last = self.ledger.failed_timers.last_id if self.state.rules.keeps_failed_timers else None
+                return [self.ledger.timer_failures(after, limit), last]
+        raise InvalidArgument(f"expected [AFTER, LIMIT] for a page of failed timers, not {short(page)}")
+
+    def _resolve_failed_timers(self, request: Any, at: ApplyContext) -> Any:
+        return Resolution(self, request).execute(at)
+
+    def change_object(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> int:
+        """Call `work(argument, at)` with an object as the state.  Return the bytes that it may have had to load."""
+        work(argument, at)
+        return 0
+
+    @contextmanager
+    def _watching_failed_timers(self) -> Iterator[None]:
+        """Update the index of failed timers after a block that replaces the state, and so may remove any of them."""
+        failed = self.state.timers.failed()
+        yield
+        self.state.timers.suspects += failed
+        self._forget_removed_timers()
 
     def _topics(self) -> list[str]:
         return sorted({ALL, self._topic})
@@ -137,6 +173,7 @@ class ReplicatedMachine(Executor, Adapter):
     def tick(self, at: ApplyContext) -> None:
         self.ledger.tick(at)
         self._run_timers(at, _TIMERS_AT_ONCE, None)
+        self._forget_removed_timers()
 
     def own_shape(self, most_bytes: int = _LARGEST_SHAPE) -> bytes | None:
         """The content of this code's shape entry, if it can have one; empty if it is too large for the log."""
@@ -176,7 +213,7 @@ class ReplicatedMachine(Executor, Adapter):
 
     def _reshape(self, shape: ClassShape, at: ApplyContext) -> None:
         if shape.version >= self.state.version:
-            with self.state.replacing():
+            with self._watching_failed_timers(), self.state.replacing():
                 self.state.shaper.reshape(shape, at.time_us, checks=True)
             self.state.count(shape.checksum())
             self._last_shape = at.index, shape
@@ -185,7 +222,8 @@ class ReplicatedMachine(Executor, Adapter):
         """Raise the state to the group's version, with the shape in this entry, or else with this code's."""
         index, shape = self._last_shape
         self._shape = shape if index == at.index else self.state.shaper.own if self.state.has_shape() else None
-        with self._numbered(at) if self.state.version < at.version - 1 else nullcontext(at) as own:
+        numbered = self._numbered(at) if self.state.version < at.version - 1 else nullcontext(at)
+        with numbered as own, self._watching_failed_timers():
             self._upgrade(own)
 
     def _upgrade(self, at: ApplyContext) -> None:

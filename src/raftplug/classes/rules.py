@@ -18,6 +18,7 @@ class Rules:
 
     has_origins: bool = True  # The checksum tells new objects from others that entered by the same path.
     has_ledger: bool = True  # Idempotency keys work, and failed timers are recorded.
+    keeps_failed_timers: bool = True  # A timer that raises stays in the state, and can be retried or discarded.
     has_quota: bool = True
     keeps_early: bool = True  # What a later version of the class adds is early, not hidden; see `State`.
     completes: bool = True  # An upgrade adds timers, sharing, and the defaults that need `logged`.

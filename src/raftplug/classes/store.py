@@ -420,6 +420,12 @@ class Table:
         )
         return [key.decode() for (key,) in found]
 
+    def last_keys(self, prefix: str, limit: int) -> list[str]:
+        """Return the last keys with a prefix, in ascending order."""
+        least = prefix.encode()
+        statement = f"SELECT key FROM {self._name} WHERE key >= ? AND key < ? ORDER BY key DESC LIMIT ?"
+        return [key.decode() for (key,) in reversed(self._run(statement, least, least + b"\xff", limit))]
+
     def due(self, time_us: int, limit: int, least: int = _EARLIEST) -> list[str]:
         """The keys of the first rows that are due by then, and not before `least`."""
         found = self._run(

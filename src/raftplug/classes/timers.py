@@ -12,6 +12,7 @@ from raftplug.core import _cy as cython
 
 _LAST: Final = 0  # The key of the last id that was given.
 _WALL: Final = 4  # The position of an alarm's time.
+_FAILED: Final = -1  # In place of the logged time: the timer has raised, and runs only if it is retried.
 
 
 @cython.cclass
@@ -20,18 +21,23 @@ class Timers:
 
     Args:
         table: by id, the logged time in µs, the method's name, and its arguments.  An *alarm* has a fifth element, its
-            time on the wall clock, and its first one means nothing.
+            time on the wall clock, and its first one only tells whether it has failed.
         held: the methods that only a later version has.  Their timers wait for it.
+
+    Attributes:
+        suspects: the ids of failed timers that may be gone, until `take_removed` is called.
     """
 
     table: dict[Any, Any] = cython.declare(object, visibility="readonly")
     held: Collection[str] = cython.declare(object, visibility="public")
+    suspects: list[int] = cython.declare(list, visibility="public")
     _heap: list[tuple[int, int]] = cython.declare(list, visibility="readonly")
     _alarms: list[tuple[int, int]]
 
     def __init__(self, table: Any, held: Collection[str] = ()) -> None:
         self.table, self.held = table, held
         self._heap, self._alarms = [], []
+        self.suspects = []
         if table:
             self._index()
 
@@ -46,6 +52,8 @@ class Timers:
 
     @cython.cfunc
     def _push(self, id: int, timer: Any) -> None:
+        if timer[0] == _FAILED:
+            return
         if len(timer) > _WALL:
             heapq.heappush(self._alarms, (timer[_WALL], id))
         else:
@@ -72,10 +80,36 @@ class Timers:
 
     def cancel(self, id: Any) -> bool:
         """Remove a timer, within a call; returns whether it was pending."""
-        return id != _LAST and self.table.pop(id, None) is not None
+        timer = None if id == _LAST else self.table.pop(id, None)
+        if timer is not None and timer[0] == _FAILED:
+            self.suspects.append(int(id))  # The call may still fail, which brings the timer back.
+            return False
+        return timer is not None
+
+    def keep_failed(self, id: int, timer: Any) -> None:
+        """Put back a timer that has raised, within a call.  It has its former size, so the quota cannot refuse it."""
+        self.table[id] = (_FAILED, *timer[1:])
+
+    def retry(self, id: int, time_us: int) -> None:
+        """Make a failed timer due at this logged time, within a call.  The time of an alarm has passed anyway."""
+        self.set(id, (time_us, *self.table[id][1:]))
+
+    def has_failed(self, id: int) -> bool:
+        """Return whether this is the id of a failed timer."""
+        return id != _LAST and id in self.table and self.table[id][0] == _FAILED
+
+    def failed(self) -> list[int]:
+        """Return the ids of the failed timers."""
+        return [id for id, timer in self.table.items() if id != _LAST and timer[0] == _FAILED]
+
+    def take_removed(self) -> list[int]:
+        """Return those of the `suspects` that are really gone, and clear the list; outside a call."""
+        removed = [id for id in self.suspects if not self.has_failed(id)]
+        self.suspects = []
+        return removed
 
     def pending(self) -> Iterator[tuple[Any, ...]]:
-        """The timers, in no particular order."""
+        """The timers that may still run, including the failed ones, in no particular order."""
         return (timer for id, timer in self.table.items() if id != _LAST)
 
     @cython.ccall
@@ -101,10 +135,11 @@ class Timers:
             self._index()
         while heap:
             due_us, id = heap[0]
-            timer = self.table.get(id)
-            if timer is not None and (len(timer) > _WALL) == bool(place) and timer[place] == due_us:
+            timer: Any = self.table.get(id)
+            is_pending = timer is not None and timer[0] != _FAILED
+            if is_pending and (len(timer) > _WALL) == bool(place) and timer[place] == due_us:
                 return due_us, id
-            heapq.heappop(heap)  # Cancelled, done, or set by a call that failed.
+            heapq.heappop(heap)  # Cancelled, done, failed, or set by a call that failed.
         return None
 
 

@@ -13,6 +13,8 @@ from raftplug import codec
 from raftplug._util.foreign import short
 from raftplug.arguments import finite, seconds
 from raftplug.classes import calls
+from raftplug.classes.failed_timer_calls import FailedTimer as FailedTimer
+from raftplug.classes.failed_timer_calls import FailedTimerSteps
 from raftplug.classes.keyed.proxies import AsyncObjects
 from raftplug.classes.proxies import AsyncProxy, Calls, calls_of, handled
 from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, Unavailable
@@ -61,23 +63,7 @@ class OutboxBacklog(NamedTuple):
     oldest: Message | None
 
 
-class FailedTimer(NamedTuple):
-    """A timer that raised an exception, and was dropped.
-
-    Attributes:
-        key: the key of its object; empty for a single instance.
-        method: the name of its method.
-        error: the class and the text of the exception.
-        time: when it ran, in UTC.
-    """
-
-    key: str
-    method: str
-    error: str
-    time: datetime
-
-
-class _Steps:
+class _Steps(FailedTimerSteps):
     def __init__(self, group: Calls, lease: float) -> None:
         self._group, self._lease = group, finite(lease, "lease")
 
@@ -112,11 +98,6 @@ class _Steps:
         messages, leased, size, oldest = yield from self._group.read({calls.BACKLOG: None})
         return OutboxBacklog(messages, leased, size, self._message(*oldest[0]) if oldest else None)
 
-    def _failed_timers(self) -> Steps[list[FailedTimer]]:
-        """Return the last 100 timers that raised an exception, the oldest first."""
-        found = yield from self._group.read({calls.FAILED_TIMERS: None})
-        return [FailedTimer(key, method, error, _time(wall_us)) for key, method, error, wall_us in found]
-
 
 class Outbox(_Steps):
     """The messages of a group, for a worker; `raftplug.outbox` makes it.  `for` receives them without end."""
@@ -126,6 +107,11 @@ class Outbox(_Steps):
     defer = sync(_Steps._defer)
     backlog = sync(_Steps._backlog)
     failed_timers = sync(_Steps._failed_timers)
+    timer_arguments = sync(_Steps._timer_arguments)
+    retry_timer = sync(_Steps._retry_timer)
+    discard_timer = sync(_Steps._discard_timer)
+    retry_failed_timers = sync(_Steps._retry_failed_timers)
+    discard_failed_timers = sync(_Steps._discard_failed_timers)
 
     def __iter__(self) -> Self:
         return self
@@ -144,6 +130,11 @@ class AsyncOutbox(_Steps):
     defer = coroutine(_Steps._defer)
     backlog = coroutine(_Steps._backlog)
     failed_timers = coroutine(_Steps._failed_timers)
+    timer_arguments = coroutine(_Steps._timer_arguments)
+    retry_timer = coroutine(_Steps._retry_timer)
+    discard_timer = coroutine(_Steps._discard_timer)
+    retry_failed_timers = coroutine(_Steps._retry_failed_timers)
+    discard_failed_timers = coroutine(_Steps._discard_failed_timers)
 
     def __aiter__(self) -> Self:
         return self

@@ -154,5 +154,5 @@ def check_timers(kind: type, calls: Iterable[Any]) -> None:
         except (AttributeError, TypeError) as error:
             raise InvalidArgument(
                 f"pending timers call {inner or kind.__name__}.{method}, which would fail ({error}): keep that method "
-                "and its parameters until they have run"
+                "and its parameters until they have run; failed timers count until they are retried or discarded"
             ) from None

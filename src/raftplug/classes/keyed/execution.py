@@ -123,7 +123,9 @@ class KeyedExecutor(Executor):
         if row is None:
             state.timers.delay(time_us)
         if not known:
+            failed = state.timers.failed()
             self._convert_loaded(key, edition)
+            state.timers.suspects += failed  # Reads load objects too, so the index waits for the next change.
         if state.version < state.definition.version:
             state.keep_early()
         return Loaded(state.parts(), known or self._editions.current(), state.chain, due, size)
@@ -180,6 +182,8 @@ class KeyedExecutor(Executor):
         self._count(f"{state.chain} {state.changes} {key}".encode())
         group.objects += not size
         group.size += loaded.size - size
+        if state.timers.suspects:
+            self._forget_removed_timers()
         if state.timers.table:
             timers = state.logged_timers()
             if (first := timers.first()) is not None:
@@ -209,7 +213,7 @@ class KeyedExecutor(Executor):
 
     @cython.ccall
     def _used(self) -> Any:
-        return self._group.size + self.ledger.receipts.size
+        return self._group.size + self.ledger.receipts.size + self.ledger.failed_timers.size
 
     # `KeyedMachine` has the rare cases.
 

@@ -147,6 +147,7 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         if row is not None:
             self._table.delete(key)
             self.ledger.alarms.remove(key)
+            self.ledger.failed_timers.forget_object(key)
             self._group.objects -= 1
             self._group.size -= row.size
             self._count(key.encode())
@@ -171,6 +172,10 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         return b"%d %d" % (self._group.version, self._group.chain)
 
     # One object
+
+    def change_object(self, key: str, at: ApplyContext, work: Callable[..., Any], argument: Any) -> int:
+        self._changing(key, at, work, argument)
+        return self._loaded.size
 
     def _convert_loaded(self, key: str, edition: int) -> None:
         for upgrade in self._group.upgrades:

@@ -48,7 +48,8 @@ class Transaction:
         serial = machine.ledger.serial
         machine._holds_messages = True
         try:
-            results = self._run(own)
+            with machine.ledger.failed_timers.forgetting_on_success():
+                results = self._run(own)
             if backlog.emitted:
                 backlog.publish(at)
         except BaseException:

@@ -5,7 +5,8 @@ once.py      such a call, as the nodes read it
 marks.py     what tells the repetition of such a call from another call
 backlog.py   the messages that calls have emitted
 alarms.py    the keyed objects that have timers on the wall clock
-ledger.py    all of these, and the timers that failed: their requests, deadlines and reports
+failed_timers.py  the index of the timers that raised, and are kept
+ledger.py    all of these: their requests, deadlines and reports
 """
 
 from raftplug._compat.aliases import moved

@@ -6,12 +6,14 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from raftplug._compat.dropped_timers import MOST_LISTED, DroppedTimers, listed
 from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.state_machine import Wait
 from raftplug._util.foreign import text_of, type_name
 from raftplug.classes import calls
 from raftplug.classes.ledger.alarms import Alarms
 from raftplug.classes.ledger.backlog import TOPIC, Backlog
+from raftplug.classes.ledger.failed_timers import FailedTimers
 from raftplug.classes.ledger.receipts import Receipts
 from raftplug.classes.store import Store
 from raftplug.gauges import Gauge
@@ -19,9 +21,7 @@ from raftplug.problems import Problem
 
 OTHER: Final[Any] = object()
 """The answer to a request that is not for the ledger."""
-_MOST_FAILURES: Final = 100
 _ERROR_CHARACTERS: Final = 300
-_REPORTED_S: Final = 600
 _EMPTY: Final[list[Any]] = [[0, None], [0, 0, 0, 0, []], 0, []]
 
 
@@ -35,19 +35,23 @@ class Ledger:
     """
 
     def __init__(self, store: Store, count: Callable[[bytes], None], plain: list[Any] | None = None) -> None:
-        receipts, backlog, self._failed, self._failures, *more = plain or _EMPTY
-        self.alarms, self._count = Alarms(store, *more[:1]), count
+        receipts, backlog, dropped_total, dropped_notes, *more = plain or _EMPTY
+        alarm_due, serial, failed_timers = [*more, None, None, None][:3]
+        self._count = count
+        self.alarms = Alarms(store, alarm_due)
+        self.failed_timers = FailedTimers(store, failed_timers)
+        self.dropped_timers = DroppedTimers(dropped_total, dropped_notes)
         # The last serial number, and whether it exceeds that of its entry: only then do later entries depend on it.
-        self.serial: tuple[int, bool] = (more[1], True) if more[1:] else (0, False)
+        self.serial: tuple[int, bool] = (0, False) if serial is None else (serial, True)
         self.receipts, self.backlog = Receipts(store, count, *receipts), Backlog(store, count, backlog)
 
     def plain(self) -> list[Any] | None:
         """What the rows lack; None if there is nothing to store."""
-        plain = [[self.receipts.size, self.receipts.due], self.backlog.plain(), self._failed, self._failures]
-        if self.serial[1]:
-            plain += [self.alarms.due, self.serial[0]]
-        elif self.alarms.due is not None:  # Release 0.4.0 reads four elements.
-            plain.append(self.alarms.due)
+        dropped = self.dropped_timers
+        plain = [[self.receipts.size, self.receipts.due], self.backlog.plain(), dropped.total, dropped.notes]
+        plain += [self.alarms.due, self.serial[0] if self.serial[1] else None, self.failed_timers.plain()]
+        while plain[-1] is None:  # Earlier releases read fewer elements.
+            plain.pop()
         return None if plain == _EMPTY else plain
 
     def next_serial(self, at: ApplyContext) -> int:
@@ -81,8 +85,15 @@ class Ledger:
             case {calls.BACKLOG: None}:
                 return [backlog.messages, len(backlog.leases), backlog.size, backlog.peek(1)]
             case {calls.FAILED_TIMERS: None}:
-                return self._failures
+                latest = self.failed_timers.latest(MOST_LISTED)
+                kept = [[failure.key, failure.method, failure.error, failure.wall_us] for failure in latest]
+                return [*self.dropped_timers.notes, *kept][-MOST_LISTED:]
         return OTHER
+
+    def timer_failures(self, after: str, limit: int) -> list[list[Any]]:
+        """Return a page of the failed timers: first those that an earlier release has dropped, then the kept ones."""
+        dropped = listed(self.dropped_timers.notes, after)[:limit]
+        return dropped + [[*failure] for failure in self.failed_timers.page(after, limit - len(dropped))]
 
     def due(self, other: int | None) -> int | None:
         """The earlier of its next deadline and another one."""
@@ -95,10 +106,13 @@ class Ledger:
         self.receipts.expire(at)
         self.backlog.expire(at)
 
-    def timer_failed(self, key: str, method: str, raised: Exception, at: ApplyContext) -> None:
-        """Note a timer that raised, and was dropped."""
-        failure = [key, method, f"{type_name(raised)}: {text_of(raised, _ERROR_CHARACTERS)}", at.wall_us]
-        self._failed, self._failures = self._failed + 1, [*self._failures, failure][-_MOST_FAILURES:]
+    def timer_failed(self, key: str, timer: int | None, method: str, raised: Exception, at: ApplyContext) -> None:
+        """Record that a timer has raised.  `timer` is its id if it is kept, and None if it was dropped."""
+        error = f"{type_name(raised)}: {text_of(raised, _ERROR_CHARACTERS)}"
+        if timer is None:
+            self.dropped_timers.add(key, method, error, at.wall_us)
+        else:
+            self.failed_timers.add(key, timer, method, error, at)
 
     def problems(self) -> Iterator[Problem]:
         """Any thread may call it."""
@@ -108,15 +122,13 @@ class Ledger:
                 f"{backlog.messages:,} messages wait in the outbox, and use {backlog.size:,} of {backlog.limit:,} bytes"
             )
             yield Problem("outbox_filling", text)
-        for _, method, error, wall_us in self._failures[-1:]:
-            if time.time() - wall_us / 1e6 < _REPORTED_S:
-                kind = error.partition(":")[0]  # Keys and texts are the application's data.
-                yield Problem("timer_failed", f"the timer {method} raised {kind}; {self._failed:,} have failed so far")
+        yield from self.failed_timers.problems() if self.failed_timers.count else self.dropped_timers.problems()
 
     def gauges(self) -> Iterator[Gauge]:
         if self.backlog.limit:
             age = max([0, *(time.time() - each[3] / 1e6 for each in self.backlog.peek(1))])
             yield Gauge("outbox_messages", self.backlog.messages, help="Messages that no worker has acknowledged.")
             yield Gauge("outbox_oldest_seconds", age, help="Age of the oldest unacknowledged message.")
-        if self._failed:
-            yield Gauge("failed_timers", self._failed, help="Timers that raised an exception, and were dropped.")
+        if total := self.dropped_timers.total + self.failed_timers.total:
+            yield Gauge("failed_timers", total, help="Runs of timers that have raised an exception so far.")
+        yield from self.failed_timers.gauges()

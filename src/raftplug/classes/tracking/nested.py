@@ -39,6 +39,12 @@ def timer_name(timer: tuple[Any, ...]) -> str:
     return f"{timer[2][0].__class__.__name__}.{timer[2][1]}" if timer[1] == TIMER else str(timer[1])
 
 
+def timer_arguments(timer: tuple[Any, ...]) -> tuple[list[Any], dict[str, Any]]:
+    """Return the positional and the keyword arguments that the method of a stored timer gets."""
+    args = timer[2][2:] if timer[1] == TIMER else timer[2]
+    return list(args), dict(timer[3])
+
+
 def refusal(value: Any, rules: Rules) -> InvalidTransition:
     """The error for a call that stores one which cannot be a record."""
     name = type_name(value)
