@@ -41,6 +41,8 @@ _RULES_050: Final = replace(
     keeps_failed_timers=False,
     has_free_marks=False,
     keeps_defaults=False,
+    replaces_dict=False,
+    explains_keys=False,
 )
 _RULES_040: Final = replace(
     _RULES_050,

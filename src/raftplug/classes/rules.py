@@ -38,6 +38,8 @@ class Rules:
     isolates: bool = True  # A call neither sees nor changes the context variables of its thread.
     has_free_marks: bool = True  # The marks in a receipt do not count against the quota, and have a limit instead.
     keeps_defaults: bool = True  # Kept outcomes and messages get a new field's default from the edit that added it.
+    replaces_dict: bool = True  # A record's own `__setattr__` may replace its `__dict__`.
+    explains_keys: bool = True  # The error for a pydantic model that cannot be a key names the model.
 
     def accepted(self, types: Types, is_initial: bool = False) -> Types:
         """Return those of the declared types that an entry, or else `__init__`, may use."""
