@@ -37,7 +37,7 @@ The log has no bound in bytes if `snapshot_entries` is set, or while a state mac
 | idempotency key | 1 to 1,000 characters | `InvalidArgument` |
 | lifetime of an idempotency key | `ttl`, by default a day | a repetition runs the method again |
 | outcomes kept for idempotency keys | part of `max_state_bytes` | new keys are refused |
-| failed timers that are listed | 100 | the oldest are forgotten |
+| [failed timers](../side-effects.md#timers-that-fail), each counted with 400 more bytes and twice its key | part of `max_state_bytes` | all are kept; calls that grow the state are refused |
 
 ## Transports
 

@@ -125,7 +125,7 @@ def test_the_tutorial_runs_and_its_data_survives_a_restart(tmp_path):
 
 def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
     define, call, several = blocks((DOCS / "objects.md").read_text(), "python")
-    retry, emit, work = blocks((DOCS / "side-effects.md").read_text(), "python")
+    retry, emit, work, repair = blocks((DOCS / "side-effects.md").read_text(), "python")
 
     def send_mail(*mail, message_id):
         raise KeyboardInterrupt(*mail)
@@ -138,6 +138,7 @@ def test_the_pages_on_keyed_objects_and_side_effects_run(capsys):
         names["carts"]["alice"].checkout()
         with pytest.raises(KeyboardInterrupt, match=r"'alice', {'tea': 2}"):
             exec(work, names)  # noqa: S102
+        exec(repair, names)  # noqa: S102
     assert capsys.readouterr().out == "0\n['alice']\n"
 
 

@@ -1,5 +1,6 @@
 """A timer that raises is kept, and can be listed, retried and discarded."""
 
+import asyncio
 import logging
 from dataclasses import dataclass
 from datetime import timedelta
@@ -9,7 +10,7 @@ import pytest
 import raftplug
 from raftplug import errors, logged
 from raftplug.classes import calls
-from raftplug.testing import VirtualCluster
+from raftplug.testing import ThreeNodes, VirtualCluster
 from support.carts import Driven
 
 
@@ -292,3 +293,22 @@ def test_an_outbox_lists_retries_and_discards_across_pages(key, monkeypatch):
         cluster.sleep(1)
         assert (account.paid(), outbox.failed_timers()) == (254, [])
         assert "timer_failed" not in str(cluster.client.status())
+
+
+@pytest.mark.slow
+def test_an_asyncio_outbox_retries_and_discards():
+    async def main(account):
+        outbox = raftplug.outbox(account)
+
+        async def next_failure():
+            while not (failed := await outbox.failed_timers()):
+                await asyncio.sleep(0.05)
+            return failed[0]
+
+        await account.plan()
+        assert await outbox.retry_timer(await next_failure())
+        assert await outbox.timer_arguments(await next_failure()) == ((Invoice(0),), {"amount": 1})
+        assert (await outbox.discard_failed_timers(), await outbox.failed_timers()) == (1, [])
+
+    with ThreeNodes(Account) as three:
+        asyncio.run(asyncio.wait_for(main(raftplug.async_proxy(Account, three.client, 60)), 120))
