@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from copy import copy
+from functools import cached_property
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
@@ -30,6 +31,7 @@ from raftplug.classes import calls
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.execution import ALL, Executor, bound_method
+from raftplug.classes.ledger import history
 from raftplug.classes.ledger.ledger import OTHER, Ledger
 from raftplug.classes.retries import Resolution
 from raftplug.classes.store import Frames, Store
@@ -179,13 +181,38 @@ class ReplicatedMachine(Executor, Adapter):
         """The content of this code's shape entry, if it can have one; empty if it is too large for the log."""
         if (shape := self.state.shaper.own) is None:
             return None
-        return data if len(data := shape.encode()) <= min(most_bytes, _LARGEST_SHAPE) else b""
+        entries = history.attached(shape, self._sent_classes).encode(), shape.encode()
+        return next((data for data in entries if len(data) <= min(most_bytes, _LARGEST_SHAPE)), b"")
+
+    @cached_property
+    def _sent_classes(self) -> bytes:
+        """The classes of this code's results and messages, for the `FieldHistory`."""
+        own = self.state.shaper.own
+        try:
+            return b"" if own is None else history.describe(self.state, own)
+        except Exception as raised:  # The class still runs, and readers then take their own defaults.
+            if stops(raised):
+                raise
+            _logger.warning("the defaults of %s's classes cannot be logged: %s", type_name(self), described(raised))
+            return b""
+
+    def _history_is_behind(self) -> bool:
+        """Whether the group keeps outcomes or messages, and its `FieldHistory` lacks the classes of this code."""
+        if not (self.state.rules.keeps_defaults and self.ledger.keeps_values()):
+            return False
+        return self.ledger.history.lacks(self._sent_classes)
+
+    def _version_and_classes(self) -> tuple[int, dict[str, list[str]]]:
+        """Return the version of the class that is in effect, and the fields of its declared classes."""
+        return self.state.version, self.state.interface["classes"]
 
     def lacks_shape(self, has_values: bool = True) -> bool:
         """Whether the state needs this code's shape; without `has_values`, whether its calls do."""
         state = self.state
         if self._bare or not state.rules.has_shapes or (own := state.shaper.own) is None:
             return False
+        if has_values and self._history_is_behind():
+            return True
         return not (
             own.is_described_by(state.interface, state.version) if has_values else own.is_outlined_in(state.interface)
         )
@@ -202,7 +229,11 @@ class ReplicatedMachine(Executor, Adapter):
         outside = sys.exception()
         try:
             if (shape := ClassShape.decode(data) if data else self.state.shaper.own) and not self._bare:
+                shape, sent_classes = history.detached(shape)
+                version, had = self._version_and_classes()
                 self._reshape(shape, at)
+                if self.state.rules.keeps_defaults and shape.version >= version:
+                    self.ledger.note_edit(sent_classes or self._sent_classes, had, shape.version > version, at)
         except Exception as raised:
             if stops(raised, outside):
                 raise

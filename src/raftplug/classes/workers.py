@@ -17,7 +17,7 @@ from raftplug.classes.failed_timer_calls import FailedTimer as FailedTimer
 from raftplug.classes.failed_timer_calls import FailedTimerSteps
 from raftplug.classes.keyed.proxies import AsyncObjects
 from raftplug.classes.proxies import AsyncProxy, Calls, calls_of, handled
-from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, Unavailable
+from raftplug.errors import InvalidArgument, OutcomeUnknown, Overloaded, RaftplugError, Unavailable
 from raftplug.facade import Steps, coroutine, sync
 from raftplug.typed.earlier import tolerant
 
@@ -43,7 +43,7 @@ class Message:
 
     @cached_property
     def body(self) -> Any:
-        """The value that was given to `logged.emit`.  It raises if this code lacks a class of it."""
+        """The value that was given to `logged.emit`.  It raises if it needs a class that only the nodes have."""
         return self._decode()
 
 
@@ -67,9 +67,17 @@ class _Steps(FailedTimerSteps):
     def __init__(self, group: Calls, lease: float) -> None:
         self._group, self._lease = group, finite(lease, "lease")
 
-    def _message(self, id: str, attempt: int, key: str, wall_us: int, body: bytes) -> Message:
-        types = tolerant(self._group.definition.types, substitutes=False)
-        return Message(id, attempt, key, _time(wall_us), lambda: types.decode(codec.decode(body)))
+    def _message(self, id: str, attempt: int, key: str, wall_us: int, body: bytes) -> Steps[Message]:
+        types = self._group.definition.types
+        with suppress(Exception):  # `Message.body` raises it, so that the worker can still give the message up.
+            value = tolerant(types, substitutes=False).decode(codec.decode(body))
+            return Message(id, attempt, key, _time(wall_us), lambda: value)
+        # This code may lack a class.  If the nodes have it, a newer worker will get the message; if not, none will.
+        awaited = None
+        with suppress(RaftplugError):  # Nodes of release 0.5.0 do not know the query.
+            awaited = yield from self._group.read({calls.CLASSES: None})
+        reader = tolerant(types, substitutes=awaited is not None, awaited=awaited)
+        return Message(id, attempt, key, _time(wall_us), lambda: reader.decode(codec.decode(body)))
 
     def _receive(self, timeout: float | None = None) -> Steps[Message | None]:
         """Wait for a message and lease it; return None after `timeout` seconds.  None waits through outages, too."""
@@ -78,7 +86,7 @@ class _Steps(FailedTimerSteps):
             with suppress(*(OutcomeUnknown, Overloaded, Unavailable) if timeout is None else ()):
                 if found := (yield from group.propose({calls.RECEIVE: self._lease})):
                     handled.set(found[0])
-                    return self._message(*found)
+                    return (yield from self._message(*found))
         return None
 
     def _ack(self, message: Message | str) -> Steps[bool]:
@@ -96,7 +104,8 @@ class _Steps(FailedTimerSteps):
     def _backlog(self) -> Steps[OutboxBacklog]:
         """Return the number and the size of the unacknowledged messages, and the oldest one."""
         messages, leased, size, oldest = yield from self._group.read({calls.BACKLOG: None})
-        return OutboxBacklog(messages, leased, size, self._message(*oldest[0]) if oldest else None)
+        message = (yield from self._message(*oldest[0])) if oldest else None
+        return OutboxBacklog(messages, leased, size, message)
 
 
 class Outbox(_Steps):

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftplug import codec
 from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short
 from raftplug.errors import _FAILED_CALL, InvalidTransition, QueryFailed, RaftplugError, TransitionFailed
-from raftplug.typed.shapes import Unannounced
+from raftplug.typed.shapes import Unannounced, shape_of
 
 if TYPE_CHECKING:
     from raftplug.typed.types import Known, Types
@@ -66,7 +66,9 @@ def as_declared(error: BaseException, types: Types) -> BaseException:
     """Return a failure as an instance of its declared class and of its own; any other error as it is."""
     if type(error) is not TransitionFailed and type(error) is not QueryFailed:
         return error
-    kind = next((each for each in types.classes().values() if each.__name__ == error.kind), None)
+    classes = types.classes()
+    # `Types(Old=New)` declares the name under which an exception was kept before its class was renamed.
+    kind = next((each for each in classes.values() if each.__name__ == error.kind), classes.get(error.kind))
     if kind is None or not issubclass(kind, Exception) or issubclass(kind, _NOT_RAISED):
         return error
     fields = {}
@@ -76,29 +78,52 @@ def as_declared(error: BaseException, types: Types) -> BaseException:
     args = fields.pop("args", [error.message])
     own = {"kind": error.kind, "message": error.message, "place": error.place}
     text = str(error).removeprefix(f"{error.kind}: ")
+    unknown = _possibly_renamed(kind, fields) if getattr(types, "reads_kept_values", False) else ()
     try:
-        return _instance(kind, type(error), text, tuple(args), {**own, **fields})
+        return _instance(kind, type(error), text, tuple(args), {**own, **fields}, unknown)
     except TypeError:  # A class that cannot be subclassed.
         return error
 
 
-def _instance(kind: type, base: type, text: str, args: tuple[Any, ...], fields: dict[str, Any]) -> BaseException:
-    both = _both(kind, base)
+def _possibly_renamed(kind: type, fields: dict[str, Any]) -> tuple[str, ...]:
+    """Return the fields that a kept exception lacks, if it has others: their defaults might hide its values."""
+    names = shape_of(kind).names
+    has_others = bool(fields.keys() - {*names, _FAILED_CALL})
+    return tuple(name for name in names if name not in fields) if has_others else ()
+
+
+def _instance(
+    kind: type, base: type, text: str, args: tuple[Any, ...], fields: dict[str, Any], unknown: tuple[str, ...] = ()
+) -> BaseException:
+    both = _both(kind, base, unknown)
     built_in: Any = next(each for each in both.__mro__ if each.__module__ == "builtins")
     error: BaseException = built_in.__new__(both)
-    for name, value in {**fields, "args": args, "_raftplug_made": (kind, base, text, args, fields)}.items():
+    for name, value in {**fields, "args": args, "_raftplug_made": (kind, base, text, args, fields, unknown)}.items():
         with suppress(AttributeError):  # A property.
             object.__setattr__(error, name, value)
     return error
 
 
 @cache
-def _both(kind: type, base: type) -> type:
-    members = {
+def _both(kind: type, base: type, unknown: tuple[str, ...]) -> type:
+    members: dict[str, Any] = {
         "__module__": kind.__module__,
         "__qualname__": kind.__qualname__,
         "__str__": lambda self: self._raftplug_made[2],
         "__reduce__": lambda self: (_instance, self._raftplug_made),
         "__setattr__": object.__setattr__,  # Python sets `__traceback__`, also of a frozen dataclass.
     }
+    if unknown:
+        members |= {name: _Absent(name) for name in unknown}
+        members["__repr__"] = BaseException.__repr__  # That of a dataclass reads every field.
     return type(kind)(kind.__name__, (Unannounced, kind, base), members)
+
+
+class _Absent:
+    """Hides the default that the class has for a field."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        raise AttributeError(f"this {owner.__name__} was kept before its class had the field {self._name}")

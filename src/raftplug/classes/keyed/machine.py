@@ -292,8 +292,13 @@ class KeyedMachine(KeyedExecutor, ReplicatedMachine):
         own, last = self.state.shaper.own, self._steps.shape
         if own is None or last is None:
             return own is not None and self.state.rules.has_shapes
+        if has_values and self._history_is_behind():
+            return True
         is_same = own.is_described_by(last.interface, own.version) and own.checksum() == last.checksum()
         return not (is_same if has_values else own.is_outlined_in(last.interface))
+
+    def _version_and_classes(self) -> tuple[int, dict[str, list[str]]]:
+        return self._group.version, self._steps.common.get("classes", {})
 
     def has_shape(self) -> bool:
         return self._steps.count > 0

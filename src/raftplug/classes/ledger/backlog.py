@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from raftplug import codec
 from raftplug._machine.apply_context import ApplyContext
+from raftplug.classes.ledger.history import FieldHistory
 from raftplug.classes.store import Store, Table
 from raftplug.errors import QuotaExceeded, TooLarge
 from raftplug.leases import Leases
@@ -35,6 +36,7 @@ class Backlog:
     Args:
         store: holds them.
         count: adds a change to the group's checksum.
+        history: completes the messages that are older than an edit.
         plain: the result of `plain`.
 
     Attributes:
@@ -43,7 +45,10 @@ class Backlog:
         leases: of those that workers have.
     """
 
-    def __init__(self, store: Store, count: Callable[[bytes], None], plain: Sequence[Any] = (0, 0, 0, 0, ())) -> None:
+    def __init__(
+        self, store: Store, count: Callable[[bytes], None], history: FieldHistory, plain: Sequence[Any]
+    ) -> None:
+        self._history = history
         self._table, self._count, self.leases = Table(store, "messages"), count, Leases()
         self.messages, self.size, self.limit, self._last, leases = plain
         self.leases.restore(leases)
@@ -72,6 +77,11 @@ class Backlog:
             return limit
         return limit * (_OF_HANDLERS if self._table.keys("", self._handled, 1) else _OF_NEWEST) // 4
 
+    def next_number(self, at: ApplyContext) -> int:
+        """Return the number of the next message, with which its id begins."""
+        number: int = max(self._last, at.serial)
+        return number
+
     def emit(self, owner: str, message: Any, at: ApplyContext) -> str:
         """Within a call of an object: add plain data to `emitted`, and return its id."""
         data, limit = codec.encode([owner, at.wall_us, codec.encode(message)]), at.history_bytes or _DEFAULT_LIMIT
@@ -84,7 +94,7 @@ class Backlog:
                 f"the outbox is full, with {self.messages:,} messages in {self.size:,} bytes: run a worker that "
                 "acknowledges them, or raise history_bytes"
             )
-        id = f"{max(self._last, at.serial) + len(self.emitted):014x}-{at.wall_us:x}"
+        id = f"{self.next_number(at) + len(self.emitted):014x}-{at.wall_us:x}"
         self.emitted.append((id, data))
         self._emitted_size = size
         return id
@@ -154,7 +164,9 @@ class Backlog:
     def _shown(self, id: str) -> list[Any]:
         row = self._table.get(id)
         assert row is not None
-        return [id, row.tag, *codec.decode(row.body)]
+        owner, wall_us, body = codec.decode(row.body)
+        number = int(id.partition("-")[0], 16)
+        return [id, row.tag, owner, wall_us, self._history.message(body, number)]
 
     def _move(self, id: str, due: int | None, deliveries: int) -> None:
         row = self._table.get(id)

@@ -14,6 +14,7 @@ from raftplug.classes import calls
 from raftplug.classes.ledger.alarms import Alarms
 from raftplug.classes.ledger.backlog import TOPIC, Backlog
 from raftplug.classes.ledger.failed_timers import FailedTimers
+from raftplug.classes.ledger.history import FieldHistory, Position
 from raftplug.classes.ledger.receipts import Receipts
 from raftplug.classes.store import Store
 from raftplug.gauges import Gauge
@@ -36,23 +37,38 @@ class Ledger:
 
     def __init__(self, store: Store, count: Callable[[bytes], None], plain: list[Any] | None = None) -> None:
         receipts, backlog, dropped_total, dropped_notes, *more = plain or _EMPTY
-        alarm_due, serial, failed_timers = [*more, None, None, None][:3]
+        alarm_due, serial, failed_timers, history = [*more, None, None, None, None][:4]
         self._count = count
         self.alarms = Alarms(store, alarm_due)
         self.failed_timers = FailedTimers(store, failed_timers)
         self.dropped_timers = DroppedTimers(dropped_total, dropped_notes)
         # The last serial number, and whether it exceeds that of its entry: only then do later entries depend on it.
         self.serial: tuple[int, bool] = (0, False) if serial is None else (serial, True)
-        self.receipts, self.backlog = Receipts(store, count, *receipts), Backlog(store, count, backlog)
+        self.history = FieldHistory(history)
+        self.receipts = Receipts(store, count, self.history, *receipts)
+        self.backlog = Backlog(store, count, self.history, backlog)
 
     def plain(self) -> list[Any] | None:
         """What the rows lack; None if there is nothing to store."""
         dropped = self.dropped_timers
         plain = [[self.receipts.size, self.receipts.due], self.backlog.plain(), dropped.total, dropped.notes]
         plain += [self.alarms.due, self.serial[0] if self.serial[1] else None, self.failed_timers.plain()]
+        plain.append(self.history.plain())
         while plain[-1] is None:  # Earlier releases read fewer elements.
             plain.pop()
         return None if plain == _EMPTY else plain
+
+    def keeps_values(self) -> bool:
+        """Return whether any outcome is kept, or any message waits."""
+        return bool(self.receipts.size or self.backlog.messages)
+
+    def note_edit(self, description: bytes, had: dict[str, list[str]], is_new_version: bool, at: ApplyContext) -> None:
+        """Note that a shape was logged; the arguments are those of `FieldHistory.record`."""
+        if description and self.keeps_values():
+            self.history.record(description, had, is_new_version, Position(at.serial, self.backlog.next_number(at)))
+            self._count(description)
+        else:
+            self.history.clear()
 
     def next_serial(self, at: ApplyContext) -> int:
         """The serial number of the present call."""
@@ -84,6 +100,8 @@ class Ledger:
                 return backlog.has_ready or Wait(TOPIC, answer=False)
             case {calls.BACKLOG: None}:
                 return [backlog.messages, len(backlog.leases), backlog.size, backlog.peek(1)]
+            case {calls.CLASSES: None}:
+                return self.history.known()
             case {calls.FAILED_TIMERS: None}:
                 latest = self.failed_timers.latest(MOST_LISTED)
                 kept = [[failure.key, failure.method, failure.error, failure.wall_us] for failure in latest]

@@ -5,6 +5,9 @@ slot for its own value, and one for each field of the declared classes in it.  A
 slot, a hash of those that are no defaults, and a byte that says whether the caller must have given one.
 
 Callers compute them, since only their code knows which values are its defaults.
+
+Marks do not count against the quota, so a receipt keeps them only up to a limit.  Of larger ones, as of a call with
+many hundreds of fields, it keeps a *summary*: one hash of all slots, and one of those that hold more than defaults.
 """
 
 from __future__ import annotations
@@ -19,11 +22,11 @@ from hashlib import blake2b
 from inspect import Parameter, Signature
 from typing import Any, Final
 
-from raftplug import codec
+from raftplug import codec, core
 from raftplug._util.signatures import signature_of
 from raftplug.classes.calls import ATOMICALLY, CALL, DELETE, TYPED, call_in
 from raftplug.classes.definition import Definition
-from raftplug.errors import InvalidTransition
+from raftplug.errors import InvalidArgument, InvalidTransition
 from raftplug.typed.scalars import READERS
 from raftplug.typed.shapes import EXTRA, PRIVATE, shape_of
 from raftplug.typed.types import Types
@@ -31,6 +34,8 @@ from raftplug.typed.types import Types
 Marks = list[Any]
 Parts = tuple[str, list[Any], dict[str, Any]]
 
+MOST_BYTES: Final = 16 << 10
+"""Of the marks that a receipt keeps for one call."""
 _HASH_BYTES: Final = 8
 _UNORDERED: Final = frozenset({"~set", "~frozenset", "~dict", "~counter"})
 _VARIED: Final = frozenset({"~decimal", "~datetime"})
@@ -88,8 +93,27 @@ def _parameters(definition: Definition, name: str) -> tuple[list[str], dict[str,
     return positional, _encoded(definition.types, _defaults_in(signature))
 
 
-def are_alike(first: Marks, again: Marks) -> bool:
+def bounded(marks: Marks) -> Marks | bytes:
+    """Return what a receipt keeps of one call's marks: themselves, or their summary if they are too large."""
+    return marks if len(core.encode(marks)) <= MOST_BYTES else _summary(marks)
+
+
+def _summary(marks: Marks) -> bytes:
+    try:
+        name, _, parameters = marks
+        slots = sorted((key, slot, mark) for key, slots in parameters.items() for slot, mark in slots.items())
+        every = [[key, slot, mark[:_HASH_BYTES]] for key, slot, mark in slots]
+        only_defaults = _mark([])[_HASH_BYTES:]
+        own = [[key, slot, mark[_HASH_BYTES:]] for key, slot, mark in slots if mark[_HASH_BYTES:] != only_defaults]
+    except (AttributeError, LookupError, TypeError, ValueError):
+        raise InvalidArgument("the marks of this call are malformed: leave them out, or use a proxy") from None
+    return _hash([name, every]) + _hash([name, own])
+
+
+def are_alike(first: Marks | bytes, again: Marks) -> bool:
     """Whether each slot has equal values in both calls, apart from defaults.  A renamed parameter has its position."""
+    if isinstance(first, bytes):
+        return _agree(first, _summary(again))
     (name, old_names, old), (other, new_names, new) = first, again
     renamed = {now: was for was, now in zip(old_names, new_names, strict=False) if was not in new and now not in old}
     new = {renamed.get(key, key): each for key, each in new.items()}

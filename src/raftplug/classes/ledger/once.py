@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Any
 
-from raftplug import core
 from raftplug._compat.digests import digests_of
+from raftplug._compat.marks import counted_size
 from raftplug._machine.adapters import MigrationFailed
 from raftplug._machine.failures import is_bug, stops
 from raftplug.arguments import finite
 from raftplug.classes import calls
 from raftplug.classes.definition import Definition
-from raftplug.classes.ledger.marks import calls_in, marks_of
+from raftplug.classes.ledger.marks import Marks, bounded, calls_in, marks_of
 from raftplug.classes.rules import Rules
-from raftplug.errors import RaftplugError
-
-_MOST_MARK_BYTES: Final = 256
+from raftplug.errors import InvalidArgument, RaftplugError
 
 
 class Once:
@@ -26,25 +24,41 @@ class Once:
     Attributes:
         ttl: the seconds for which its outcome is kept.
         marks: those of each of its calls; None by the rules of release 0.4.0.
-        size: the bytes that they count for, whatever code this replica runs.
+        size: the bytes that they count for against the quota: none, except by the rules of release 0.5.0.
+        is_dated: whether its receipt says when it was made, for `FieldHistory`.
     """
 
     def __init__(self, transition: dict[str, Any], definition: Definition, rules: Rules) -> None:
         key, ttl, self._request, *options = transition[calls.ONCE]
         self.key, self.ttl = calls.checked_key(key, "an idempotency key"), finite(ttl, "ttl")
         self._definition, self._keeps_bugs = definition, not options
-        self.marks, self.size = None, 0
-        if rules.has_marks and type(marks := transition.get(calls.MARKS)) is list:
-            self.marks, self.size = marks, len(core.encode(marks))
-        elif rules.has_marks:
-            self.marks = marks_of(self._request, definition)
-            self.size = min(len(core.encode(self._request)), _MOST_MARK_BYTES * len(self.marks))
+        self._has_free_marks = rules.has_free_marks
+        self.is_dated = rules.keeps_defaults
+        self.marks: list[Marks] | None = None
+        self.size = 0
+        if rules.has_marks:
+            sent = transition.get(calls.MARKS)
+            self.marks = sent if type(sent) is list else marks_of(self._request, definition)
+            if not rules.has_free_marks:
+                self.size = counted_size(self._request, self.marks, are_sent=self.marks is sent)
 
     def check(self) -> None:
         """Raise if a method is unknown, or does not take its arguments: that is no outcome to keep."""
         for _, call in calls_in(self._request, self._definition):
             if call is not None and (call[2] or len(call[1]) not in self._definition.arities[call[0]]):
                 self._definition.writes[call[0]].bind(*call[1], **call[2])
+
+    def kept_marks(self) -> list[Any] | None:
+        """Return the marks for its receipt.
+
+        Raises:
+            InvalidArgument: they do not belong to its calls.
+        """
+        if self.marks is None or not self._has_free_marks:
+            return self.marks
+        if len(self.marks) != len(calls_in(self._request, self._definition)):
+            raise InvalidArgument("a request needs the marks of each of its calls, or none")
+        return [bounded(marks) for marks in self.marks]
 
     def digests(self) -> Iterator[bytes]:
         """Those by which a receipt of release 0.4.0 may know it; by the rules of that release, only one."""

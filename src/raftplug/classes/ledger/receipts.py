@@ -12,6 +12,7 @@ from raftplug._machine.apply_context import ApplyContext
 from raftplug._machine.failures import FIELDS
 from raftplug._util.foreign import short, text_of, type_name
 from raftplug.classes.ledger.alarms import BEYOND
+from raftplug.classes.ledger.history import FieldHistory
 from raftplug.classes.ledger.marks import are_alike
 from raftplug.classes.ledger.once import Once
 from raftplug.classes.store import Row, Store, Table
@@ -30,14 +31,18 @@ class Receipts:
     Args:
         store: holds them.
         count: adds a change to the group's checksum.
+        history: completes the outcomes that are older than an edit.
 
     Attributes:
         size: the bytes that they count for.
         due: when `expire` has work.
     """
 
-    def __init__(self, store: Store, count: Callable[[bytes], None], size: int = 0, due: int | None = None) -> None:
+    def __init__(
+        self, store: Store, count: Callable[[bytes], None], history: FieldHistory, size: int = 0, due: int | None = None
+    ) -> None:
         self._table, self._count = Table(store, "receipts"), count
+        self._history = history
         self.size, self.due = size, due
 
     def once(self, owner: str, once: Once, at: ApplyContext, call: Callable[[], Any]) -> Any:
@@ -49,13 +54,15 @@ class Receipts:
         name = _name(owner, once.key)
         row = self._table.get(name)
         if row is not None and (row.due or 0) > at.time_us:
-            return _repeat(row, once)
+            return _repeat(row, once, self._history)
         once.check()
+        marks = once.kept_marks()
         digest = next(once.digests()) if once.marks is None else b""
+        date = [at.serial] if once.is_dated else []
 
         def keep(tag: int, data: bytes, size: int) -> None:
             end_us, size = at.time_us + round(once.ttl * 1e6), size + len(name) + _ROW_BYTES + once.size
-            body = digest + data if digest else core.encode([once.marks, data])
+            body = digest + data if digest else core.encode([marks, data, *date])
             self._table.put(name, end_us, tag if digest else tag | _MARKED, size, body)
             self.size += size - (row.size if row else 0)
             self.due = min(self.due or end_us + _GRACE_US, end_us + _GRACE_US)
@@ -91,9 +98,11 @@ def _name(owner: str, key: str) -> str:
     return f"{len(owner)} {owner}{key}"
 
 
-def _repeat(row: Row, once: Once) -> Any:
+def _repeat(row: Row, once: Once, history: FieldHistory) -> Any:
+    serial = 0  # A receipt without one is older than every edit in the history.
     if row.tag & _MARKED:
-        marks, data = codec.decode(row.body)
+        marks, data, *date = codec.decode(row.body)
+        serial = date[0] if date else 0
         again = once.marks or []
         is_alike = len(marks) == len(again) and all(map(are_alike, marks, again))
     else:
@@ -101,8 +110,9 @@ def _repeat(row: Row, once: Once) -> Any:
     if not is_alike:
         raise IdempotencyConflict(f"the idempotency key {short(once.key)} was used for another method or arguments")
     if row.tag & _ERROR:
-        raise _again(*codec.decode(data))
-    return codec.decode(data)
+        kind, message, fields = codec.decode(data)
+        raise _again(kind, message, history.exception_fields(kind, fields, serial))
+    return history.result(data, serial)
 
 
 def _again(kind: str, message: str, fields: Any) -> Exception:

@@ -1,0 +1,265 @@
+"""`FieldHistory`: the fields that edits have added to classes, for the outcomes and messages that are older.
+
+Kept outcomes and waiting messages are too many to rewrite at an edit.  So the group remembers the default that each
+field had when it was added, and puts it into an older value on delivery.  A later change of that default then changes
+nothing that was stored.  The defaults come from the log, so all replicas deliver the same, whatever code they run.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from raftplug import codec
+from raftplug._base.constants import LARGEST_RESULT
+from raftplug.classes.evolution.additions import is_pure
+from raftplug.classes.evolution.shapes import ClassShape
+from raftplug.classes.state import State
+from raftplug.errors import _FAILED_CALL, InvalidTransition
+from raftplug.typed.earlier import declared_shape
+from raftplug.typed.shapes import EXTRA, UNSET, is_model
+
+_MOST_DEFAULT_BYTES: Final = 2 << 20  # Twice the largest shape.  Beyond it, the oldest additions are forgotten.
+_ADDITION_BYTES: Final = 64
+_LARGEST_VALUE: Final = LARGEST_RESULT - (8 << 10)  # The rest is for a message's id and key.
+
+
+class SentClass(NamedTuple):
+    """A declared class, as results, exceptions and messages show it.
+
+    Attributes:
+        names: its fields, or the members of an Enum.
+        defaults: by field, the encoded plain data of each default that is equal for all objects.
+        is_model: whether it is a pydantic model, whose objects list the fields that were not set.
+    """
+
+    names: list[str]
+    defaults: dict[str, bytes]
+    is_model: bool
+
+
+class Position(NamedTuple):
+    """A point in the log: the serial number of an entry, and the number that the next message gets there."""
+
+    serial: int
+    message: int
+
+
+class _Addition(NamedTuple):
+    """A field with a default, which an edit has added.
+
+    Attributes:
+        rivals: the fields whose new name it may be; None if the earlier fields of the class are unknown.
+        serial, message: the `Position` of the edit.
+    """
+
+    field: str
+    default: bytes
+    rivals: list[str] | None
+    serial: int
+    message: int
+
+
+def describe(state: State, own: ClassShape) -> bytes:
+    """Return the `SentClass` of each class that a state's code declares, encoded for the log; `own` is its shape."""
+    types = state.definition.types
+    classes = {name: SentClass(names, {}, False) for name, names in types.known().items()}
+    for name, kind in types.classes().items():
+        if issubclass(kind, enum.Enum):
+            continue
+        shape = declared_shape(kind)
+        if shape.names:
+            fields, defaults = list(shape.names), shape.defaults({}, (), is_pure)
+        elif name in own.interface["fields"]:  # Only the shape knows the attributes of a nested `Replicated` class.
+            fields, defaults = own.interface["fields"][name], _values(state, own.defaults.get(name, {}))
+        else:
+            continue
+        encoded = {}
+        for field in fields:
+            with suppress(InvalidTransition):  # No call could have sent it either.
+                if field in defaults:
+                    encoded[field] = codec.encode(types.encode(defaults[field]))
+        classes[name] = SentClass(fields, encoded, is_model(kind))
+        if issubclass(kind, Exception):
+            classes.setdefault(kind.__name__, classes[name])  # An exception is kept under this name.
+    return codec.encode({name: [*classes[name]] for name in sorted(classes)})
+
+
+def _values(state: State, bodies: dict[str, bytes]) -> dict[str, Any]:
+    """Return the values of the defaults that a shape has for one class."""
+    if not bodies:
+        return {}
+    decoder = state.loader(state.capture()).nested(is_whole=True)
+    values = {field: decoder.part(body, state.subject, None)[0][""] for field, body in bodies.items()}
+    decoder.finish()
+    return values
+
+
+def attached(shape: ClassShape, description: bytes) -> ClassShape:
+    """Return a shape that carries what `describe` returned.
+
+    It follows the names of the methods: only there does release 0.5.0 accept a further item, and leave it out of its
+    checksums.
+    """
+    methods: list[Any] = [*shape.methods, description]
+    return shape._replace(methods=methods)
+
+
+def detached(shape: ClassShape) -> tuple[ClassShape, bytes | None]:
+    """Return a logged shape without the description that is `attached`, and that description, if it has one."""
+    methods: list[Any] = shape.methods
+    if methods and isinstance(methods[-1], bytes):
+        return shape._replace(methods=methods[:-1]), methods[-1]
+    return shape, None
+
+
+def _decoded(description: bytes) -> dict[str, SentClass]:
+    return {name: SentClass(*parts) for name, parts in codec.decode(description).items()} if description else {}
+
+
+class FieldHistory:
+    """The additions of one group.  It is empty unless an edit was logged while the group kept outcomes or messages.
+
+    Args:
+        plain: the result of `plain`.
+    """
+
+    def __init__(self, plain: Sequence[Any] | None = None) -> None:
+        self.clear()
+        if plain:
+            description, additions = plain
+            self._description, self._classes = description, _decoded(description)
+            self._additions = [(name, _Addition(*parts)) for name, parts in additions]
+            self._index()
+
+    def clear(self) -> None:
+        """Forget all edits."""
+        self._description = b""
+        self._classes: dict[str, SentClass] = {}
+        self._additions: list[tuple[str, _Addition]] = []  # With the name of the class, in the order of the log.
+        self._by_class: dict[str, dict[str, list[_Addition]]] = {}
+
+    def plain(self) -> list[Any] | None:
+        """Return what a snapshot must hold; None if it is empty."""
+        if not self._description:
+            return None
+        return [self._description, [[name, [*addition]] for name, addition in self._additions]]
+
+    def known(self) -> dict[str, list[str]] | None:
+        """Return the fields or members of each class as of the last edit; None if no edit is recorded."""
+        return {name: sent.names for name, sent in self._classes.items()} if self._description else None
+
+    def lacks(self, description: bytes) -> bool:
+        """Return whether the last edit had other classes than these."""
+        return _decoded(description) != self._classes
+
+    def record(self, description: bytes, had: Mapping[str, list[str]], is_new_version: bool, at: Position) -> None:
+        """Note an edit.
+
+        Args:
+            description: what `describe` returned for the edited code.
+            had: the fields of each class before the edit, as far as the state knows them.
+            is_new_version: whether the edit has a migration, which may move any field's value to a new field.
+            at: its position.
+        """
+        classes = _decoded(description)
+        for name, sent in classes.items():
+            recorded = self._classes[name].names if name in self._classes else []
+            before = recorded or had.get(name)
+            for field, default in sent.defaults.items():
+                if field in recorded and field in self._by_class.get(name, ()):
+                    continue
+                rivals = None
+                if before and field not in before:
+                    rivals = sorted(old for old in before if is_new_version or old not in sent.names)
+                self._additions.append((name, _Addition(field, default, rivals, *at)))
+        self._description, self._classes = description, classes
+        size = sum(_size(addition) for _, addition in self._additions)
+        while size > _MOST_DEFAULT_BYTES:
+            size -= _size(self._additions.pop(0)[1])
+        self._index()
+
+    def _index(self) -> None:
+        self._by_class = {}
+        for name, addition in self._additions:
+            if name in self._classes and addition.field in self._classes[name].names:
+                self._by_class.setdefault(name, {}).setdefault(addition.field, []).append(addition)
+
+    def result(self, data: bytes, serial: int) -> Any:
+        """Return the plain data of a result that was kept at this serial number, with the fields that it lacks."""
+        if self._by_class:
+            data = self._completed(data, lambda addition: serial < addition.serial)
+        return codec.decode(data)
+
+    def exception_fields(self, name: str, fields: Any, serial: int) -> Any:
+        """Return the fields of an exception of this class that was kept at this serial number, and those it lacks."""
+        if not self._by_class:
+            return fields
+        data = codec.encode({"~object": [name, fields or {}]}, codec.SNAPSHOT_DEPTH)
+        return self.result(data, serial)["~object"][1] or fields
+
+    def message(self, data: bytes, number: int) -> bytes:
+        """Return the encoded body of the message with this number, with the fields that it lacks."""
+        return self._completed(data, lambda addition: number < addition.message) if self._by_class else data
+
+    def _completed(self, data: bytes, is_later: Callable[[_Addition], bool]) -> bytes:
+        """A value that the defaults would make too large or too deep to deliver stays as it is stored."""
+        room = _LARGEST_VALUE - len(data)
+
+        def complete(plain: Any) -> None:
+            nonlocal room
+            match plain:
+                case {"~object": [str(name), dict(fields)]} if len(plain) == 1:
+                    for addition in self._lacking(name, fields, is_later):
+                        room -= len(addition.default) + 2 * len(addition.field)
+                        if room < 0:
+                            raise InvalidTransition("the value is too large")
+                        self._add(name, fields, addition)
+                    complete([*fields.values()])
+                case dict():
+                    complete([*plain.values()])
+                case list():
+                    for item in plain:
+                        complete(item)
+
+        plain = codec.decode(data)
+        try:
+            complete(plain)
+            return codec.encode(plain, codec.DEPTH - 1)
+        except InvalidTransition:
+            return data
+
+    def _lacking(self, name: str, fields: dict[str, Any], is_later: Callable[[_Addition], bool]) -> list[_Addition]:
+        """Return the additions that an object needs."""
+        if name not in self._by_class:
+            return []
+        extra = fields.get(EXTRA) or {}
+        declared = [field for field in fields if not str(field).startswith("~")] or [*extra]
+        dropped = {*declared}.difference(self._classes[name].names, ["args", _FAILED_CALL])
+        found = []
+        for field, additions in self._by_class[name].items():
+            if field in fields or field in extra:
+                continue
+            # A field may have been added twice, around a rollback.  And until its version takes effect, even newer
+            # values lack it.
+            addition = next(filter(is_later, additions), additions[-1])
+            # A default must not take the place of a value that the object has under an earlier name.
+            if not (dropped if addition.rivals is None else dropped.intersection(addition.rivals)):
+                found.append(addition)
+        return found
+
+    def _add(self, name: str, fields: dict[str, Any], addition: _Addition) -> None:
+        default = codec.decode(addition.default)
+        if [*fields] == [EXTRA]:  # The form of a plain class.
+            fields[EXTRA][addition.field] = default
+            return
+        fields[addition.field] = default
+        if self._classes[name].is_model:
+            unset = fields.get(UNSET, {}).get("~tuple", [])
+            fields[UNSET] = {"~tuple": sorted([*unset, addition.field])}
+
+
+def _size(addition: _Addition) -> int:
+    return _ADDITION_BYTES + len(addition.default) + sum(map(len, addition.rivals or ()))

@@ -1,0 +1,233 @@
+"""Waiting messages, kept results and kept exceptions keep their values through edits of their classes."""
+
+import sys
+import types
+from types import SimpleNamespace
+
+import pytest
+
+import raftplug
+from raftplug import codec, errors
+from raftplug.classes import calls
+from raftplug.testing import VirtualCluster
+from raftplug.typed.earlier import tolerant
+from raftplug.typed.exceptions import as_declared
+from support.carts import Driven
+
+SOURCE = """
+import collections, enum, typing
+from dataclasses import dataclass
+import attrs, pydantic, raftplug
+
+class Mood(enum.Enum):
+    GOOD = 1
+
+{header}
+    count: int = 0
+    {fields}
+
+@dataclass
+class Refused(Exception):
+    slip: Slip
+    {error_fields}
+
+class App(raftplug.Replicated):
+    version = {version}
+    types = raftplug.Types(Slip)
+
+    @raftplug.replicated
+    def send(self):
+        raftplug.logged.emit([Slip(count=7), Mood.GOOD])
+        return Slip(count=7)
+
+    @raftplug.replicated
+    def refuse(self):
+        raise Refused(Slip(count=7))
+"""
+KINDS = {
+    "dataclass": "@dataclass\nclass Slip:",
+    "slots": "@dataclass(slots=True)\nclass Slip:",
+    "frozen": "@dataclass(frozen=True)\nclass Slip:",
+    "named tuple": "class Slip(typing.NamedTuple):",
+    "attrs": "@attrs.frozen\nclass Slip:",
+    "mutable attrs": "@attrs.define\nclass Slip:",
+    "pydantic": "class Slip(pydantic.BaseModel):",
+}
+
+
+@pytest.fixture
+def edition(monkeypatch):
+    def make(kind="dataclass", fields="", error_fields="", version=1, **renamed):
+        source = SOURCE.format(header=KINDS[kind], fields=fields, error_fields=error_fields, version=version)
+        for old, new in renamed.items():
+            source = source.replace(old, new)
+        module = types.ModuleType("app")
+        monkeypatch.setitem(sys.modules, "app", module)
+        exec(source, vars(module))  # noqa: S102
+        module.declared = module.App()._raftplug_machine.state.definition.types
+        return module
+
+    return make
+
+
+@pytest.fixture(params=["single", "keyed"])
+def directory(request, tmp_path):
+    return tmp_path if request.param == "keyed" else None
+
+
+def once(node, method, key=""):
+    return node.apply(node.addressed("a", {calls.ONCE: [method + key, 60, [method]]}))
+
+
+def kept(node, app, key="", position=0):
+    """The slip of the kept result, that of the message, and the kept exception, as this code reads them."""
+    reader = tolerant(app.declared, substitutes=True)
+    result = reader.decode(once(node, "send", key))
+    message = reader.decode(codec.decode(node.machine.ledger.backlog.peek(9)[position][-1]))
+    with pytest.raises(Exception, match=r".*") as caught:
+        once(node, "refuse", key)
+    error = errors.TransitionFailed(type(caught.value).__name__, "")
+    error.fields = vars(caught.value)["_raftplug_fields"]
+    return result, message[0], as_declared(error, reader)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_new_field_has_the_default_of_the_edit_that_added_it(edition, directory, kind):
+    node = Driven((app := edition(kind)).App, directory)
+    kept(node, app)
+    for default in (1, 2):
+        app = edition(kind, f"fee: int = {default}", f"code: int = {default}")
+        node.restart(app.App)
+        result, message, error = kept(node, app)
+        assert result == message == error.slip == app.Slip(count=7, fee=1)
+        assert error.code == 1
+    assert kind != "pydantic" or result.model_fields_set == {"count"}
+
+
+def test_a_nested_object_gets_the_default_of_the_edit_that_added_an_attribute(edition, directory):
+    def nested(assignment):
+        fields = f"{assignment}\n    def __init__(self, count=0):\n        self.count = count"
+        return edition(**{"@dataclass\nclass Slip:": "class Slip(raftplug.Replicated):"}, fields=fields)
+
+    node = Driven((app := nested("")).App, directory)
+    kept(node, app)
+    for default in (1, 2):
+        node.restart((app := nested(f"fees = [{default}]")).App)
+        assert [(slip.count, slip.fees) for slip in kept(node, app)[:2]] == [(7, [1])] * 2
+
+
+def test_a_field_that_is_added_again_after_a_rollback_keeps_each_default(edition, directory):
+    plain = edition()
+    node = Driven(plain.App, directory)
+    kept(node, plain, "first")
+    node.at.index += 1
+    node.restart(edition(fields="fee: int = 1").App)
+    node.restart(plain.App)
+    kept(node, plain, "second")
+    node.at.index += 1
+    node.restart((app := edition(fields="fee: int = 2")).App)
+    assert [slip.fee for slip in kept(node, app, "first")[:2]] == [1, 1]
+    assert [slip.fee for slip in kept(node, app, "second", 1)[:2]] == [2, 2]
+
+
+def test_by_the_rules_of_release_0_5_nothing_is_added_or_remembered(edition):
+    node = Driven(edition().App, logs_shapes=False)
+    node.machine.effects_for(True, 4)
+    node.reshape(node.machine.own_shape())
+    first = once(node, "send")
+    node.reshape(Driven(edition(fields="fee: int = 1").App).machine.own_shape())
+    assert once(node, "send") == first
+    assert len(node.machine.ledger.plain()) == 4
+
+
+def test_replicas_with_other_code_deliver_the_same(edition):
+    nodes = [Driven(edition().App) for _ in range(2)]
+    for node in nodes:
+        once(node, "send")
+    nodes[0].restart(edition(fields="fee: int = 1").App)
+    nodes[1].reshape(nodes[0].machine.own_shape())
+    assert nodes[0].apply({calls.RECEIVE: 5}) == nodes[1].apply({calls.RECEIVE: 5})
+    assert nodes[0].machine.digest() == nodes[1].machine.digest()
+
+
+@pytest.mark.parametrize("old", KINDS)
+def test_a_record_keeps_its_values_when_its_kind_changes(edition, old):
+    before = edition(old, "note: str = 'old'")
+    plain = before.declared.encode(before.Slip(count=7))
+    for new in KINDS:
+        app = edition(new, "note: str = 'new'\n    fee: int = 1")
+        assert tolerant(app.declared, substitutes=False).decode(plain) == app.Slip(count=7, note="old", fee=1)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_default_takes_the_place_of_a_renamed_field(edition, directory, kind):
+    app = edition(kind, "old: int = 5", "old: int = 5")
+    node = Driven(app.App, directory)
+    kept(node, app)
+    for version, fields in (2, "old: int = 0\n    new: int = 0"), (3, "new: int = 0"):
+        node.restart((app := edition(kind, fields, fields, version)).App)
+        node.upgrade()
+    result, message, error = kept(node, app)
+    assert result == message == error.slip == SimpleNamespace(count=7, old=5)
+    assert (error.old, hasattr(error, "new"), isinstance(error, app.Refused)) == (5, False, True)
+
+
+def test_an_unrelated_field_may_be_removed_after_one_was_added(edition):
+    app = edition(fields="old: int = 5")
+    node = Driven(app.App)
+    kept(node, app)
+    for fields in ("old: int = 5\n    fee: int = 1", "fee: int = 2"):
+        node.restart((app := edition(fields=fields)).App)
+    assert kept(node, app)[:2] == (app.Slip(7, 1), app.Slip(7, 1))
+
+
+def test_a_property_does_not_hide_a_stored_value(edition):
+    before = edition(fields="total: int = 14")
+    plain = before.declared.encode(before.Slip(7))
+    for factor, keeps_class in (2, True), (3, False):
+        app = edition(fields=f"total = property(lambda self: {factor} * self.count)")
+        slip = tolerant(app.declared, substitutes=False).decode(plain)
+        assert (slip.total, isinstance(slip, app.Slip)) == (14, keeps_class)
+
+
+def test_stand_ins_keep_what_no_class_can_hold(edition):
+    reader = tolerant(edition().declared, substitutes=True)
+    slip = {"~object": ["Slip", {"count": 7}]}
+    assert [item.count for item in reader.decode({"~set": [slip]})] == [7]  # The class is unhashable.
+    assert reader.decode({"~object": ["Gone", {"~value": "text"}]}) == "text"
+    assert reader.decode({"~object": ["Slip", {"~value": "text"}]}) == "text"
+    assert reader.decode({"~object": ["Mood", {"count": 7}]}).count == 7
+    assert reader.decode({"~enum": ["Slip", "GOOD"]}) == "GOOD"
+    assert reader.decode({"~defaultdict": ["Gone", [["a", 1]]]}) == {"a": 1}
+
+
+def test_a_renamed_exception_arrives_by_its_declared_name(edition):
+    app = edition(Refused="Declined")
+    error = as_declared(errors.TransitionFailed("Refused", "no"), raftplug.Types(Refused=app.Declined))
+    assert isinstance(error, app.Declined)
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_a_message_outlasts_its_classes_but_waits_for_a_worker_that_is_as_new_as_the_nodes(edition, is_keyed):
+    old, new = edition(), edition(Slip="Bill", GOOD="FINE")
+    machine = raftplug.keyed if is_keyed else lambda kind: kind
+
+    def source(app):
+        return (raftplug.objects if is_keyed else raftplug.proxy)(app.App, cluster.client)
+
+    def send(app):
+        (source(app)["a"] if is_keyed else source(app)).send()
+
+    with VirtualCluster(machine(old.App)) as cluster:
+        cluster.sleep(3)
+        send(old)
+        cluster.client.snapshot()
+        cluster._machine = machine(new.App)
+        for id in list(cluster.nodes):
+            cluster.restart(id)
+        cluster.sleep(3)
+        assert raftplug.outbox(source(new)).receive(1).body == [SimpleNamespace(count=7), "GOOD"]
+        send(new)
+        message = raftplug.outbox(source(old)).receive(1)
+        with pytest.raises(errors.InvalidTransition, match="Bill"):
+            _ = message.body
