@@ -31,7 +31,7 @@ from raftplug.classes import calls
 from raftplug.classes.definition import MIGRATE
 from raftplug.classes.evolution.shapes import ClassShape
 from raftplug.classes.execution import ALL, Executor, bound_method
-from raftplug.classes.ledger import history
+from raftplug.classes.ledger import description
 from raftplug.classes.ledger.ledger import OTHER, Ledger
 from raftplug.classes.retries import Resolution
 from raftplug.classes.store import Frames, Store
@@ -181,7 +181,7 @@ class ReplicatedMachine(Executor, Adapter):
         """The content of this code's shape entry, if it can have one; empty if it is too large for the log."""
         if (shape := self.state.shaper.own) is None:
             return None
-        entries = history.attached(shape, self._sent_classes).encode(), shape.encode()
+        entries = description.attached(shape, self._sent_classes).encode(), shape.encode()
         return next((data for data in entries if len(data) <= min(most_bytes, _LARGEST_SHAPE)), b"")
 
     @cached_property
@@ -189,7 +189,7 @@ class ReplicatedMachine(Executor, Adapter):
         """The classes of this code's results and messages, for the `FieldHistory`."""
         own = self.state.shaper.own
         try:
-            return b"" if own is None else history.describe(self.state, own)
+            return b"" if own is None else description.describe(self.state, own)
         except Exception as raised:  # The class still runs, and readers then take their own defaults.
             if stops(raised):
                 raise
@@ -229,7 +229,7 @@ class ReplicatedMachine(Executor, Adapter):
         outside = sys.exception()
         try:
             if (shape := ClassShape.decode(data) if data else self.state.shaper.own) and not self._bare:
-                shape, sent_classes = history.detached(shape)
+                shape, sent_classes = description.detached(shape)
                 version, had = self._version_and_classes()
                 self._reshape(shape, at)
                 if self.state.rules.keeps_defaults and shape.version >= version:

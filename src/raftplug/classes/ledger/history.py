@@ -7,19 +7,13 @@ nothing that was stored.  The defaults come from the log, so all replicas delive
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftplug import codec
 from raftplug._base.constants import LARGEST_RESULT
-from raftplug.classes.evolution.additions import is_pure
-from raftplug.classes.evolution.shapes import ClassShape
-from raftplug.classes.state import State
 from raftplug.errors import _FAILED_CALL, InvalidTransition
-from raftplug.typed.earlier import declared_shape
-from raftplug.typed.shapes import EXTRA, UNSET, is_model
+from raftplug.typed.shapes import EXTRA, UNSET
 
 _MOST_DEFAULT_BYTES: Final = 2 << 20  # Twice the largest shape.  Beyond it, the oldest additions are forgotten.
 _ADDITION_BYTES: Final = 64
@@ -60,59 +54,6 @@ class _Addition(NamedTuple):
     rivals: list[str] | None
     serial: int
     message: int
-
-
-def describe(state: State, own: ClassShape) -> bytes:
-    """Return the `SentClass` of each class that a state's code declares, encoded for the log; `own` is its shape."""
-    types = state.definition.types
-    classes = {name: SentClass(names, {}, False) for name, names in types.known().items()}
-    for name, kind in types.classes().items():
-        if issubclass(kind, enum.Enum):
-            continue
-        shape = declared_shape(kind)
-        if shape.names:
-            fields, defaults = list(shape.names), shape.defaults({}, (), is_pure)
-        elif name in own.interface["fields"]:  # Only the shape knows the attributes of a nested `Replicated` class.
-            fields, defaults = own.interface["fields"][name], _values(state, own.defaults.get(name, {}))
-        else:
-            continue
-        encoded = {}
-        for field in fields:
-            with suppress(InvalidTransition):  # No call could have sent it either.
-                if field in defaults:
-                    encoded[field] = codec.encode(types.encode(defaults[field]))
-        classes[name] = SentClass(fields, encoded, is_model(kind))
-        if issubclass(kind, Exception):
-            classes.setdefault(kind.__name__, classes[name])  # An exception is kept under this name.
-    return codec.encode({name: [*classes[name]] for name in sorted(classes)})
-
-
-def _values(state: State, bodies: dict[str, bytes]) -> dict[str, Any]:
-    """Return the values of the defaults that a shape has for one class."""
-    if not bodies:
-        return {}
-    decoder = state.loader(state.capture()).nested(is_whole=True)
-    values = {field: decoder.part(body, state.subject, None)[0][""] for field, body in bodies.items()}
-    decoder.finish()
-    return values
-
-
-def attached(shape: ClassShape, description: bytes) -> ClassShape:
-    """Return a shape that carries what `describe` returned.
-
-    It follows the names of the methods: only there does release 0.5.0 accept a further item, and leave it out of its
-    checksums.
-    """
-    methods: list[Any] = [*shape.methods, description]
-    return shape._replace(methods=methods)
-
-
-def detached(shape: ClassShape) -> tuple[ClassShape, bytes | None]:
-    """Return a logged shape without the description that is `attached`, and that description, if it has one."""
-    methods: list[Any] = shape.methods
-    if methods and isinstance(methods[-1], bytes):
-        return shape._replace(methods=methods[:-1]), methods[-1]
-    return shape, None
 
 
 def _decoded(description: bytes) -> dict[str, SentClass]:
@@ -159,7 +100,7 @@ class FieldHistory:
         """Note an edit.
 
         Args:
-            description: what `describe` returned for the edited code.
+            description: what `description.describe` returned for the edited code.
             had: the fields of each class before the edit, as far as the state knows them.
             is_new_version: whether the edit has a migration, which may move any field's value to a new field.
             at: its position.
