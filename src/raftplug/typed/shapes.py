@@ -47,6 +47,35 @@ def is_frozen_attrs(kind: type) -> bool:
     return is_frozen and is_plain_class(kind) and not is_value_class(kind)
 
 
+def is_mutable_attrs(kind: type) -> bool:
+    """Whether it is a class of attrs that is not frozen.  Its instances are stored as those of a plain class are."""
+    return hasattr(kind, "__attrs_attrs__") and is_plain_class(kind) and not has_fields(kind)
+
+
+def caches_of(kind: Any) -> list[str]:
+    """Return the slots in which an attrs class caches its hash or a `cached_property`."""
+    fields = {field.name for field in kind.__attrs_attrs__}
+    generated = [base for base in kind.__mro__ if "__attrs_attrs__" in vars(base)]
+    slots = {name for base in generated for name, member in vars(base).items() if type(member) is MemberDescriptorType}
+    if _caches_hash(kind):
+        slots.add(_HASH)
+    return sorted(slots - fields)
+
+
+def _caches_hash(kind: type) -> bool:
+    return _HASH in getattr(getattr(kind.__hash__, "__code__", None), "co_names", ())
+
+
+def replaces(kind: type, draft: type) -> bool:
+    """Whether `dataclass(slots=True)` made `kind` in place of `draft`.
+
+    The decorator copies the class, and some of the copy's methods still refer to the draft.  Nothing else does.
+    """
+    fields = vars(kind).get("__dataclass_fields__")
+    is_copy = fields is not None and fields is vars(draft).get("__dataclass_fields__")
+    return is_copy and "__slots__" in vars(kind) and "__slots__" not in vars(draft)
+
+
 def is_text(kind: type) -> bool:
     """Whether it is a subclass of str, other than an Enum."""
     return issubclass(kind, str) and kind is not str and not is_value_class(kind)
@@ -259,8 +288,7 @@ class AttrsShape(_Cached):
         return names
 
     def write(self, instance: Any, fields: dict[str, Any]) -> None:
-        caches_hash = _HASH in getattr(getattr(self.kind.__hash__, "__code__", None), "co_names", ())
-        super().write(instance, {**fields, _HASH: None} if caches_hash else fields)
+        super().write(instance, {**fields, _HASH: None} if _caches_hash(self.kind) else fields)
 
 
 class _Text(_Cached):

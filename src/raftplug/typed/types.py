@@ -32,10 +32,13 @@ from raftplug.typed.shapes import (
     VALUE,
     AttrsShape,
     annotated,
+    caches_of,
     has_fields,
+    is_mutable_attrs,
     is_plain_class,
     is_text,
     is_value_class,
+    replaces,
     shape_of,
     without,
 )
@@ -75,7 +78,7 @@ class Types:
     classes are ever instantiated, and their constructors and validators are not run.
 
     Args:
-        classes: dataclasses, pydantic models, named tuples, Enums, frozen attrs classes, subclasses of str, exceptions,
+        classes: dataclasses, pydantic models, named tuples, Enums, attrs classes, subclasses of str, exceptions,
             and plain classes whose state is their attributes.  Their subclasses, and the classes that their fields are
             annotated with, are declared as well.  A `StoredAs` declares any other immutable class.
         named: classes by the name under which they are stored; by default that is `__name__`.
@@ -94,6 +97,7 @@ class Types:
         self._later: frozenset[type] = frozenset()
         self._is_complete = self._names_later = False
         self.narrower: Types | None = None
+        self._implies_attrs = False
         self.hidden: Mapping[type, frozenset[str]] = {}
         kind: Any
         for name, kind in [*named.items(), *((None, each) for each in classes)]:
@@ -126,11 +130,15 @@ class Types:
                 types._add(kind)
         return types
 
-    def widened(self, classes: Iterable[type]) -> Types:
-        """Return these types and those of `classes` whose names are free.  These are the result's `narrower`."""
+    def widened(self, classes: Iterable[type], implies_attrs: bool = False) -> Types:
+        """Return these types and those of `classes` whose names are free.  These are the result's `narrower`.
+
+        With `implies_attrs`, the annotation of a field also declares an attrs class that is not frozen.
+        """
         self.classes()
         types = self._copy()
         types._candidates, types.narrower = list(classes), self
+        types._implies_attrs = implies_attrs
         types._add_later([each for each in self._names if each not in self._later])
         return types
 
@@ -156,7 +164,11 @@ class Types:
             return
         name = name or kind.__name__
         other = self._stored[name]._kind if name in self._stored else self._classes.get(name, kind)
-        if other is not kind:
+        if replaces(other, kind):
+            return
+        if replaces(kind, other):
+            self._names.pop(other, None)
+        elif other is not kind:
             raise InvalidArgument(
                 f"two declared classes are named {name}, in {other.__module__} and {kind.__module__}: give one another "
                 f"name, as in raftplug.Types(Other{name}={kind.__module__}.{name})"
@@ -186,13 +198,21 @@ class Types:
         """A class whose name is taken stays undeclared, since release 0.3.0 ran such code."""
         reached = list(dict.fromkeys([*earlier, *self._candidates]))
         for kind in reached:  # It grows meanwhile.
-            is_free = kind.__name__ not in self._stored and self._classes.get(kind.__name__, kind) is kind
-            if is_free and not standard_name(kind):
+            holder = self._classes.get(kind.__name__, kind)
+            is_free = kind.__name__ not in self._stored and (holder is kind or replaces(kind, holder))
+            if is_free and not standard_name(kind) and not self._refuses_caches(kind):
                 self._add(standard(kind) or kind)
             if kind in self._names:
-                found = [*filter(is_implied, annotated(kind)), *self._subclasses(kind)]
+                found = [*filter(self._implies, annotated(kind)), *self._subclasses(kind)]
                 reached += [each for each in dict.fromkeys(found) if each not in reached]
         self._later = frozenset(each for each in self._names if each not in earlier or is_text(each))
+
+    def _implies(self, kind: type) -> bool:
+        return is_implied(kind) or (self._implies_attrs and is_mutable_attrs(kind))
+
+    def _refuses_caches(self, kind: type) -> bool:
+        """Whether it is a mutable attrs class with a cache, which a read would fill on one replica only."""
+        return self._implies_attrs and is_mutable_attrs(kind) and bool(caches_of(kind))
 
     def _subclasses(self, base: type) -> list[type]:
         """Those in the package of `base`, since processes differ in what else they import; of each name the newest."""
@@ -230,7 +250,9 @@ class Types:
     def unsupported(self, value: object) -> InvalidTransition:
         """The error for a value that has no plain form."""
         kind: type = type(value)
-        if has_fields(kind) or standard(kind) or (is_plain_class(kind) and is_own(loaded(kind.__module__))):
+        if self._refuses_caches(kind):
+            advice = f"its cache {caches_of(kind)[0]} would outlast changes; remove the cache, or make the class frozen"
+        elif has_fields(kind) or standard(kind) or (is_plain_class(kind) and is_own(loaded(kind.__module__))):
             advice = f"declare it, with `types = raftplug.Types({short_name(kind)})` in the machine's class"
         elif isinstance(value, Iterable):
             advice = "convert it to a built-in container, such as a list"

@@ -34,7 +34,7 @@ from raftplug.core import _cy as cython
 from raftplug.errors import InvalidTransition, UpgradePending
 from raftplug.typed.scalars import SCALARS
 from raftplug.typed.sets import in_order, sorted_key
-from raftplug.typed.shapes import is_frozen_attrs, shape_of
+from raftplug.typed.shapes import EXTRA, PRIVATE, is_frozen_attrs, shape_of
 from raftplug.typed.stored import standard_name
 from raftplug.typed.types import ATOMS, STANDS_FOR, Types, member_name
 
@@ -400,7 +400,13 @@ class Commit:
                 self._immutable(key, kind, None, depth)
             return
         elif types.name_of(kind) and shape_of(kind).is_frozen and not types._is_record(kind):
-            parts = shape_of(kind).read(key).values()
+            fields = shape_of(kind).read(key)
+            if self.rules.explains_keys and (EXTRA in fields or PRIVATE in fields):
+                raise InvalidTransition(
+                    f"{type_name(key)} cannot be a key or in a set, since pydantic keeps extra fields and private "
+                    "attributes in a mutable dict: use one of its fields as the key"
+                )
+            parts = fields.values()
         elif isinstance(key, Record) and is_frozen_attrs(key.__class__) and self.rules.keeps_frozen:
             raise InvalidTransition(
                 f"this {type_name(key)} was stored as a plain object, since Types lists it: use a copy.copy as the key"

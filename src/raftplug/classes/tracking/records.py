@@ -57,19 +57,38 @@ class Record(_StandIn, Tracked):
         self._shape_.write(self, old)
 
 
+def _is_changing(record: Record) -> bool:
+    """Whether the last change that the present call has logged is one of this record."""
+    log = here.state and here.state.log
+    return bool(log and log[-1][0] is record)
+
+
 def _attributes_of(record: Record) -> Any:
     """A record's `__dict__`.  Its own `__setattr__` and descriptors may write to it, since the change is logged."""
-    log, shape = here.state and here.state.log, record._shape_
-    if log and log[-1][0] is record and shape._attributes and here.state.rules.opens_dict:
+    shape = record._shape_
+    if _is_changing(record) and shape._attributes and here.state.rules.opens_dict:
         return shape._attributes(record)
     return MappingProxyType(shape.read(record))
+
+
+class _Attributes(property):
+    """The `__dict__` of a record's class.  pydantic's `validate_assignment` sets a field by replacing it whole."""
+
+    def __set__(self, record: Any, attributes: dict[str, Any]) -> None:
+        if _is_changing(record) and here.state.rules.replaces_dict and here.state.log[-1][1] != "__dict__":
+            new = dict(attributes)
+            present = _attributes_of(record)
+            present.clear()
+            present.update(new)
+        else:
+            super().__set__(record, attributes)  # It raises, since there is no setter.
 
 
 @cache
 def _tracked_class(kind: Any) -> type:
     members: dict[str, Any] = {"__slots__": ("_tag_", "_refs_", *(() if kind.__dictoffset__ else ("_rest_",)))}
     if kind.__dictoffset__ and not is_model(kind):
-        members["__dict__"] = property(_attributes_of)
+        members["__dict__"] = _Attributes(_attributes_of)
     return _subclass(type(kind), (Record, kind), members)
 
 
